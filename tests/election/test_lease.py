@@ -28,10 +28,11 @@ from litefs_django._litefs.raft import proposals
 from litefs_django._litefs.raft import state as states
 from litefs_django._litefs.raft.in_sync import NO_RECORD, InSync
 from litefs_django._litefs.raft.member import RaftMember
-from litefs_django._litefs.raft.member_list import NO_MEMBERS, MemberList
+from litefs_django._litefs.raft.member_list import MemberList
 from litefs_django._litefs.raft.state import Acquire, Barrier, Command, CommandResult, Release, State
 from litefs_django._litefs.raft.timing import LeaseTimes
 from litefs_django._litefs.raft.transport import Hello
+from tests.election.test_candidacy import hello
 
 TTL = 1.5
 DONE, REFUSED, UNKNOWN = Outcome.DONE, Outcome.REFUSED, Outcome.UNKNOWN
@@ -329,17 +330,7 @@ def test_reason_of_a_refusal(caplog: pytest.LogCaptureFixture) -> None:
 @pytest.mark.parametrize("wins", [True, False])
 def test_acquire_waits_for_a_better_candidate(wins: bool) -> None:
     async def scenario(lease: LeaseService, member: FakeMember) -> None:
-        ahead = Hello(
-            nodes=[],
-            member_list=NO_MEMBERS,
-            ttl=TTL,
-            cluster_id="",
-            term=1,
-            has_vote_record=True,
-            positions={"db": 8},
-            grants=0,
-        )
-        member.peers = {"web2": ahead}
+        member.peers = {"web2": hello({"db": 8}, grants=0)}
         asked = now()
         asking = asyncio.ensure_future(lease.acquire("s1", ""))
         await asyncio.sleep(0)
@@ -352,6 +343,33 @@ def test_acquire_waits_for_a_better_candidate(wins: bool) -> None:
         assert member.state.lease.node == ("web2" if wins else "web1")
 
     play(scenario, {"db": 7})
+
+
+def test_the_standby_does_not_wait_for_a_node_that_cannot_win() -> None:
+    async def scenario(lease: LeaseService, member: FakeMember) -> None:
+        member.in_sync = InSync(version=1, nodes=("web1", "web3"))
+        member.peers = {"web2": hello({"db": 8}, grants=0)}
+        asked = now()
+        await member.api._candidacy.wait_for_better()
+        assert now() == asked
+
+    play(scenario, {"db": 7})
+
+
+def test_a_node_that_cannot_win_follows_the_winner_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    # The clock would jump while a thread runs.
+    monkeypatch.setattr(asyncio, "to_thread", AsyncMock(side_effect=lambda function: function()))
+
+    async def scenario(lease: LeaseService, member: FakeMember) -> None:
+        member.in_sync = InSync(version=1, nodes=("web2", "web3"))
+        asking = asyncio.ensure_future(lease.acquire("s1", ""))
+        await asyncio.sleep(0.01)
+        member.apply(acquired_by_web2())
+        granted = now()
+        assert await asking is REFUSED
+        assert now() == granted
+
+    play(scenario)
 
 
 def test_handoff_of_a_session_that_ended_here() -> None:

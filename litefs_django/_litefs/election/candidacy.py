@@ -86,6 +86,10 @@ class Candidacy:
         self._changed.set()
         self._changed = asyncio.Event()
 
+    async def _wait_for_change(self, timeout: float) -> None:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._changed.wait(), timeout)
+
     async def read_positions(self) -> None:
         """Update `positions`."""
         self.positions = await asyncio.to_thread(self._read_positions)
@@ -109,11 +113,12 @@ class Candidacy:
         if self.positions is None and not self._is_announcing:
             self._tasks.start(self._announce())
         while (left := until - now()) > 0:
-            peers = [hello for name, hello in member.peers.items() if name in member.member_list.names]
+            # With SYNCHRONOUS_MODE, a replica that cannot get the lease is often ahead of the standby.
+            rivals = member.in_sync.nodes or member.member_list.names
+            peers = [hello for name, hello in member.peers.items() if name in rivals]
             if member.state.lease is not None or not should_wait(self._txids or {}, peers, member.state.grants):
                 return
-            with suppress(TimeoutError):
-                await asyncio.wait_for(self._changed.wait(), left)
+            await self._wait_for_change(left)
 
     async def find_record(self) -> InSync | None:
         """Return the record that allows this node to become the primary; None if it lacks data, or if that is unknown.
@@ -130,7 +135,8 @@ class Candidacy:
                 return record
             if now() > until:
                 break
-            await asyncio.sleep(pause)
+            # A new primary acknowledges nothing until a replica has its answer and connects.
+            await self._wait_for_change(pause)
             pause = RETRY  # this can go on for days
             await self.read_positions()
         if reason:
@@ -155,8 +161,7 @@ class Candidacy:
     async def _refuse(self, reason: str, *, has_old_data: bool = True) -> None:
         """Log why this node cannot become the primary, once. Delay the answer the next times: LiteFS logs each."""
         if self.refusal is not None:
-            with suppress(TimeoutError):
-                await asyncio.wait_for(self._changed.wait(), ANSWER)
+            await self._wait_for_change(ANSWER)
         if self._refusal != (refusal := Refusal(reason, self._member.state.grants, has_old_data)):
             self._refusal = refusal
             logger.error("This node cannot become the primary: %s.", reason)
