@@ -18,7 +18,11 @@ from litefs_django.files.storage import DatabaseStorage
 def check_url(app_configs: Sequence[AppConfig] | None, **kwargs: Any) -> list[CheckMessage]:
     """Warn if pages with uploaded files would fail (W012)."""
     for alias in settings.STORAGES:
-        if isinstance(storage := storages[alias], DatabaseStorage):
+        try:
+            storage = storages[alias]
+        except ImproperlyConfigured:
+            continue  # Django reports this if the site uses the storage
+        if isinstance(storage, DatabaseStorage):
             try:
                 storage.url("name")
             except ImproperlyConfigured as error:

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import io
 import os
+from typing import Any, Self
+
+from django.core.files.base import File
 
 from litefs_django.files.models import MediaFile
 
@@ -12,6 +15,25 @@ CHUNK_SIZE = 1 << 20  # bytes
 
 def open_file(file: MediaFile) -> io.BufferedReader:
     return io.BufferedReader(_RawReader(file), CHUNK_SIZE)
+
+
+class StoredFile(File):  # type: ignore[type-arg]
+    """An open file. After `close`, Django's own class would look for its name on the local disk."""
+
+    def __init__(self, stored: MediaFile, mode: str) -> None:
+        super().__init__(None, stored.name)
+        self._stored = stored
+        self.size = stored.size
+        self.open(mode)
+
+    def open(self, mode: str | None = None, *args: Any, **kwargs: Any) -> Self:
+        """Read from the beginning. In text mode, the options are those of `io.TextIOWrapper`; UTF-8 is the default."""
+        mode = mode or self.mode
+        if mode not in ("rb", "r", "rt"):
+            raise ValueError(f"{self.name!r} cannot be opened as {mode!r}, only for reading ('rb' or 'r').")
+        self.mode, reader = mode, open_file(self._stored)
+        self.file = reader if mode == "rb" else io.TextIOWrapper(reader, **{"encoding": "utf-8", **kwargs})
+        return self
 
 
 class _RawReader(io.RawIOBase):
@@ -34,7 +56,8 @@ class _RawReader(io.RawIOBase):
         if self._position >= self._file.size:
             return 0
         chunk = self._file.chunks.filter(start__lte=self._position).order_by("-start").first()
-        if chunk is None:
+        # Chunks are deleted one by one, so this can be an earlier one.
+        if chunk is None or chunk.start + len(chunk.content) <= self._position:
             raise FileNotFoundError(f"{self._file} was deleted while it was read.")
         data = memoryview(chunk.content)[self._position - chunk.start :][: len(buffer)]
         buffer[: len(data)] = data

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import nullcontext
 from datetime import datetime
 from math import inf
+from pathlib import PurePosixPath
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
@@ -17,17 +18,15 @@ from django.utils.deconstruct import deconstructible
 from django.utils.encoding import force_bytes
 
 from litefs_django.files.models import MediaFile
-from litefs_django.files.reader import CHUNK_SIZE, open_file
+from litefs_django.files.reader import CHUNK_SIZE, StoredFile
 
 
 @deconstructible
 class DatabaseStorage(Storage):
     """Store each file in chunks. `litefs_django.files.views.serve` serves them."""
 
-    def _open(self, name: str, mode: str) -> File[bytes]:
-        if mode != "rb":
-            raise ValueError(f"{name!r} cannot be opened as {mode!r}, only for reading ('rb').")
-        return File(open_file(self._find(name)), name)
+    def _open(self, name: str, mode: str) -> File[Any]:
+        return StoredFile(self._find(name), mode)
 
     def _save(self, name: str, content: File[Any]) -> str:
         database = router.db_for_write(MediaFile)
@@ -56,6 +55,13 @@ class DatabaseStorage(Storage):
 
     def exists(self, name: str) -> bool:
         return MediaFile.objects.filter(name=name).exists()
+
+    def listdir(self, path: str) -> tuple[list[str], list[str]]:
+        prefix = "".join(f"{part}/" for part in PurePosixPath(path).parts if part != "/")
+        names = map(str, MediaFile.objects.filter(name__startswith=prefix).values_list("name", flat=True))
+        # In SQLite, `startswith` ignores the case.
+        entries = {name.removeprefix(prefix).partition("/")[:2] for name in names if name.startswith(prefix)}
+        return sorted(name for name, slash in entries if slash), sorted(name for name, slash in entries if not slash)
 
     def size(self, name: str) -> int:
         return self._find(name).size

@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+import subprocess
+import sys
 from datetime import timedelta
 from io import StringIO
 from pathlib import Path
@@ -36,18 +38,29 @@ def test_import_and_export(tmp_path: Path) -> None:
     assert {name: storage.open(name).read() for name in FILES} == FILES
 
     assert run("export", str(copy)) == "Copied 3 files. 0 were there before.\n"
-    # A former export was interrupted.
-    (copy / "a.txt").write_bytes(b"longer")
+    # The file has been replaced since, by one of the same size.
+    (copy / "a.txt").write_bytes(b"z")
     assert run("export", str(copy)) == "Copied 1 files. 2 were there before.\n"
     assert {path.relative_to(copy).as_posix(): path.read_bytes() for path in copy.rglob("*") if path.is_file()} == FILES
 
 
-def test_import_of_another_file_with_the_same_name(tmp_path: Path) -> None:
+def test_import_of_another_file_with_the_same_name(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     storage.save("a.txt", ContentFile(b"old"))
-    (tmp_path / "a.txt").write_bytes(b"newer")
-    with pytest.raises(CommandError, match=r"'a\.txt' exists with another size"):
+    (tmp_path / "a.txt").write_bytes(b"new")
+    with pytest.raises(CommandError, match="1 of 1 files were not copied"):
         run("import", str(tmp_path))
+    assert capsys.readouterr().err == "Cannot copy 'a.txt': another file has this name. Delete one of the two.\n"
     assert [file.name for file in MediaFile.objects.all()] == ["a.txt"]
+    assert storage.open("a.txt").read() == b"old"
+
+
+def test_export_continues_after_an_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    for name in ("a", "a/b", "c"):
+        storage.save(name, ContentFile(b"content"))
+    with pytest.raises(CommandError, match="1 of 3 files were not copied"):
+        run("export", str(tmp_path))
+    assert capsys.readouterr().err.startswith("Cannot copy 'a/b': ")
+    assert (tmp_path / "c").read_bytes() == b"content"
 
 
 @pytest.mark.parametrize("directory", ["", "/nonexistent"])
@@ -65,3 +78,36 @@ def test_unused() -> None:
     assert run("unused") == "a.txt\nthumbnails/a.txt\n(incomplete)\n"
     assert run("unused", "--delete", "--keep", "cache/*", "--keep", "thumbnails/*") == "a.txt\n(incomplete)\n"
     assert run("unused") == "thumbnails/a.txt\n"
+
+
+THREE_DATABASES = """
+import django
+from django.conf import settings
+from django.core.management import call_command
+from django.db import connections, models
+
+aliases = "default", "archive", "empty"
+databases = {alias: {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"} for alias in aliases}
+settings.configure(DATABASES=databases, INSTALLED_APPS=["litefs_django.files"])
+django.setup()
+call_command("migrate", verbosity=0)
+from litefs_django.files.models import MediaFile
+
+class Invoice(models.Model):
+    pdf = models.FileField()
+
+    class Meta:
+        app_label = MediaFile._meta.app_label
+
+for alias in aliases:
+    MediaFile.objects.create(name=f"{alias}.pdf", created="2020-01-01T00:00Z")
+for alias in aliases[:2]:
+    with connections[alias].schema_editor() as editor:
+        editor.create_model(Invoice)
+    Invoice.objects.using(alias).create(pdf=f"{alias}.pdf")
+call_command("litefs_files", "unused")
+"""
+
+
+def test_rows_in_any_database_keep_their_files() -> None:
+    assert subprocess.check_output([sys.executable, "-c", THREE_DATABASES], text=True) == "empty.pdf\n"

@@ -3,6 +3,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from io import BytesIO
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
@@ -53,6 +54,28 @@ def test_save_open_and_delete(size: int) -> None:
 
 def test_text() -> None:
     assert storage.open(storage.save("a.txt", ContentFile("zażółć"))).read().decode() == "zażółć"
+    with storage.open("a.txt", "r") as file:
+        assert list(file) == ["zażółć"]
+
+
+def test_opened_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A visitor may choose the name of a file on the server."""
+    monkeypatch.chdir(tmp_path)
+    Path(".env").write_text("secret")
+    file = storage.open(storage.save(".env", ContentFile(b"upload")))
+    for _ in range(2):
+        with file.open():
+            assert (file.size, file.read()) == (6, b"upload")
+        assert file.closed
+
+
+def test_listdir() -> None:
+    for name in ("top", "a/1", "a/b/2", "a/b/3", "A/4", "ab/5"):
+        storage.save(name, ContentFile(b""))
+    MediaFile.objects.create()  # an upload that is not complete
+    assert storage.listdir("") == storage.listdir(".") == (["A", "a", "ab"], ["top"])
+    assert storage.listdir("a") == storage.listdir("a/") == (["b"], ["1"])
+    assert storage.listdir("missing") == ([], [])
 
 
 def test_stream_of_unknown_size() -> None:
@@ -115,11 +138,12 @@ def test_same_name_at_the_same_time() -> None:
     assert [storage.open(each).read() for each in ("a.txt", name)] == [b"first", b"second"]
 
 
-def test_deleted_while_it_is_read() -> None:
+@pytest.mark.parametrize("has_ended", [True, False])
+def test_deleted_while_it_is_read(has_ended: bool) -> None:
     storage.save("a.bin", ContentFile(bytes(2 * CHUNK_SIZE)))
     with storage.open("a.bin") as file:
         file.read(CHUNK_SIZE)
-        storage.delete("a.bin")
+        storage.delete("a.bin") if has_ended else Chunk.objects.exclude(start=0).delete()
         with pytest.raises(FileNotFoundError, match=r"a\.bin was deleted"):
             file.read(1)
 
@@ -130,7 +154,7 @@ def test_errors() -> None:
     with pytest.raises(FileNotFoundError, match=r"a\.txt"):
         storage.size("a.txt")
     with pytest.raises(ValueError, match=r"'a\.txt' cannot be opened as 'wb', only for reading"):
-        storage.open("a.txt", "wb")
+        storage.open(storage.save("a.txt", ContentFile(b"")), "wb")
     with pytest.raises(ValueError, match="must be given"):
         storage.delete("")
     with override_settings(ROOT_URLCONF="tests.urls"), pytest.raises(ImproperlyConfigured, match="Add this to url"):
@@ -138,7 +162,10 @@ def test_errors() -> None:
 
 
 def test_check_of_the_url() -> None:
-    storages = {"default": {"BACKEND": "litefs_django.files.storage.DatabaseStorage"}}
+    storages = {
+        "unused": {"BACKEND": "not_installed.Storage"},
+        "default": {"BACKEND": "litefs_django.files.storage.DatabaseStorage"},
+    }
     with override_settings(STORAGES=storages, ROOT_URLCONF="tests.files.urls"):
         assert check_url(None) == []
         with override_settings(ROOT_URLCONF="tests.urls"):

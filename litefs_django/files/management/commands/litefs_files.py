@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Sequence
 from datetime import timedelta
 from fnmatch import fnmatchcase
@@ -12,7 +13,8 @@ from django.apps import apps
 from django.conf import settings
 from django.core.files.storage import FileSystemStorage, Storage
 from django.core.management.base import BaseCommand, CommandError, CommandParser
-from django.db.models import FileField
+from django.db import connections, router
+from django.db.models import FileField, Model
 from django.utils.timezone import now
 
 from litefs_django.files.models import MediaFile
@@ -60,26 +62,25 @@ class Command(BaseCommand):
             self._copy(DatabaseStorage(), target, [str(name) for name in stored], verbosity)
 
     def _copy(self, source: Storage, target: Storage, names: Sequence[str], verbosity: int) -> None:
-        """Copy the files that the target does not have yet."""
-        copied = 0
+        """Copy the files that the target does not have yet. One that fails does not stop the others."""
+        copied = failed = 0
         try:
             with InterruptibleProgress(self.stdout, verbosity) as progress:
                 for done, name in enumerate(names):
                     progress.step("Copying", done, len(names))
-                    if target.exists(name) and target.size(name) == source.size(name):
-                        continue
-                    with source.open(name) as file:
-                        saved = target.save(name, file)
-                    if saved != name:
-                        target.delete(saved)
-                        raise CommandError(f"{name!r} exists with another size. Delete one of the two files.")
-                    copied += 1
+                    try:
+                        copied += _copy_file(source, target, name)
+                    except OSError as error:
+                        failed += 1
+                        self.stderr.write(f"Cannot copy {name!r}: {error}")
         except KeyboardInterrupt:
             raise CommandError(
                 f"Interrupted after {copied} files. Run the command again to continue.", returncode=130
             ) from None
         if verbosity > 0:
-            self.stdout.write(f"Copied {copied} files. {len(names) - copied} were there before.")
+            self.stdout.write(f"Copied {copied} files. {len(names) - copied - failed} were there before.")
+        if failed:
+            raise CommandError(f"{failed} of {len(names)} files were not copied. Fix them, and run the command again.")
 
     def _find_unused(self, delete: bool, keep: Sequence[str], verbosity: int) -> None:
         used = {
@@ -87,7 +88,8 @@ class Command(BaseCommand):
             for model in apps.get_models(include_auto_created=True)
             for field in model._meta.concrete_fields
             if isinstance(field, FileField)
-            for name in model._base_manager.values_list(field.name, flat=True).iterator()
+            for alias in _databases_with(model)
+            for name in model._base_manager.using(alias).values_list(field.name, flat=True).iterator()
         }
         for file in MediaFile.objects.filter(created__lt=now() - _MIN_AGE).order_by("pk"):
             name = file.name
@@ -97,3 +99,27 @@ class Command(BaseCommand):
                 self.stdout.write(str(file))
             if delete:
                 file.delete()
+
+
+def _copy_file(source: Storage, target: Storage, name: str) -> bool:
+    """Return False if the target already has this file, with the same content. Raise OSError."""
+    if target.exists(name) and _digest(target, name) == _digest(source, name):
+        return False
+    with source.open(name) as file:
+        saved = target.save(name, file)
+    if saved != name:
+        target.delete(saved)
+        raise FileExistsError("another file has this name. Delete one of the two.")
+    return True
+
+
+def _digest(storage: Storage, name: str) -> bytes:
+    with storage.open(name) as file:
+        return hashlib.file_digest(file, "sha256").digest()
+
+
+def _databases_with(model: type[Model]) -> set[str]:
+    """Return the aliases of the databases that may have rows of this model: `using()` can save them in any."""
+    allowed = (each for each in connections.all() if router.allow_migrate_model(each.alias, model))
+    others = {each.alias for each in allowed if model._meta.db_table in each.introspection.table_names()}
+    return {router.db_for_read(model), *others}
