@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from datetime import datetime
+from threading import get_ident
 from typing import Any
 
 import huey
@@ -24,14 +25,23 @@ _RUNNING = 253_370_764_800
 class _Cursor:
     """Django's cursor for the SQL of Huey, which marks parameters with "?"."""
 
-    def __init__(self, cursor: Any) -> None:
+    def __init__(self, cursor: Any, create_tables: Callable[[], None]) -> None:
         self._cursor = cursor
+        self._create_tables = create_tables
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._cursor, name)
 
     def execute(self, sql: str, parameters: Sequence[Any] = ()) -> None:
-        self._cursor.execute(sql.replace("?", "%s"), parameters)
+        sql = sql.replace("?", "%s")
+        try:
+            self._cursor.execute(sql, parameters)
+        except OperationalError as error:
+            if "no such table" not in str(error):
+                raise
+            # The tables are missing before the first task, and after an import has replaced the database.
+            self._create_tables()
+            self._cursor.execute(sql, parameters)
 
 
 class DatabaseStorage(SqliteStorage):
@@ -44,29 +54,23 @@ class DatabaseStorage(SqliteStorage):
 
     def __init__(self, name: str, **options: Any) -> None:
         super().__init__(name, create_tables=False, **options)
+        self._unfinished: dict[int, int] = {}  # the id in the schedule, by worker thread
 
     @contextmanager
     def db(self, commit: bool = False, close: bool = False) -> Iterator[Any]:
         """Yield a cursor, in a transaction if `commit` is true."""
         with transaction.atomic() if commit else nullcontext(), connection.cursor() as cursor:
-            yield _Cursor(cursor)
+            yield _Cursor(cursor, self.initialize_schema)
 
     def close(self) -> None:
         """Huey calls this before it forks: processes must not share a connection."""
         connection.close()
 
-    def sql(self, query: str, params: Sequence[Any] | None = None, commit: bool = False, results: bool = False) -> Any:
-        try:
-            return super().sql(query, params, commit, results)
-        except OperationalError as error:
-            if "no such table" not in str(error):
-                raise
-            # The tables are missing before the first task, and after an import has replaced the database.
-            self.initialize_schema()
-            return super().sql(query, params, commit, results)
-
     def reserve(self) -> tuple[bytes | None, int | None]:
         """Return the next task and its id in the schedule."""
+        if receipt := self._unfinished.get(get_ident()):
+            self.sql("UPDATE schedule SET timestamp = 0 WHERE id = ? AND timestamp = ?", [receipt, _RUNNING], True)
+            del self._unfinished[get_ident()]
         if not self.enqueued_items(limit=1):
             return None, None
         with self.db(commit=True) as cursor:
@@ -80,6 +84,10 @@ class DatabaseStorage(SqliteStorage):
     def ack(self, receipt: int) -> None:
         """Delete a task that has ended."""
         self.sql("DELETE FROM schedule WHERE id = ?", [receipt], commit=True)
+
+    def repeat_later(self, receipt: int) -> None:
+        """Schedule a running task again, as soon as this worker can write."""
+        self._unfinished[get_ident()] = receipt
 
     def repeat_interrupted(self) -> None:
         """Schedule the tasks that an earlier consumer has not finished, and release their locks."""
@@ -97,6 +105,15 @@ class DatabaseHuey(huey.Huey):
         if not self.immediate:  # otherwise, the consumer explains that it cannot run
             self.storage.repeat_interrupted()
         return super().create_consumer(**options)
+
+    def execute(self, task: Task, timestamp: datetime | None = None) -> Any:
+        try:
+            return super().execute(task, timestamp)
+        except OperationalError:
+            # Huey handles errors of the task itself. This one is from its own queries, such as "database is locked".
+            if not self.immediate:
+                self.storage.repeat_later(task.receipt)
+            raise
 
     def read_schedule(self, timestamp: datetime | None = None) -> list[Task]:
         """Move due tasks into the queue, all in one transaction. So the consumer gets none to move."""

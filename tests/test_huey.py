@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from django.db import connection, transaction
+from django.db import OperationalError, connection, transaction
 from huey.exceptions import ConfigurationError, TaskLockedException
 
 from litefs_django.huey import DatabaseHuey
@@ -59,6 +59,23 @@ def test_the_next_consumer_repeats_interrupted_tasks(huey: DatabaseHuey) -> None
     assert huey.scheduled_count() == 0
 
 
+def test_a_task_runs_again_if_its_result_cannot_be_saved(huey: DatabaseHuey) -> None:
+    result = huey.task()(lambda: 5)()
+    task = huey.dequeue()
+    with connection.cursor() as cursor:
+        cursor.execute("PRAGMA query_only = ON")
+        try:
+            for step in (lambda: huey.execute(task), huey.dequeue):
+                with pytest.raises(OperationalError):
+                    step()
+        finally:
+            cursor.execute("PRAGMA query_only = OFF")
+    assert huey.dequeue() is None
+    huey.read_schedule()
+    assert run_next(huey) == result() == 5
+    assert huey.scheduled_count() == 0
+
+
 def test_due_tasks_are_not_lost_if_one_cannot_be_queued(huey: DatabaseHuey, monkeypatch: pytest.MonkeyPatch) -> None:
     later = huey.task()(lambda number: number)
     for number in range(3):
@@ -80,6 +97,9 @@ def test_tables_are_created_when_they_are_needed(huey: DatabaseHuey) -> None:
     with transaction.atomic():
         huey.task()(lambda: 5)()
     assert run_next(huey) == 5
+    with connection.cursor() as cursor:
+        cursor.execute("DROP TABLE kv")
+    assert huey.lock_task("report").acquire()
 
 
 def test_consumer_in_immediate_mode() -> None:
