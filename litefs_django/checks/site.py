@@ -7,14 +7,16 @@ from __future__ import annotations
 
 import os
 import re
+import sqlite3
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 from django.conf import global_settings, settings
 from django.core.checks import CheckMessage, Warning
+from django.utils.encoding import force_bytes
 
 from litefs_django import conf
 from litefs_django._litefs.mount_table import is_mounted
@@ -37,7 +39,7 @@ def local_data_warnings() -> list[CheckMessage]:
         *session_warnings(),
         *cache_warnings(),
         *upload_warnings(),
-        *_find_files_in_settings(),
+        *_find_data_files(),
         *_find_data_directories(),
         *_find_other_directories(),
         *_find_local_servers(),
@@ -47,21 +49,44 @@ def local_data_warnings() -> list[CheckMessage]:
     ]
 
 
-def _find_files_in_settings() -> Iterator[CheckMessage]:
-    """Find SQLite files and search indexes that a setting names, for example the queue of huey.SqliteHuey."""
+def _find_data_files() -> Iterator[CheckMessage]:
+    """Find other SQLite files and search indexes, for example the queue of huey.SqliteHuey."""
     names = {Path(database.get("NAME") or "") for database in settings.DATABASES.values()}
     seen = {path.absolute() for path in names.union(_database_files())}
+    for origin, path in (*_paths_in_settings(), *_paths_beside_databases()):
+        if path.absolute() in seen or not (kind := _kind_of_data(path)):
+            continue
+        seen.add(path.absolute())
+        if kind == "SQLite database":
+            hint = "Store this data in a database of DATABASES, or in a service that all nodes use."
+        else:
+            hint = "Rebuild the index regularly on each node, or use a search service."
+        yield Warning(f"{origin}: {str(path)!r} is a {kind}, which LiteFS does not replicate.", hint=hint)
+
+
+def _paths_in_settings() -> Iterator[tuple[str, Path]]:
+    """Yield each text in the site's settings as a path, with the name of the setting."""
     for name in _own_settings():
-        # Without the scheme of a URL such as "sqlite:////srv/jobs.sqlite3".
-        for path in (Path(text.rpartition("sqlite:///")[2]) for text in _texts(getattr(settings, name)) if text):
-            if path.absolute() in seen or not (kind := _kind_of_data(path)):
-                continue
-            seen.add(path.absolute())
-            if kind == "SQLite database":
-                hint = "Store this data in a database of DATABASES, or in a service that all nodes use."
-            else:
-                hint = "Rebuild the index regularly on each node, or use a search service."
-            yield Warning(f"{name}: {str(path)!r} is a {kind}, which LiteFS does not replicate.", hint=hint)
+        for text in filter(None, _texts(getattr(settings, name))):
+            # Without the scheme of a URL such as "sqlite:////srv/jobs.sqlite3".
+            yield name, Path(text.rpartition("sqlite:///")[2])
+
+
+def _paths_beside_databases() -> Iterator[tuple[str, Path]]:
+    """Yield the entries of the databases' directories, except copies and the hidden files of tools (.coverage)."""
+    for directory in sorted({path.parent for path in _database_files()}):
+        if not _is_on_litefs(directory):
+            yield from (("Beside the database", path) for path in sorted(directory.glob("[!.]*")) if not _is_copy(path))
+
+
+def _is_copy(path: Path) -> bool:
+    """Return True if this is the database of a Django site, for example a backup."""
+    if _kind_of_data(path) == "SQLite database":
+        # With "immutable", SQLite takes no lock and creates no file.
+        with suppress(sqlite3.Error), closing(sqlite3.connect(f"{path.as_uri()}?immutable=1", uri=True)) as connection:
+            connection.execute("SELECT 1 FROM django_migrations")
+            return True
+    return False
 
 
 def _own_settings() -> list[str]:
@@ -100,7 +125,7 @@ def _find_data_directories() -> Iterator[CheckMessage]:
         with suppress(OSError):
             found = sorted(path for path in directory.iterdir() if path.is_dir() and any(path.iterdir()))
             # Other warnings are about these.
-            names = [path.name for path in found if path != Path(settings.MEDIA_ROOT) and not _kind_of_data(path)]
+            names = [path.name for path in found if path != Path(settings.MEDIA_ROOT or "") and not _kind_of_data(path)]
             if names:
                 yield Warning(
                     f"{str(directory)!r} contains a database, and also {', '.join(map(repr, names))}. LiteFS "
@@ -148,7 +173,7 @@ def _find_local_servers() -> Iterator[CheckMessage]:
         for text in _texts(value):
             address = re.sub("//.*@", "//", text).partition("?")[0]  # without the password
             match = LOCAL_SERVER.fullmatch(address)
-            if match and (match["scheme"] or match["socket"] or not isinstance(value, str)):
+            if match and (match["scheme"] or match["socket"] or isinstance(value, Mapping)):
                 found.setdefault(address, set()).add(name)
     for address, names in found.items():
         yield Warning(
@@ -159,7 +184,7 @@ def _find_local_servers() -> Iterator[CheckMessage]:
 
 def _find_secret_key() -> Iterator[CheckMessage]:
     """Find the file in which a site has stored a generated SECRET_KEY."""
-    key = settings.SECRET_KEY.encode()
+    key = force_bytes(settings.SECRET_KEY)
     for path in _project_files():
         with suppress(OSError):
             # A newline may follow.

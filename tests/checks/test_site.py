@@ -20,11 +20,11 @@ STOCK = "django.db.backends.sqlite3"
 KEY = "0123456789abcdefghijklmnopqrstuvwxyz"
 
 
-def create(path: Path) -> Path:
+def create(path: Path, table: str = "django_migrations") -> Path:
     """Create a SQLite database."""
     path.parent.mkdir(exist_ok=True)
     with closing(sqlite3.connect(path)) as connection:
-        connection.execute("CREATE TABLE t (x)")
+        connection.execute(f"CREATE TABLE {table} (x)")
     return path
 
 
@@ -75,13 +75,30 @@ def test_what_the_system_checks_know(project: Path, settings: Settings) -> None:
 
 @pytest.mark.parametrize("form", ["{}", "sqlite:///{}", "db+sqlite:///{}"])
 def test_other_sqlite_files(project: Path, settings: Settings, form: str) -> None:
-    """Only files that a setting names: a copy beside the database is not in use."""
+    """A copy beside the database is not in use."""
     create(project / "copy.sqlite3")
     settings.DATABASE_PATH = project / "db.sqlite3"
     settings.HUEY = {"queues": [{"filename": form.format(project / "tasks.sqlite3")}]}
     assert messages() == []  # it does not exist yet
     create(project / "tasks.sqlite3")
     assert messages() == [f"HUEY: '{project}/tasks.sqlite3' is a SQLite database, which LiteFS does not replicate."]
+
+
+def test_sqlite_file_that_no_setting_names(project: Path) -> None:
+    """As with HUEY = SqliteHuey(...)."""
+    create(project / ".coverage", "arc")
+    create(project / "huey.db", "task")
+    assert messages() == [
+        f"Beside the database: '{project}/huey.db' is a SQLite database, which LiteFS does not replicate."
+    ]
+
+
+def test_unusual_settings(project: Path, settings: Settings, configure: Configure) -> None:
+    settings.SECRET_KEY, settings.MEDIA_ROOT, settings.TRUSTED_HOSTS = KEY.encode(), None, ["localhost"]
+    configure({"ENABLED": False}, default={"ENGINE": STOCK, "NAME": create(project / "data" / "db.sqlite3")})
+    create(project / "data" / "backups" / "monday.sqlite3")
+    (message,) = messages()
+    assert "and also 'backups'" in message
 
 
 @pytest.mark.parametrize(("file", "kind"), [("_MAIN_12.toc", "Whoosh"), (".managed.json", "Tantivy")])
