@@ -126,8 +126,10 @@ def test_damaged_file(history: History, tmp_path: Path, damage: str) -> None:
     assert restore(tmp_path, "--at", str(error.value).split("'")[1]) == in_rollback_mode(history.states[2])
 
 
-def test_damaged_merged_file(history: History, tmp_path: Path) -> None:
-    """Other files contain the same transactions."""
+def test_damaged_merged_file(history: History, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Other files contain the same transactions. A new primary merges them, even if its machine has just started."""
+    monotonic, started = time.monotonic, time.monotonic()
+    monkeypatch.setattr(time, "monotonic", lambda: monotonic() - started)
     history.backup(BackupStore(f"file://{tmp_path}/store/my%20db.sqlite3"))
     (merged,) = (tmp_path / "store/my%20db.sqlite3" / "ltx/3").iterdir()
     merged.write_bytes(b"LTX1")

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -157,7 +158,7 @@ class DatabaseBackup:
         self._written: set[tuple[int, int]] = set()  # TXIDs of the files of level 0, for `_UPLOAD_TIME`
         self._taken_over_at = 0.0
         self._taken_over_after = 0
-        self._merged_at = dict.fromkeys(_INTERVALS, 0.0)
+        self._merged_at = dict.fromkeys(_INTERVALS, -math.inf)
         self._snapshot_time = 0.0
         self._snapshot_last = 0  # TXID
         self._time = 0  # of the last stored transaction, in ms
