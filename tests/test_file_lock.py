@@ -470,6 +470,29 @@ def test_interrupted_while_waiting(path: Path) -> None:
         assert is_free(path)
 
 
+def test_interrupted_while_the_helper_thread_starts(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The interrupt is a fake: a real signal rarely hits the moment after which the thread never runs its target."""
+    start, end = threading.Thread.start, threading.Event()
+
+    def interrupted_start(thread: threading.Thread) -> None:
+        monkeypatch.undo()
+        monkeypatch.setattr(thread, "run", lambda: end.wait(30))
+        start(thread)
+        raise Interrupt
+
+    with closing(FileLock(path)) as holder, closing(FileLock(path)) as late:
+        assert holder.acquire(0)
+        monkeypatch.setattr(threading.Thread, "start", interrupted_start)
+        with pytest.raises(Interrupt):
+            late.acquire(30)
+        assert not late.acquire(0.01)
+        holder.release()
+        assert late.acquire(10)
+    end.set()
+
+
+# Python reports a KeyError in a thread whose start was interrupted.
+@pytest.mark.filterwarnings("ignore:Exception ignored in thread started by:pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.usefixtures("interrupting")
 def test_interrupted_at_the_end_of_the_wait(path: Path) -> None:
     with closing(FileLock(path)) as late:

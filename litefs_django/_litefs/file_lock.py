@@ -165,8 +165,10 @@ class _Queue:
         try:
             with self._lock:
                 if self._thread is None or not self._thread.is_alive():
-                    self._thread = threading.Thread(target=self._serve, name="litefs-writer-lock", daemon=True)
-                    self._thread.start()
+                    thread = threading.Thread(target=self._serve, name="litefs-writer-lock", daemon=True)
+                    thread.start()
+                    # Only now: if a signal interrupts `start`, the thread can be alive without ever running `_serve`.
+                    self._thread = thread
                 self._waiters.append(waiter)
                 self._changed.notify_all()
             deadline = time.monotonic() + timeout
@@ -195,7 +197,7 @@ class _Queue:
             with self._lock:
                 self._changed.wait_for(lambda: self._waiters, timeout=IDLE_TIMEOUT)
                 if self._thread is not threading.current_thread():
-                    # Another thread replaced this one after its start was interrupted.
+                    # Its start was interrupted.
                     return
                 if not self._waiters:
                     self._thread = None
