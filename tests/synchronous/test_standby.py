@@ -179,6 +179,21 @@ def test_a_long_read_on_the_standby(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
+def test_the_standby_remains_if_a_better_one_cannot_enter(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with primary(tmp_path) as web1:
+            web1.confirm("web2", 5)
+            await web1.wait_for_record("web1", "web2")
+            web1.lags["web2"] = 10.0
+            for _ in range(25):
+                web1.confirm("web2", 5)
+                web1.confirm("web3", 4)
+                await asyncio.sleep(TTL / 10)
+                assert web1.record.nodes == ("web1", "web2")
+
+    asyncio.run(run())
+
+
 def test_a_node_that_never_has_everything_does_not_block_writes(tmp_path: Path) -> None:
     async def run() -> None:
         async with primary(tmp_path, ["web2"]) as web1:

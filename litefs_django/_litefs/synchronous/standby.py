@@ -152,13 +152,14 @@ class Standby:
 
     async def _check(self) -> None:
         """Change the record if another node has to be the standby, or none can be."""
-        name = self._choose(self._records()[0])
-        if name is not None and await self._enter(name, self._reports[name].id):
-            self._missing_since, self._is_refusing = None, False
-            return
+        candidates = self._candidates(self._records()[0])
+        for name, id in candidates:
+            if await self._enter(name, id):
+                self._missing_since, self._is_refusing = None, False
+                return
         now, records = monotonic(), self._records()
         self._missing_since = self._missing_since or now
-        if (name or self._is_expected()) and now < self._missing_since + self._member.times.ttl:
+        if (candidates or self._is_expected()) and now < self._missing_since + self._member.times.ttl:
             return
         if self._is_strict:
             self._is_refusing = True
@@ -170,11 +171,11 @@ class Standby:
         waiting = self._others - self._reports.keys()
         return any(name in waiting and hello.in_sync is not None for name, hello in self._member.peers.items())
 
-    def _choose(self, record: InSync) -> str | None:
-        """Return the node that should be the standby: the current one, or the most advanced one that is receiving.
+    def _candidates(self, record: InSync) -> list[tuple[str, str]]:
+        """Return names and `Received.id`s of the nodes that are receiving, the best standby first.
 
-        A long read there delays a failover, and LiteFS lets the primary send only 4 MB ahead. So a node without one is
-        better.
+        The best is the current one, then the most advanced one. But a long read there delays a failover, and LiteFS
+        lets the primary send only 4 MB ahead. So a node without one is better.
         """
         oldest = monotonic() - max(self._member.times.ttl, _MIN_SILENCE)
         candidates = {name for name, hello in self._member.peers.items() if hello.copies is not None}
@@ -189,7 +190,7 @@ class Standby:
             is_current = record.receivers.get(name) == report.id
             return self._lag(name) < _MAX_LAG, is_current, sum(it.txid for it in report.positions.values()), name
 
-        return max(names, key=rank, default=None)
+        return [(name, self._reports[name].id) for name in sorted(names, key=rank, reverse=True)]
 
     async def _enter(self, name: str, id: str) -> bool:
         """Make a node the standby, once it has everything that may have been acknowledged. Return True if it is."""
