@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from litefs_django._litefs.config.parse import parse_settings
+from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.mount import LiteFSMount
 from litefs_django._litefs.node_file import LeaseStatusWriter, NodeFile, NodeFileWriter, boottime_ns
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile, Role
@@ -39,6 +40,12 @@ def test_with_raft_mode_bits_alone_do_not_make_a_primary(tmp_path: Path) -> None
     assert raft.role(device) is Role.REPLICA
     assert static.role(device) is Role.PRIMARY
     writer.close()
+
+
+def test_no_last_txid_without_the_mount(tmp_path: Path) -> None:
+    """LiteFS can be unmounted right after a commit. With TXID 0, that commit would not wait for the standby."""
+    with pytest.raises(MountError, match="no longer serves"):
+        database_file(tmp_path, **RAFT).last_txid()
 
 
 @pytest.mark.parametrize("litefs", [{}, RAFT])

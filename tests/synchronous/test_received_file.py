@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import resource
 from pathlib import Path
 
 import pytest
 
 from litefs_django._litefs.ltx import find_last_txid
-from litefs_django._litefs.synchronous.received_file import NAME, ReceivedFile, ReceivedFileWriter, State
+from litefs_django._litefs.synchronous.received_file import (
+    NAME,
+    ReceivedFile,
+    ReceivedFileWriter,
+    State,
+    open_received_file,
+)
 
 
 def test_without_the_file_commits_do_not_wait(tmp_path: Path) -> None:
@@ -16,6 +23,18 @@ def test_without_the_file_commits_do_not_wait(tmp_path: Path) -> None:
     assert ReceivedFile(tmp_path).has_received("db", 1)
     (tmp_path / NAME).write_bytes(bytes(80))
     assert ReceivedFile(tmp_path).grant() == 0
+
+
+def test_an_error_does_not_turn_the_wait_off(tmp_path: Path) -> None:
+    ReceivedFileWriter(tmp_path).begin(7)
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+    try:
+        with pytest.raises(OSError, match="Too many open files"):
+            open_received_file(tmp_path, 2)
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    assert open_received_file(tmp_path, 2).grant() == 7
 
 
 def test_a_restarted_lease_process_continues_with_the_file(tmp_path: Path) -> None:

@@ -75,14 +75,17 @@ class ReceivedFileWriter:
 
 
 class ReceivedFile:
-    """Read the file. One object is enough for a process and its forks."""
+    """Read the file. One object is enough for a process and its forks.
+
+    Raise OSError if the file exists, but cannot be opened: commits may have to wait.
+    """
 
     def __init__(self, run_path: Path) -> None:
         self._words: memoryview | None = None
         try:
             with (run_path / NAME).open("rb") as file:
                 words = memoryview(mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)).cast("Q")
-        except (OSError, ValueError, TypeError):
+        except (FileNotFoundError, ValueError, TypeError):
             return  # no Raft, or an older release of litefs_run
         if words[_FORMAT] == FORMAT:
             self._words = words

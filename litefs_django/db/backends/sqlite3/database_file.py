@@ -79,7 +79,9 @@ class DatabaseFile:
         txid = find_last_txid(self.settings.data_path, self.path.name, known) if known else None
         if txid is None:
             position = self.mount.position(self.path.name)
-            txid = position.txid if position else 0
+            if position is None:
+                raise MountError(f"LiteFS no longer serves {self.path}")
+            txid = position.txid
         _last_txids[self.path] = txid
         return txid
 

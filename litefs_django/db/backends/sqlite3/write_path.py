@@ -14,6 +14,8 @@ a statement in autocommit mode. On a replica SQLite itself refuses writes, becau
 
 from __future__ import annotations
 
+import logging
+import math
 import sqlite3
 import threading
 import time
@@ -34,6 +36,8 @@ from litefs_django.db.backends.sqlite3.sql_classifier import StatementKind
 from litefs_django.exceptions import CommitOutcomeUnknown, NotPrimaryError
 from litefs_django.monitoring import metrics
 
+logger = logging.getLogger("litefs_django.db")
+
 T = TypeVar("T")
 
 # SQLite's errors when LiteFS refuses a write, fails or has stopped.
@@ -52,6 +56,8 @@ _CONFIRMED_NS = 100_000_000
 
 # Seconds between two checks if another node has received a commit. It takes about 2 ms.
 _SHORTEST_PAUSE, _LONGEST_PAUSE = 0.0003, 0.005
+# Seconds of this wait after which a warning is logged.
+_SLOW_STANDBY = 5.0
 
 _NOT_RECEIVED = "this node lost the primary role before another one had received it"
 
@@ -228,13 +234,16 @@ class LockingConnection(CancelableConnection):
         if not txid:
             return
         received, name = self._received_file, self.database_file.path.name
-        pause = _SHORTEST_PAUSE
+        pause, warn_at = _SHORTEST_PAUSE, time.monotonic() + _SLOW_STANDBY
         # In a later grant, the TXID can belong to another transaction.
         while not received.has_received(name, txid) or received.grant() != self._grant:
             if received.grant() != self._grant or not self.node_file.has_valid_lease():
                 raise self._as_unknown_outcome(_NOT_RECEIVED)
             if received.state() is State.REFUSING:
                 raise self._as_unknown_outcome("no other node has received it, and none is connected")
+            if time.monotonic() > warn_at:
+                warn_at = math.inf
+                logger.warning("A commit to %s is still waiting for the standby after %g s.", name, _SLOW_STANDBY)
             time.sleep(pause)
             pause = min(1.5 * pause, _LONGEST_PAUSE)
 
@@ -250,7 +259,10 @@ class LockingConnection(CancelableConnection):
 
     @property
     def _received_file(self) -> ReceivedFile:
-        return open_received_file(self.database_file.settings.run_path, self.generation)
+        try:
+            return open_received_file(self.database_file.settings.run_path, self.generation)
+        except OSError as error:
+            raise LiteFSUnavailable(f"Nothing was written: cannot read the state of the standby: {error}") from error
 
     # Locks and checks.
 
