@@ -113,7 +113,7 @@ def _measure(case: Case) -> dict[str, Any]:
         case.cluster(3, Path(directory), litefs(), ttl=LEASE_TTL, SYNCHRONOUS_MODE=case.is_synchronous) as cluster,
     ):
         pauses = [_round(cluster, case) for _ in range(case.rounds)]
-        summary = cluster.finish()
+        summary = cluster.finish(may_lose=True)
         lost = {write.name for write in cluster.lost}
         if case.cluster is TwoDatabases:
             wait_equal(cluster.nodes, SECOND)

@@ -241,10 +241,10 @@ class RaftCluster(CleanedUp):
         self.end(*nodes)
         self.start_nodes(nodes)
 
-    def finish(self, *, may_lose: bool = True) -> str:
+    def finish(self, *, may_lose: bool = False) -> str:
         """Wait until all nodes work and are equal, and check all writes. Returns a summary.
 
-        With `may_lose` the failures may have lost unreplicated writes.
+        With `may_lose` the failures may have lost unreplicated writes, as they can without SYNCHRONOUS_MODE.
         """
         self.is_repaired()
         for writer in self.writers.values():

@@ -14,6 +14,8 @@ from tests.cluster.raft.network import network_problem
 
 MakeCluster = Callable[..., RaftCluster]
 
+asynchronous = pytest.mark.parametrize("cluster", [{"SYNCHRONOUS_MODE": False}], indirect=True, ids=["asynchronous"])
+
 
 @pytest.fixture
 def requires_network() -> None:
@@ -42,7 +44,7 @@ def make_cluster(
 
 
 @pytest.fixture
-def cluster(make_cluster: MakeCluster) -> Iterator[RaftCluster]:
-    """A running cluster of three nodes, with a writer on each."""
-    with make_cluster() as cluster:
+def cluster(request: pytest.FixtureRequest, make_cluster: MakeCluster) -> Iterator[RaftCluster]:
+    """A running cluster of three nodes, with a writer on each. An indirect parameter contains its options."""
+    with make_cluster(**getattr(request, "param", {})) as cluster:
         yield cluster

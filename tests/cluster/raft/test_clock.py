@@ -43,12 +43,13 @@ def test_wall_clock_jumps(make_cluster: MakeCluster, tmp_path: Path, role: str, 
         cluster.wait_for_writes([primary] if role == "primary" else others, now())
         assert cluster.primary is primary
         clocks.move(node, 0)
-        print(cluster.finish(may_lose=False))
+        print(cluster.finish())
 
 
-def test_paused_machine(make_cluster: MakeCluster, tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_synchronous", [True, False], ids=["synchronous", "asynchronous"])
+def test_paused_machine(make_cluster: MakeCluster, tmp_path: Path, is_synchronous: bool) -> None:
     """The host pauses the primary's virtual machine, with its clocks, until another node has taken over."""
-    cluster = make_cluster()
+    cluster = make_cluster(SYNCHRONOUS_MODE=is_synchronous)
     clocks = Clocks(cluster.nodes, tmp_path)
     with cluster:
         old, others = cluster.primary, cluster.replicas
@@ -68,6 +69,10 @@ def test_paused_machine(make_cluster: MakeCluster, tmp_path: Path) -> None:
         cluster.is_repaired()
         # Without the confirmation, 18. One can still come before the lease process notices the closed connections.
         assert len(late) < 3
+        if is_synchronous:
+            # Only a response can be late whose write the standby had received before the pause.
+            assert not [write for write in late if write.began > resumed]
+            print(cluster.finish())
 
 
 def test_short_interruption(make_cluster: MakeCluster) -> None:
@@ -80,5 +85,5 @@ def test_short_interruption(make_cluster: MakeCluster) -> None:
         cluster.network.heal()
         cluster.wait_for_writes([primary], now())
         assert cluster.primary is primary
-        print(cluster.finish(may_lose=False))
+        print(cluster.finish())
         assert all(write.outcome is Outcome.ACKNOWLEDGED for write in cluster.writes if write.asked == primary.name)

@@ -35,4 +35,4 @@ def test_other_users_cannot_connect_to_litefs(cluster: RaftCluster) -> None:
         assert "Connection refused" in ask_litefs(node, "nobody").stderr
         assert "isPrimary" in ask_litefs(node, "daemon").stdout
     cluster.wait_for_writes(cluster.nodes, now())
-    print(cluster.finish(may_lose=False))
+    print(cluster.finish())

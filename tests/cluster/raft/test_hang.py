@@ -34,4 +34,4 @@ def test_application_hangs(cluster: RaftCluster) -> None:
     with hanging_application(cluster, primary):
         cluster.wait_for_writes(replicas, cluster.fails_now())
         assert primary.found("application not responding, making "), primary.output()
-    print(cluster.finish(may_lose=False))
+    print(cluster.finish())

@@ -9,6 +9,7 @@ import psutil
 import pytest
 
 from tests.cluster.raft.cluster import PARTS, RaftCluster
+from tests.cluster.raft.conftest import asynchronous
 from tests.cluster.raft.writers import now
 
 pytestmark = pytest.mark.cluster
@@ -31,6 +32,7 @@ def test_kill_on_the_primary(cluster: RaftCluster, part: str) -> None:
     print(cluster.finish())
 
 
+@asynchronous
 def test_no_commits_without_a_lease_process(cluster: RaftCluster) -> None:
     """They could not be replicated. The test kills each new lease process, so another node takes over."""
     primary = cluster.primary
@@ -44,7 +46,7 @@ def test_no_commits_without_a_lease_process(cluster: RaftCluster) -> None:
             for process in primary.lease_processes():
                 process.kill()
         time.sleep(0.02)
-    print(cluster.finish())
+    print(cluster.finish(may_lose=True))
     late = [write for write in cluster.lost if write.began > blocked + LOCKING]
     assert not late, late
 
@@ -60,5 +62,5 @@ def test_kill_on_a_replica(cluster: RaftCluster, part: str) -> None:
     cluster.wait_for_writes(others, failed)
     if part in ("supervisor", "all"):
         cluster.restart(replica)
-    print(cluster.finish(may_lose=False))
+    print(cluster.finish())
     assert cluster.primary is primary

@@ -42,7 +42,7 @@ def test_rolling_restart(cluster: RaftCluster) -> None:
         cluster.wait_for_writes([other for other in cluster.nodes if other is not node], since)
         cluster.restart(node)
         cluster.wait_for_writes(cluster.nodes, now())
-    print(cluster.finish(may_lose=False))
+    print(cluster.finish())
 
 
 def test_one_node_grows_to_three(make_cluster: MakeCluster) -> None:
@@ -89,7 +89,7 @@ def test_remove_the_primary(cluster: RaftCluster) -> None:
     assert removed.name not in run(other, "litefs_members", "--remove", removed.name)
     # The removed node still replicates and forwards writes. Both members are needed for a majority now.
     cluster.wait_for_writes(cluster.nodes, now())
-    print(cluster.finish(may_lose=False))
+    print(cluster.finish())
     # A node that was down during the change still has the old list, and asks the others.
     other.stop()
     RaftFile(other.data / RAFT_DIRECTORY).update(member_list=MemberList(names=tuple(nodes), term=1))

@@ -10,6 +10,7 @@ import pytest
 
 from litefs_django._litefs.node_file import name_digest
 from tests.cluster.raft.cluster import RaftCluster
+from tests.cluster.raft.conftest import asynchronous
 from tests.cluster.raft.visitors import Browser, Visit
 from tests.cluster.raft.writers import Outcome, now
 from tests.cluster.run.nodes import DATABASE
@@ -25,15 +26,21 @@ def wait(cluster: RaftCluster) -> None:
     time.sleep(LENGTH * cluster.ttl)
 
 
-def test_isolated_primary(cluster: RaftCluster) -> None:
-    """Another node takes over. Only writes that the old primary acknowledged before its lease expired are lost."""
+@pytest.mark.parametrize(
+    ("cluster", "may_lose"),
+    [({}, False), pytest.param({"SYNCHRONOUS_MODE": False}, True, marks=pytest.mark.raft)],
+    indirect=["cluster"],
+    ids=["synchronous", "asynchronous"],
+)
+def test_isolated_primary(cluster: RaftCluster, may_lose: bool) -> None:
+    """Another node takes over. Without SYNCHRONOUS_MODE, writes are lost until the lease has expired."""
     primary, replicas = cluster.primary, cluster.replicas
     failed = cluster.fails_now()
     cluster.network.isolate(cluster.host(primary))
     cluster.wait_for_writes(replicas, failed)
     wait(cluster)
     cluster.network.heal()
-    print(cluster.finish())
+    print(cluster.finish(may_lose=may_lose))
 
 
 # LiteFS cannot replace the database then.
@@ -48,6 +55,7 @@ time.sleep(1000)
 
 
 @pytest.mark.raft
+@asynchronous
 def test_former_primary_with_another_history(cluster: RaftCluster) -> None:
     """It has as many transactions as the new primary, but not the browser's write, so it forwards the request."""
     primary, (replica, _) = cluster.primary, cluster.replicas

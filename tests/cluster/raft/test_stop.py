@@ -43,5 +43,5 @@ def test_stop_on_a_replica(cluster: RaftCluster, part: str) -> None:
     with cluster.stopped(replica, part):
         time.sleep(5 * cluster.ttl)
         cluster.wait_for_writes(others, failed)
-    print(cluster.finish(may_lose=False))
+    print(cluster.finish())
     assert cluster.primary is primary

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import sqlite3
 import subprocess
 import sys
 import time
+from contextlib import closing
+from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.peers.control import ask
-from tests.cluster.raft.cluster import RaftCluster
+from tests.cluster.raft.cluster import RaftCluster, query
+from tests.cluster.raft.test_large import WRITE
+from tests.cluster.raft.test_members import run
+from tests.cluster.raft.writers import now
 from tests.cluster.run.nodes import SupervisedNode
 from tests.machine import wait_until
 
@@ -30,12 +35,9 @@ with transaction.atomic():
 
 def standby(cluster: RaftCluster) -> SupervisedNode:
     """Return the node that receives each write."""
-
-    def find() -> str:
-        record = ask(cluster.primary.run_path, "status", timeout=30)["lease"]["in_sync"]
-        return next(iter(record["receivers"]), "")
-
-    return cluster.node(wait_until(find, "there is a standby", context=cluster.output))
+    return cluster.node(
+        wait_until(lambda: cluster.primary.standby_name(), "there is a standby", context=cluster.output)
+    )
 
 
 def test_the_primary_and_then_its_successor_fail(cluster: RaftCluster) -> None:
@@ -49,7 +51,7 @@ def test_the_primary_and_then_its_successor_fail(cluster: RaftCluster) -> None:
         assert cluster.primary is expected
         cluster.restart(primary)
         cluster.is_repaired()
-    print(cluster.finish(may_lose=False))
+    print(cluster.finish())
 
 
 @pytest.mark.raft
@@ -68,12 +70,12 @@ def test_the_standby_reads_while_the_primary_fails(cluster: RaftCluster) -> None
     output, _ = reading.communicate(timeout=60)
     assert "ReadCanceled" in output
     cluster.restart(primary)
-    print(cluster.finish(may_lose=False))
+    print(cluster.finish())
 
 
 @pytest.mark.raft
 def test_the_standby_fails(cluster: RaftCluster) -> None:
-    """Another replica takes its place; without one, the primary continues alone."""
+    """Another replica takes its place."""
     primary, first = cluster.primary, standby(cluster)
     (second,) = (node for node in cluster.nodes if node not in (primary, first))
     failed = cluster.fails_now()
@@ -84,4 +86,50 @@ def test_the_standby_fails(cluster: RaftCluster) -> None:
     cluster.wait_for_writes([primary], cluster.fails_now())
     assert standby(cluster) is second
     cluster.restart(first)
-    print(cluster.finish(may_lose=False))
+    print(cluster.finish())
+
+
+@pytest.mark.raft
+def test_the_primary_and_the_standby_fail(cluster: RaftCluster) -> None:
+    """A restarted standby does not know what it has confirmed, so writes continue only when the primary is back."""
+    primary, second = cluster.primary, standby(cluster)
+    cluster.fails_now()
+    cluster.kill(primary, "all")
+    cluster.kill(second, "all")
+    cluster.restart(second)
+    second.wait_for_line(f"may lack the last transactions that {primary.name} has written. Start {primary.name}.")
+    assert cluster.mounted_primary() is None
+    cluster.restart(primary)
+    print(cluster.finish())
+
+
+def assert_survives(cluster: RaftCluster, primary: SupervisedNode, megabytes: int) -> None:
+    """Let the primary lose power. The next one must have the table that it has just written."""
+    cluster.network.isolate(cluster.host(primary))
+    cluster.kill(primary, "all")
+    cluster.wait_for_writes([node for node in cluster.nodes if node is not primary], now())
+    assert query(cluster.primary, "SELECT count(*) FROM large") == [[megabytes]]
+
+
+@pytest.mark.raft
+def test_a_slow_network(cluster: RaftCluster) -> None:
+    """A commit waits for as long as the standby receives it."""
+    primary = cluster.primary
+    standby(cluster)
+    limit = "tc qdisc add dev node root tbf rate 16mbit burst 32k latency 50ms"
+    subprocess.run([*primary.prefix, *limit.split()], check=True)
+    assert "is still waiting for the standby" in run(primary, "shell", "-c", WRITE.format(15))
+    assert_survives(cluster, primary, 15)
+
+
+@pytest.mark.raft
+def test_an_import_of_100_mb(cluster: RaftCluster, tmp_path: Path) -> None:
+    primary, file = cluster.primary, tmp_path / "large.sqlite3"
+    standby(cluster)
+    run(primary, "litefs_export", "default", str(file))
+    with closing(sqlite3.connect(file)) as connection, connection:
+        connection.execute("CREATE TABLE large (content)")
+        connection.executemany("INSERT INTO large VALUES (randomblob(?))", [[1_000_000]] * 100)
+    run(primary, "litefs_import", "default", str(file), "--noinput")
+    file.unlink()
+    assert_survives(cluster, primary, 100)

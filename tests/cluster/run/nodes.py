@@ -21,6 +21,7 @@ import psutil
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.mount import LiteFSMount
 from litefs_django._litefs.node_file import NodeFile, is_litefs_up
+from litefs_django._litefs.peers.control import ask
 from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
 from tests.cluster.run.applications import IDLE, python
 from tests.machine import SECRET, free_ports, mount_points, wait_until
@@ -161,7 +162,15 @@ class SupervisedNode:
     def has_standby(self) -> bool:
         """Return True if another node receives each write of this primary, or need not (without SYNCHRONOUS_MODE)."""
         received = ReceivedFile(self.run_path)
-        return not received.grant() or received.state() is State.WAITING
+        if not received.grant():
+            return True
+        # Commits also wait while the first standby is being chosen.
+        return received.state() is State.WAITING and bool(self.standby_name())
+
+    def standby_name(self) -> str:
+        """Return the name of the standby in this node's record; "" if there is none."""
+        lease = ask(self.run_path, "status", timeout=30).get("lease") or {}
+        return next(iter((lease.get("in_sync") or {}).get("receivers", ())), "")
 
     def children(self) -> list[psutil.Process]:
         """Return the supervisor's running descendants."""

@@ -18,10 +18,10 @@ pytestmark = pytest.mark.cluster
 
 
 @pytest.fixture
-def nodes(tmp_path: Path, litefs_binary: Path) -> Iterator[list[SupervisedNode]]:
-    """Two nodes with data, and a witness."""
+def nodes(request: pytest.FixtureRequest, tmp_path: Path, litefs_binary: Path) -> Iterator[list[SupervisedNode]]:
+    """Two nodes with data, and a witness. An indirect parameter is SYNCHRONOUS_MODE."""
     with ExitStack() as stack:
-        found = raft_nodes(3, tmp_path, litefs_binary, witnesses=1, SYNCHRONOUS_MODE=True)
+        found = raft_nodes(3, tmp_path, litefs_binary, witnesses=1, SYNCHRONOUS_MODE=getattr(request, "param", True))
         *data, witness = [stack.enter_context(node) for node in found]
         for node in data:
             node.start("--migrate")
