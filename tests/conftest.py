@@ -55,6 +55,7 @@ def nothing_left_behind(tmp_path_factory: pytest.TempPathFactory) -> Iterator[No
     os.environ[SESSION_VARIABLE] = uuid.uuid4().hex
     # Under nohup it is ignored, and so it would be by all that the tests start.
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # the same in a script's background job
     directory = tmp_path_factory.getbasetemp()
     yield
     left = [path for path in mount_points() if Path(path).is_relative_to(directory)]

@@ -9,7 +9,9 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterable
+from contextlib import ExitStack
 from pathlib import Path
+from typing import BinaryIO
 
 from tests.cluster.raft.switch import CLONE_NEWNET, address
 from tests.machine import CleanedUp
@@ -27,6 +29,11 @@ def network_problem() -> str | None:
     return f"{', '.join(missing)} is missing" if missing else None
 
 
+def _enter(namespace: BinaryIO) -> None:
+    if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), CLONE_NEWNET):
+        raise OSError(ctypes.get_errno(), "setns")
+
+
 class Network(CleanedUp):
     """`count` hosts, numbered from 1, all connected at first."""
 
@@ -34,8 +41,12 @@ class Network(CleanedUp):
         self.hosts = range(1, count + 1)
         self._switch: subprocess.Popen[str] | None = None
         self._namespaces: list[str] = []
+        self._exit_stack = ExitStack()
 
     def start(self) -> None:
+        # This thread may enter a host, and later tests need the machine's own network.
+        own = Path("/proc/thread-self/ns/net")
+        self._exit_stack.callback(_enter, self._exit_stack.enter_context(own.open("rb")))
         self._switch = subprocess.Popen(
             [sys.executable, "-m", "tests.cluster.raft.switch", str(len(self.hosts))],
             cwd=ROOT,
@@ -51,6 +62,7 @@ class Network(CleanedUp):
     def clean_up(self) -> None:
         if self._switch is not None:
             self._switch.communicate()
+        self._exit_stack.close()
 
     def address(self, host: int) -> str:
         return address(host)
@@ -61,12 +73,8 @@ class Network(CleanedUp):
 
     def enter(self, host: int) -> None:
         """Move this thread to the host: affects its new sockets."""
-        namespace = os.open(self._namespaces[host - 1], os.O_RDONLY)
-        try:
-            if ctypes.CDLL(None, use_errno=True).setns(namespace, CLONE_NEWNET):
-                raise OSError(ctypes.get_errno(), "setns")
-        finally:
-            os.close(namespace)
+        with Path(self._namespaces[host - 1]).open("rb") as namespace:
+            _enter(namespace)
 
     def heal(self) -> None:
         self.fail()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import subprocess
 import sys
 import time
@@ -11,6 +12,7 @@ import pytest
 from litefs_django._litefs.node_file import name_digest
 from tests.cluster.raft.cluster import RaftCluster
 from tests.cluster.raft.conftest import asynchronous
+from tests.cluster.raft.network import Network
 from tests.cluster.raft.visitors import Browser, Visit
 from tests.cluster.raft.writers import Outcome, now
 from tests.cluster.run.nodes import DATABASE
@@ -24,6 +26,15 @@ LENGTH = 4  # of a fault, in TTLs
 def wait(cluster: RaftCluster) -> None:
     """Let the fault last."""
     time.sleep(LENGTH * cluster.ttl)
+
+
+@pytest.mark.usefixtures("requires_network")
+def test_the_thread_returns_from_a_host() -> None:
+    own = socket.if_nameindex()
+    with Network(1) as network:
+        network.enter(1)
+        assert socket.if_nameindex() != own
+    assert socket.if_nameindex() == own
 
 
 @pytest.mark.parametrize(
