@@ -20,6 +20,8 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+import psutil
+
 from litefs_django._litefs.peers.control import ask
 from tests.cluster.connections import create_tables
 from tests.cluster.consul import consul
@@ -53,12 +55,33 @@ def stop(primary: SupervisedNode, others: Sequence[SupervisedNode]) -> None:
     assert primary.stop() == 0, primary.output()
 
 
+def lose_standby(primary: SupervisedNode, others: Sequence[SupervisedNode]) -> None:
+    _standby(primary, others).kill_all()
+
+
+def pause_standby(primary: SupervisedNode, others: Sequence[SupervisedNode]) -> None:
+    """Its connections stay open, as after a power failure."""
+    standby = _standby(primary, others)
+    processes = [psutil.Process(standby.pid), *standby.children()]
+    for process in processes:
+        process.suspend()
+    primary.wait_for(lambda: primary.standby_name() != standby.name, "the standby is replaced")
+    for process in reversed(processes):
+        process.resume()
+
+
+def _standby(primary: SupervisedNode, others: Sequence[SupervisedNode]) -> SupervisedNode:
+    return {node.name: node for node in others}[primary.standby_name()]
+
+
 # Targets of p50, p95 and the slowest, in seconds.
 EVENTS: list[tuple[str, Event, dict[str, float]]] = [
     ("kill -9 of LiteFS", kill_litefs, {"p50": 0.5, "p95": 1.0, "max": 3.0}),
     ("whole node lost", lose_node, {"p50": 3.0, "p95": 5.0}),
     ("planned change", change, {"p95": 0.3}),
     ("clean stop", stop, {"p95": 0.3}),
+    ("standby killed", lose_standby, {}),
+    ("standby paused", pause_standby, {}),
 ]
 
 
@@ -74,7 +97,7 @@ def run() -> list[dict[str, Any]]:
             (ASYNCHRONOUS, partial(_raft_nodes, SYNCHRONOUS_MODE=False), ROUNDS),
             (CONSUL, _consul_nodes, CONSUL_ROUNDS),
         )
-        if rounds
+        if rounds and (side == RAFT or event not in (lose_standby, pause_standby))
     ]
 
 
@@ -136,8 +159,9 @@ def _round(nodes: Sequence[SupervisedNode], writers: Writers, event: Event) -> f
     event(primary, [node for node in nodes if node is not primary])
     writers.wait_for_more(20)
     pause = writers.longest_pause(begin, time.monotonic())
-    if primary.process is not None and primary.process.poll() is not None:
-        primary.start_and_wait()
+    for node in nodes:
+        if node.process is not None and node.process.poll() is not None:
+            node.start_and_wait()
     return pause
 
 
@@ -149,6 +173,7 @@ def _wait_settled(nodes: Sequence[SupervisedNode]) -> None:
         return (
             len(primaries) == 1
             and primaries[0].has_standby()
+            and all(node.litefs["LEADER_ELECTION"] != "raft" or node.node_file.is_voting() for node in nodes)
             and all(node is primaries[0] or node.follows(primaries[0]) for node in nodes)
         )
 
