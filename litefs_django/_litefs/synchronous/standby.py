@@ -162,6 +162,8 @@ class Standby:
         if (candidates or self._is_expected()) and now < self._missing_since + self._member.times.ttl:
             return
         if self._is_strict:
+            if not self._is_refusing:
+                logger.warning("No other node receives writes. Until one does, this node refuses them.")
             self._is_refusing = True
         elif any(record.nodes != (self._member.name,) or not record.alone_since for record in records):
             await self._replace({})

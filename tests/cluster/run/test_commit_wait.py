@@ -72,6 +72,7 @@ def test_strict(nodes: list[SupervisedNode]) -> None:
                 write()
             with pytest.raises(OperationalError, match="Nothing was written"):
                 groups.create(name="refused")
+            primary.wait_for_line("this node refuses them")
         primary.wait_for(primary.has_standby, "the standby is back")
         groups.create(name="acknowledged")
         assert {group.name for group in groups} == {"unknown", "acknowledged"}
