@@ -74,7 +74,7 @@ class TestLease:
             "hostname": "web2",
             "advertise-url": "http://127.0.0.1:1",
             "candidate": True,
-            "reconnect-delay": "100ms",
+            "reconnect-delay": "10ms",
             "consul": {"url": "http://", "key": "litefs", "ttl": "2.5s"},
         }
 

@@ -21,7 +21,7 @@ from litefs_django._litefs.election import candidacy
 from litefs_django._litefs.election import lease as lease_module
 from litefs_django._litefs.election.candidacy import Candidacy
 from litefs_django._litefs.election.consul_api import ConsulApi
-from litefs_django._litefs.election.consul_protocol import ReadLease
+from litefs_django._litefs.election.consul_protocol import ReadClusterId, ReadLease
 from litefs_django._litefs.election.lease import LeaseService, Outcome
 from litefs_django._litefs.positions import Position, Txids
 from litefs_django._litefs.raft import proposals
@@ -563,6 +563,22 @@ def test_address_of_the_primary_is_a_port_of_the_relay() -> None:
             "hostname": "web2",
             "advertise-url": "http://127.1.2.3:4321",
         }
+
+    play(scenario)
+
+
+def test_only_the_first_attempts_of_litefs_are_fast() -> None:
+    async def scenario(lease: LeaseService, member: FakeMember) -> None:
+        async def delay() -> float:
+            asked = now()
+            await member.api._answer(ReadClusterId())
+            return round(now() - asked, 3)
+
+        for _ in range(2):
+            await asyncio.sleep(60)
+            assert [await delay() for _ in range(8)] == [0.0] * 5 + [0.1] * 3
+        assert await lease.acquire("s1", "") is DONE
+        assert [await delay() for _ in range(8)] == [0.0] * 8
 
     play(scenario)
 

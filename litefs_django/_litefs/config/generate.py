@@ -77,7 +77,8 @@ class ConfigGenerator:
         if self._is_raft:
             ttl = format_duration(self.settings.lease_ttl)
             consul_api = {"url": LEASE_URL, "key": LEASE_KEY, "ttl": ttl}
-            return _consul_lease(cluster.this_name, _NOWHERE, consul_api)
+            # The lease process slows down further attempts (election/consul_api.py).
+            return _consul_lease(cluster.this_name, _NOWHERE, consul_api) | {"reconnect-delay": "10ms"}
         if consul is not None:
             return _consul_lease(
                 cluster.this_name,

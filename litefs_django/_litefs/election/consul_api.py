@@ -15,6 +15,7 @@ There are more requests, for this node's supervisor:
 
 from __future__ import annotations
 
+import asyncio
 import json
 import uuid
 from collections.abc import Mapping
@@ -29,6 +30,10 @@ from litefs_django._litefs.election.lease import LeaseService, Outcome
 from litefs_django._litefs.raft import member_change
 from litefs_django._litefs.raft.member import RaftMember
 from litefs_django._litefs.raft.state import HeldLease
+from litefs_django._litefs.raft.timing import RETRY
+
+# Attempts of LiteFS to find a primary that are answered at once. A change of primary needs up to four.
+_FAST_ATTEMPTS = 5
 
 
 class ConsulApi:
@@ -48,6 +53,7 @@ class ConsulApi:
         self._lease = lease
         self._key = key
         self._relays = relays
+        self._next_attempt = 0.0
         self.application = web.Application(client_max_size=64 << 10)
         self.application.router.add_route("*", "/{path:.*}", self._handle)
 
@@ -74,6 +80,7 @@ class ConsulApi:
                 lease = self._member.state.lease
                 return _found(consul.entry(self._key, self._as_seen_here(lease), lease.session) if lease else None)
             case consul.ReadClusterId():
+                await self._limit_attempts()
                 cluster_id = self._lease.read_cluster_id()
                 return _found(consul.entry(f"{self._key}/clusterid", cluster_id) if cluster_id else None)
             case consul.WriteClusterId(cluster_id):
@@ -89,6 +96,13 @@ class ConsulApi:
                 return _found(None) if outcome is Outcome.REFUSED else _flag(outcome)
             case consul.EndSession(session):
                 return _flag(await self._lease.release(session))
+
+    async def _limit_attempts(self) -> None:
+        """After the first attempts, allow one per RETRY: LiteFS logs each. Each begins by reading the cluster id."""
+        if self._lease.local_lease is None:  # a new primary reads it, too (store.go, monitorLeaseAsPrimary)
+            now = asyncio.get_running_loop().time()
+            self._next_attempt = max(self._next_attempt, now - _FAST_ATTEMPTS * RETRY) + RETRY
+            await asyncio.sleep(self._next_attempt - now)
 
     def _as_seen_here(self, lease: HeldLease) -> str:
         """Return the holder's value of the key, with this node's relay as its address."""
