@@ -30,6 +30,7 @@ OTHER_MESSAGES = {
     "lease expired",
     "lease not renewed in time, blocking commits",
     "lease process not responding, blocking commits",
+    "state change recovery error ... invalid argument",
     "waiting for a primary (...)",
     "waiting for the first synchronisation with ...",
     "Using Consul to determine primary",

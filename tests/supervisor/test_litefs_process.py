@@ -1,4 +1,4 @@
-"""A LiteFS that SIGKILL does not end. It happened once on a busy machine, and cannot be caused on purpose."""
+"""Faults of LiteFS that were seen on busy machines, and cannot be caused on purpose."""
 
 from __future__ import annotations
 
@@ -40,3 +40,22 @@ def test_aborts_the_mount(monkeypatch: pytest.MonkeyPatch, logged: list[str]) ->
         litefs.ensure_running()
     assert started == [("umount", "--force", "--lazy", "--", "/litefs")]
     assert len(logged) == 1
+
+
+@pytest.mark.parametrize(
+    ("error", "is_stopping", "is_killed"),
+    [
+        (b"update shm: invalid argument", True, False),
+        (b"write db page 57: invalidate db page: invalid argument", True, False),
+        (b"update shm: invalid argument", False, True),
+        (b"write db page 57: no space left on device", True, True),
+    ],
+)
+def test_recovery_error(
+    monkeypatch: pytest.MonkeyPatch, logged: list[str], error: bytes, is_stopping: bool, is_killed: bool
+) -> None:
+    unused: Any = None
+    litefs = LiteFSProcess(unused, unused, unused, unused, unused, unused)
+    monkeypatch.setattr(litefs, "_litefs", SimpleNamespace(is_stopping=is_stopping))
+    litefs._check_line(b'state change recovery error (replica): db "db.sqlite3": checkpoint: ' + error)
+    assert litefs._was_killed is bool(logged) is is_killed

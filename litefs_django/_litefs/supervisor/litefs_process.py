@@ -27,6 +27,7 @@ _UNMOUNT_INTERVAL = 1.0  # seconds between two attempts
 # LiteFS logs these errors and continues (store.go, monitorLease), or exits each time it starts (db.go, ApplyLTXNoLock).
 _NOT_RECOVERED = b"state change recovery error"
 _STOPS = b"store closed"
+_UNMOUNTED = b"invalid argument"
 _FAILED_COMMIT = b"panic in handler"
 _DAMAGED = b"does not match LTX post-apply checksum"
 
@@ -155,7 +156,10 @@ class LiteFSProcess:
 
     def _check_line(self, line: bytes) -> None:
         """React to an error that LiteFS has logged. Called in the thread of the output."""
-        if _NOT_RECOVERED in line and _STOPS not in line:
+        litefs = self._litefs
+        # A LiteFS that stops unmounts first. Then it cannot clear the kernel's cache, and recovers at its next start.
+        is_stopping = _STOPS in line or (_UNMOUNTED in line and (litefs is None or litefs.is_stopping))
+        if _NOT_RECOVERED in line and not is_stopping:
             # The disk is full, and the last transactions are still in the WAL. LiteFS continues without them: the next
             # transactions would damage the database file. After a restart, LiteFS first writes the WAL into it.
             logger.error("LiteFS could not write its last transactions into the database file, restarting it")
