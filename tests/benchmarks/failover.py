@@ -10,6 +10,7 @@ each event happens.
 
 from __future__ import annotations
 
+import math
 import os
 import tempfile
 import time
@@ -33,9 +34,12 @@ from tests.machine import fuse_problem, litefs
 
 ROUNDS = int(os.environ.get("LITEFS_BENCH_ROUNDS", "100"))
 CONSUL_ROUNDS = int(os.environ.get("LITEFS_BENCH_CONSUL_ROUNDS", "3"))
+TURN = 5  # rounds
 WRITERS = 3
+COUNTED = ("acknowledged", "unknown", "missing")
 RAFT, ASYNCHRONOUS, CONSUL = "Raft", "Raft, SYNCHRONOUS_MODE off", "Consul 1.8.7"
 
+Side = tuple[str, Callable[[Path], Any], int]  # its name, its nodes, and the number of rounds
 Event = Callable[[SupervisedNode, Sequence[SupervisedNode]], None]
 
 
@@ -89,28 +93,50 @@ def run() -> list[dict[str, Any]]:
     """One line for each event and side."""
     if problem := fuse_problem():
         raise SystemExit(problem)
-    return [
-        {"event": name, "side": side, **_measure(nodes_of, event, rounds), "targets": {} if side == CONSUL else targets}
-        for name, event, targets in EVENTS
-        for side, nodes_of, rounds in (
-            (RAFT, _raft_nodes, ROUNDS),
-            (ASYNCHRONOUS, partial(_raft_nodes, SYNCHRONOUS_MODE=False), ROUNDS),
-            (CONSUL, _consul_nodes, CONSUL_ROUNDS),
-        )
-        if rounds and (side == RAFT or event not in (lose_standby, pause_standby))
-    ]
+    figures = []
+    for name, event, targets in EVENTS:
+        sides: list[Side] = [(RAFT, _raft_nodes, ROUNDS)]
+        if event not in (lose_standby, pause_standby):
+            sides += [
+                (ASYNCHRONOUS, partial(_raft_nodes, SYNCHRONOUS_MODE=False), ROUNDS),
+                (CONSUL, _consul_nodes, CONSUL_ROUNDS),
+            ]
+        for side, turns in _take_turns(sides, event).items():
+            figures.append({"event": name, "side": side, **_total(turns), "targets": {} if side == CONSUL else targets})
+    return figures
+
+
+def _take_turns(sides: Sequence[Side], event: Event) -> dict[str, list[dict[str, Any]]]:
+    """Measure a few rounds of each side in turn, because the speed of a shared machine changes within minutes."""
+    turns: dict[str, list[dict[str, Any]]] = {}
+    for done in range(0, max(rounds for _, _, rounds in sides), TURN):
+        for side, nodes_of, rounds in sides:
+            if done < rounds:
+                turns.setdefault(side, []).append(_measure(nodes_of, event, min(TURN, rounds - done)))
+    return turns
+
+
+def _total(turns: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    pauses = sorted(pause for turn in turns for pause in turn["pauses"])
+    return {
+        "rounds": len(pauses),
+        "p50": median(pauses),
+        "p95": pauses[math.ceil(len(pauses) * 95 / 100) - 1],
+        "max": pauses[-1],
+        "one_waits": max(turn["one_waits"] for turn in turns),
+        **{key: sum(turn[key] for turn in turns) for key in COUNTED},
+    }
 
 
 def table(figures: list[dict[str, Any]]) -> list[list[str]]:
     """The head and one line for each event and side, a target in brackets."""
-    counted = ("acknowledged", "unknown", "missing")
-    lines = [["event", "elected by", "rounds", "p50 s", "p95 s", "max s", "one waits s", *counted]]
+    lines = [["event", "elected by", "rounds", "p50 s", "p95 s", "max s", "one waits s", *COUNTED]]
     for row in figures:
         seconds = (
             f"{row[key]:.3f}" + (f" ({row['targets'][key]:g})" if key in row["targets"] else "")
             for key in ("p50", "p95", "max")
         )
-        counts = (str(row[key]) for key in counted)
+        counts = (str(row[key]) for key in COUNTED)
         lines.append([row["event"], row["side"], str(row["rounds"]), *seconds, f"{row['one_waits']:.3f}", *counts])
     return lines
 
@@ -141,14 +167,7 @@ def _measure(nodes_of: Callable[[Path], Any], event: Event, rounds: int) -> dict
             pauses = [_round(nodes, writers, event) for _ in range(rounds)]
             writers.wait_until_all_write()
         wait_equal(nodes)
-        return {
-            "rounds": rounds,
-            "p50": median(pauses),
-            "p95": sorted(pauses)[max(0, -(-rounds * 95 // 100) - 1)],
-            "max": max(pauses),
-            "one_waits": writers.longest_wait(),
-            **_counts(nodes, writers),
-        }
+        return {"pauses": pauses, "one_waits": writers.longest_wait(), **_counts(nodes, writers)}
 
 
 def _round(nodes: Sequence[SupervisedNode], writers: Writers, event: Event) -> float:
