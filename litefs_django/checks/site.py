@@ -27,7 +27,7 @@ SYSTEM_CRONTABS = Path("/etc/crontab"), Path("/etc/cron.d")
 
 # The address of a Redis, Memcached or RabbitMQ server on this machine. In a dictionary, it may have no scheme.
 LOCAL_SERVER = re.compile(
-    r"(?P<scheme>(rediss?|valkeys?|(py)?amqps?)://)?(localhost|127\.0\.0\.1|\[::1\])(:\d+)?(/.*)?"
+    r"(?P<scheme>(rediss?|valkeys?|(py)?amqps?)://)?(localhost|127(\.\d+){3}|\[::1\])(:\d+)?(/.*)?"
     r"|(?P<socket>(unix|redis\+socket):.+)"
 )
 
@@ -58,9 +58,12 @@ def _find_data_files() -> Iterator[CheckMessage]:
             continue
         seen.add(path.absolute())
         if kind == "SQLite database":
-            hint = "Store this data in a database of DATABASES, or in a service that all nodes use."
+            hint = (
+                "Store this data in a database of DATABASES (for Huey: litefs_django.huey.DatabaseHuey), or in a "
+                "service that all nodes use."
+            )
         else:
-            hint = "Rebuild the index regularly on each node, or use a search service."
+            hint = "Put the index on a shared disk, rebuild it regularly on each node, or use a search service."
         yield Warning(f"{origin}: {str(path)!r} is a {kind}, which LiteFS does not replicate.", hint=hint)
 
 
@@ -123,14 +126,15 @@ def _find_data_directories() -> Iterator[CheckMessage]:
     """Find directories beside a database, for example on the volume of a container. The site may write them by path."""
     for directory in _data_directories():
         with suppress(OSError):
-            found = sorted(path for path in directory.iterdir() if path.is_dir() and any(path.iterdir()))
+            found = sorted(path for path in directory.iterdir() if path.is_dir())
             # Other warnings are about these.
             names = [path.name for path in found if path != Path(settings.MEDIA_ROOT or "") and not _kind_of_data(path)]
             if names:
                 yield Warning(
                     f"{str(directory)!r} contains a database, and also {', '.join(map(repr, names))}. LiteFS "
                     "replicates only the database.",
-                    hint="If the site needs these files, move them to a directory or a storage that all nodes share.",
+                    hint="If the site writes files there, move them to a disk or a storage that all nodes share, or "
+                    "copy them to all nodes with lsyncd.",
                 )
 
 
@@ -145,6 +149,7 @@ def _find_other_directories() -> Iterator[CheckMessage]:
     static = [Path(settings.STATIC_ROOT)] if settings.STATIC_ROOT else []
     known = {*_data_directories(), *static}
     base = _base_directory()
+    general = base, *base.parents, Path(os.path.expanduser("~"))
     found = []
     for name in _own_settings():
         value = getattr(settings, name)
@@ -152,7 +157,7 @@ def _find_other_directories() -> Iterator[CheckMessage]:
             continue
         path = Path(value)
         with suppress(OSError, ValueError):  # not a path
-            is_other = path in (base, *base.parents) or any(path.glob("*.py")) or _kind_of_data(path)
+            is_other = path in general or any(path.glob("*.py")) or _kind_of_data(path)
             if path.is_dir() and not is_other and known.isdisjoint([path, *path.parents]):
                 found.append(f"{name} ({path})")
     if found:

@@ -126,7 +126,7 @@ def test_directories_beside_the_database(project: Path, settings: Settings, conf
     settings.MEDIA_ROOT = str(project / "data" / "media")
     assert messages() == []
     configure({"ENABLED": False}, default={"ENGINE": STOCK, "NAME": str(create(project / "data" / "db.sqlite3"))})
-    finding = f"'{project}/data' contains a database, and also 'assets'. LiteFS replicates only the database."
+    finding = f"'{project}/data' contains a database, and also 'assets', 'empty'. LiteFS replicates only the database."
     assert messages() == [finding]
     configure(TWO_NODES, default=OURS)
     assert finding in messages()
@@ -140,6 +140,7 @@ def test_directories_of_own_settings(project: Path, settings: Settings) -> None:
     settings.STATIC_ROOT = project.parent / "static"
     settings.WHITENOISE_ROOT = str(project.parent / "static" / "root")
     settings.APP_DIR = project.parent / "app"
+    settings.GNUPG_HOME = Path.home()
     settings.ROOT = project.parent
     settings.LOCALE_PATHS = settings.FILE_UPLOAD_TEMP_DIR = str(project.parent / "documents")
     settings.EXPORT_DIR = str(project.parent / "later")
@@ -157,6 +158,7 @@ def test_directories_of_own_settings(project: Path, settings: Settings) -> None:
         ("CELERY_BROKER_URL", "redis://:pass@word@localhost:6379/1", "redis://localhost:6379/1"),
         ("CELERY_BROKER_URL", "amqp://guest@127.0.0.1//", "amqp://127.0.0.1//"),
         ("CELERY_BROKER_URL", "redis+socket:///run/redis.sock?virtual_host=1", "redis+socket:///run/redis.sock"),
+        ("CELERY_BROKER_URL", "redis://127.0.1.1:6380", "redis://127.0.1.1:6380"),
         ("HUEY", {"connection": {"host": "localhost"}}, "localhost"),
         ("CHANNEL_LAYERS", {"default": {"CONFIG": {"hosts": [("127.0.0.1", 6379)]}}}, "127.0.0.1"),
     ],
