@@ -576,7 +576,7 @@ def test_only_the_first_attempts_of_litefs_are_fast() -> None:
 
         for _ in range(2):
             await asyncio.sleep(60)
-            assert [await delay() for _ in range(8)] == [0.0] * 5 + [0.1] * 3
+            assert [await delay() for _ in range(13)] == [0.0] * 10 + [0.1] * 3
         assert await lease.acquire("s1", "") is DONE
         assert [await delay() for _ in range(8)] == [0.0] * 8
 

@@ -83,6 +83,7 @@ def test_lease_changes_while_files_are_saved(
         nodes = fake_nodes(lambda: {"a": position(5)}, lambda: {"a": position(5)})
         unreplicated_saver = UnreplicatedSaver("this", tmp_path, tmp_path / "lease", nodes, lambda grant: None)
         unreplicated_saver.on_change(state(1, txid=2))
+        unreplicated_saver.try_to_follow(1)
         await asyncio.to_thread(has_begun.wait)
         unreplicated_saver.on_change(state(2, txid=5))
         await wait_followed(unreplicated_saver, 2)
@@ -158,7 +159,7 @@ def test_history_without_unreplicated_transactions(was_primary: Path) -> None:
 
 
 def test_database_is_copied_once_litefs_tries_to_replicate(was_primary: Path) -> None:
-    """Until then some of its data may be only in the WAL."""
+    """Until then some of its data may be only in the WAL, and LiteFS may apply more transactions."""
     database, complete = was_primary / "dbs" / "a" / "database", b"\1" * 100
 
     async def run() -> None:
@@ -166,8 +167,8 @@ def test_database_is_copied_once_litefs_tries_to_replicate(was_primary: Path) ->
         histories: list[int] = []
         unreplicated_saver = UnreplicatedSaver("this", was_primary, was_primary / "lease", nodes, histories.append)
         unreplicated_saver.on_change(state(1, txid=3))
-        while not unreplicated.find(was_primary):
-            await asyncio.sleep(0.01)
+        await asyncio.sleep(SAVING)
+        write_ltx(was_primary, "a", 6)
         database.write_bytes(complete)
         while not unreplicated_saver.try_to_follow(1):
             await asyncio.sleep(0.01)
@@ -175,6 +176,7 @@ def test_database_is_copied_once_litefs_tries_to_replicate(was_primary: Path) ->
 
     asyncio.run(run())
     (found,) = unreplicated.find(was_primary)
+    assert (found.first, found.last) == (4, 6)
     assert found.copy
     assert Path(found.copy).read_bytes() == complete
 

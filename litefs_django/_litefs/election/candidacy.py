@@ -135,7 +135,7 @@ class Candidacy:
                 return record
             if now() > until:
                 break
-            # A new primary acknowledges nothing until a replica has its answer and connects.
+            # Respond promptly: the new primary cannot acknowledge writes until a replica connects.
             await self._wait_for_change(pause)
             pause = RETRY  # this can go on for days
             await self.read_positions()

@@ -32,8 +32,8 @@ from litefs_django._litefs.raft.member import RaftMember
 from litefs_django._litefs.raft.state import HeldLease
 from litefs_django._litefs.raft.timing import RETRY
 
-# Attempts of LiteFS to find a primary that are answered at once. A change of primary needs up to four.
-_FAST_ATTEMPTS = 5
+# Attempts of LiteFS to find a primary that are answered at once. A change of primary needs several.
+_FAST_ATTEMPTS = 10
 
 
 class ConsulApi:
@@ -98,7 +98,7 @@ class ConsulApi:
                 return _flag(await self._lease.release(session))
 
     async def _limit_attempts(self) -> None:
-        """After the first attempts, allow one per RETRY: LiteFS logs each. Each begins by reading the cluster id."""
+        """Limit later attempts to one per RETRY, because LiteFS logs them. An attempt first reads the cluster id."""
         if self._lease.local_lease is None:  # a new primary reads it, too (store.go, monitorLeaseAsPrimary)
             now = asyncio.get_running_loop().time()
             self._next_attempt = max(self._next_attempt, now - _FAST_ATTEMPTS * RETRY) + RETRY

@@ -69,7 +69,7 @@ class UnreplicatedSaver:
         self._disk = ThreadPoolExecutor(1, "litefs-unreplicated")
 
     def try_to_follow(self, grant: int) -> bool:
-        """Return True if this node may replicate from the holder of this grant. If not, let the databases be copied.
+        """Return True if this node may replicate from the holder of this grant. If not, let the saving begin.
 
         Call this each time LiteFS tries to replicate. At that time LiteFS is a replica, has written all data into the
         database files, and does not change them until it replicates (LiteFS v0.5.14, store.go, monitorLease; db.go,
@@ -111,6 +111,7 @@ class UnreplicatedSaver:
 
     async def _follow(self, lease: HeldLease, starts: tuple[GrantStart, ...]) -> None:
         """Save what may be unreplicated, allow replication, and compare afterwards."""
+        await self._is_litefs_waiting.wait()  # until then, it may still apply transactions of the last primary
         pause, logged = _RETRY, ""
         while True:
             try:
@@ -125,7 +126,6 @@ class UnreplicatedSaver:
                 await asyncio.sleep(pause)
                 pause = min(2 * pause, _MAX_RETRY)
         if saved:
-            await self._is_litefs_waiting.wait()
             await self._on_disk(self._copy_databases, saved, lease.grant)
         needs_comparison = await self._on_disk(self._finish, lease)
         if not saved:
