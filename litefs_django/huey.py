@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from datetime import datetime
-from threading import get_ident
 from typing import Any
 
 import huey
@@ -14,6 +14,8 @@ from django.db import IntegrityError, OperationalError, connection, transaction
 from huey.api import Task
 from huey.consumer import Consumer
 from huey.storage import SqliteStorage
+
+from litefs_django.exceptions import CommitOutcomeUnknown
 
 if not hasattr(SqliteStorage, "reserve"):
     raise ImproperlyConfigured(f"litefs_django.huey needs Huey 3.5.5 or later, not {huey.__version__}: upgrade huey.")
@@ -44,6 +46,13 @@ class _Cursor:
             self._cursor.execute(sql, parameters)
 
 
+class _Postponed(threading.local):
+    """Statements that a worker could not run, with their parameters. It runs them before its next task."""
+
+    def __init__(self) -> None:
+        self.statements: list[tuple[str, Sequence[Any]]] = []
+
+
 class DatabaseStorage(SqliteStorage):
     """Stores tasks through Django's connection, and so in the same transaction as the site's data.
 
@@ -54,7 +63,7 @@ class DatabaseStorage(SqliteStorage):
 
     def __init__(self, name: str, **options: Any) -> None:
         super().__init__(name, create_tables=False, **options)
-        self._unfinished: dict[int, int] = {}  # the id in the schedule, by worker thread
+        self._postponed = _Postponed()
 
     @contextmanager
     def db(self, commit: bool = False, close: bool = False) -> Iterator[Any]:
@@ -68,9 +77,8 @@ class DatabaseStorage(SqliteStorage):
 
     def reserve(self) -> tuple[bytes | None, int | None]:
         """Return the next task and its id in the schedule."""
-        if receipt := self._unfinished.get(get_ident()):
-            self.sql("UPDATE schedule SET timestamp = 0 WHERE id = ? AND timestamp = ?", [receipt, _RUNNING], True)
-            del self._unfinished[get_ident()]
+        while self._postponed.statements:
+            self._write_or_postpone(*self._postponed.statements.pop(0))
         if not self.enqueued_items(limit=1):
             return None, None
         with self.db(commit=True) as cursor:
@@ -83,11 +91,27 @@ class DatabaseStorage(SqliteStorage):
 
     def ack(self, receipt: int) -> None:
         """Delete a task that has ended."""
-        self.sql("DELETE FROM schedule WHERE id = ?", [receipt], commit=True)
+        self._write_or_postpone("DELETE FROM schedule WHERE id = ?", [receipt])
+
+    def delete_data(self, key: str) -> bool:
+        """Delete a value, for example a lock. A lock that remained would stop its task from running again."""
+        return self._write_or_postpone("DELETE FROM kv WHERE queue = ? AND key = ?", [self.name, key])
 
     def repeat_later(self, receipt: int) -> None:
         """Schedule a running task again, as soon as this worker can write."""
-        self._unfinished[get_ident()] = receipt
+        self._postponed.statements.append(("UPDATE schedule SET timestamp = 0 WHERE id = ?", [receipt]))
+
+    def _write_or_postpone(self, sql: str, parameters: Sequence[Any]) -> bool:
+        """Return True if a row has changed. Raise OperationalError, also if the statement is postponed."""
+        try:
+            with self.db(commit=True) as cursor:
+                cursor.execute(sql, parameters)
+                return bool(cursor.rowcount)
+        except CommitOutcomeUnknown:
+            raise  # if it has succeeded, another task may get the same id or lock
+        except OperationalError:
+            self._postponed.statements.insert(0, (sql, parameters))
+            raise
 
     def repeat_interrupted(self) -> None:
         """Schedule the tasks that an earlier consumer has not finished, and release their locks."""

@@ -59,20 +59,39 @@ def test_the_next_consumer_repeats_interrupted_tasks(huey: DatabaseHuey) -> None
     assert huey.scheduled_count() == 0
 
 
-def test_a_task_runs_again_if_its_result_cannot_be_saved(huey: DatabaseHuey) -> None:
-    result = huey.task()(lambda: 5)()
-    task = huey.dequeue()
+def set_read_only(is_read_only: bool) -> None:
     with connection.cursor() as cursor:
-        cursor.execute("PRAGMA query_only = ON")
-        try:
-            for step in (lambda: huey.execute(task), huey.dequeue):
-                with pytest.raises(OperationalError):
-                    step()
-        finally:
-            cursor.execute("PRAGMA query_only = OFF")
+        cursor.execute(f"PRAGMA query_only = {is_read_only}")
+
+
+def test_a_task_runs_again_if_its_result_cannot_be_saved(huey: DatabaseHuey) -> None:
+    """Its lock cannot be released either."""
+    outages = [True, False]
+
+    def report() -> int:
+        with huey.lock_task("report"):
+            set_read_only(outages.pop(0))
+        return 5
+
+    result = huey.task()(report)()
+    for _ in range(2):
+        with pytest.raises(OperationalError):
+            run_next(huey)
+    set_read_only(False)
     assert huey.dequeue() is None
     huey.read_schedule()
     assert run_next(huey) == result() == 5
+    assert huey.scheduled_count() == 0
+
+
+def test_an_ended_task_is_deleted_later_after_an_error(huey: DatabaseHuey) -> None:
+    huey.task()(lambda: 5)()
+    task = huey.dequeue()
+    set_read_only(True)
+    with pytest.raises(OperationalError):
+        huey.ack(task)
+    set_read_only(False)
+    assert huey.dequeue() is None
     assert huey.scheduled_count() == 0
 
 
