@@ -59,8 +59,8 @@ def _find_data_files() -> Iterator[CheckMessage]:
         seen.add(path.absolute())
         if kind == "SQLite database":
             hint = (
-                "Store this data in a database of DATABASES (for Huey: litefs_django.huey.DatabaseHuey), or in a "
-                "service that all nodes use."
+                "Store this data in a database listed in DATABASES (for Huey: litefs_django.huey.DatabaseHuey), or in "
+                "a service that all nodes use."
             )
         else:
             hint = "Put the index on a shared disk, rebuild it regularly on each node, or use a search service."
@@ -77,9 +77,12 @@ def _paths_in_settings() -> Iterator[tuple[str, Path]]:
 
 def _paths_beside_databases() -> Iterator[tuple[str, Path]]:
     """Yield the entries of the databases' directories, except copies and the hidden files of tools (.coverage)."""
-    for directory in sorted({path.parent for path in _database_files()}):
-        if not _is_on_litefs(directory):
-            yield from (("Beside the database", path) for path in sorted(directory.glob("[!.]*")) if not _is_copy(path))
+    # Closing one of these files would release the locks of this process's connections.
+    own = {os.path.realpath(path) + suffix for path in _database_files() for suffix in ("", "-shm")}
+    for directory in sorted({path.parent for path in _database_files() if not _is_on_litefs(path.parent)}):
+        for path in sorted(directory.glob("[!.]*")):
+            if os.path.realpath(path) not in own and not _is_copy(path):
+                yield "Beside the database", path
 
 
 def _is_copy(path: Path) -> bool:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import sqlite3
+import subprocess
+import sys
 from contextlib import closing
 from io import StringIO
 from pathlib import Path
@@ -91,6 +93,18 @@ def test_sqlite_file_that_no_setting_names(project: Path) -> None:
     assert messages() == [
         f"Beside the database: '{project}/huey.db' is a SQLite database, which LiteFS does not replicate."
     ]
+
+
+def test_open_connections_keep_their_locks(project: Path) -> None:
+    """Without them, the next process that closes the database deletes its WAL."""
+    script = (
+        "import sqlite3; c = sqlite3.connect('db.sqlite3'); c.execute('SELECT 1 FROM django_migrations'); c.close()"
+    )
+    with closing(sqlite3.connect(project / "db.sqlite3")) as connection:
+        connection.executescript("PRAGMA journal_mode = WAL; CREATE TABLE t (x)")
+        findings()
+        subprocess.run([sys.executable, "-c", script], cwd=project, check=True)
+        assert (project / "db.sqlite3-wal").exists()
 
 
 def test_unusual_settings(project: Path, settings: Settings, configure: Configure) -> None:
