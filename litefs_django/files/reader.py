@@ -26,11 +26,14 @@ class StoredFile(File):  # type: ignore[type-arg]
         self.size = stored.size
         self.open(mode)
 
-    def open(self, mode: str | None = None, *args: Any, **kwargs: Any) -> Self:
+    def open(self, mode: str | None = None, **kwargs: Any) -> Self:  # type: ignore[override]
         """Read from the beginning. In text mode, the options are those of `io.TextIOWrapper`; UTF-8 is the default."""
         mode = mode or self.mode
         if mode not in ("rb", "r", "rt"):
             raise ValueError(f"{self.name!r} cannot be opened as {mode!r}, only for reading ('rb' or 'r').")
+        if not self.closed and mode == self.mode and not kwargs:
+            self.seek(0)
+            return self
         self.mode, reader = mode, open_file(self._stored)
         self.file = reader if mode == "rb" else io.TextIOWrapper(reader, **{"encoding": "utf-8", **kwargs})
         return self
@@ -56,7 +59,7 @@ class _RawReader(io.RawIOBase):
         if self._position >= self._file.size:
             return 0
         chunk = self._file.chunks.filter(start__lte=self._position).order_by("-start").first()
-        # Chunks are deleted one by one, so this can be an earlier one.
+        # Chunks are deleted one by one, so the query can return one that ends before this position.
         if chunk is None or chunk.start + len(chunk.content) <= self._position:
             raise FileNotFoundError(f"{self._file} was deleted while it was read.")
         data = memoryview(chunk.content)[self._position - chunk.start :][: len(buffer)]

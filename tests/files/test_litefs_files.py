@@ -49,7 +49,7 @@ def test_import_of_another_file_with_the_same_name(tmp_path: Path, capsys: pytes
     (tmp_path / "a.txt").write_bytes(b"new")
     with pytest.raises(CommandError, match="1 of 1 files were not copied"):
         run("import", str(tmp_path))
-    assert capsys.readouterr().err == "Cannot copy 'a.txt': another file has this name. Delete one of the two.\n"
+    assert capsys.readouterr().err == "Cannot copy 'a.txt': a different file has this name. Delete one of them.\n"
     assert [file.name for file in MediaFile.objects.all()] == ["a.txt"]
     assert storage.open("a.txt").read() == b"old"
 

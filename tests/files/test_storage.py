@@ -63,6 +63,9 @@ def test_opened_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     Path(".env").write_text("secret")
     file = storage.open(storage.save(".env", ContentFile(b"upload")))
+    stream = file.file
+    file.read()
+    assert file.open().file is stream
     for _ in range(2):
         with file.open():
             assert (file.size, file.read()) == (6, b"upload")

@@ -80,7 +80,7 @@ class Command(BaseCommand):
         if verbosity > 0:
             self.stdout.write(f"Copied {copied} files. {len(names) - copied - failed} were there before.")
         if failed:
-            raise CommandError(f"{failed} of {len(names)} files were not copied. Fix them, and run the command again.")
+            raise CommandError(f"{failed} of {len(names)} files were not copied. Fix the errors above, and try again.")
 
     def _find_unused(self, delete: bool, keep: Sequence[str], verbosity: int) -> None:
         used = {
@@ -102,14 +102,14 @@ class Command(BaseCommand):
 
 
 def _copy_file(source: Storage, target: Storage, name: str) -> bool:
-    """Return False if the target already has this file, with the same content. Raise OSError."""
+    """Copy a file. Return False if the target has the same content. Raise OSError on failure."""
     if target.exists(name) and _digest(target, name) == _digest(source, name):
         return False
     with source.open(name) as file:
         saved = target.save(name, file)
     if saved != name:
         target.delete(saved)
-        raise FileExistsError("another file has this name. Delete one of the two.")
+        raise FileExistsError("a different file has this name. Delete one of them.")
     return True
 
 
