@@ -77,7 +77,7 @@ class ReceivedFileWriter:
 class ReceivedFile:
     """Read the file. One object is enough for a process and its forks.
 
-    Raise OSError if the file exists, but cannot be opened: commits may have to wait.
+    Raise OSError if the file exists, but cannot be opened. Ignoring that would skip the wait for the standby.
     """
 
     def __init__(self, run_path: Path) -> None:

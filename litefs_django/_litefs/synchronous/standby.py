@@ -208,6 +208,7 @@ class Standby:
             return own is not None and await self._replace({name: id}, settled=format_positions(own))
         finally:
             self._entering = None
+            self._publish_all()
 
     async def _has_everything(self, name: str, id: str) -> Positions | None:
         """Return this node's current positions once the other has received them; None after a timeout."""
