@@ -167,7 +167,7 @@ class _Queue:
                 if self._thread is None or not self._thread.is_alive():
                     thread = threading.Thread(target=self._serve, name="litefs-writer-lock", daemon=True)
                     thread.start()
-                    # Only now: if a signal interrupts `start`, the thread can be alive without ever running `_serve`.
+                    # After `start`: if a signal interrupts it, the thread can be alive without ever running `_serve`.
                     self._thread = thread
                 self._waiters.append(waiter)
                 self._changed.notify_all()
@@ -197,7 +197,7 @@ class _Queue:
             with self._lock:
                 self._changed.wait_for(lambda: self._waiters, timeout=IDLE_TIMEOUT)
                 if self._thread is not threading.current_thread():
-                    # Its start was interrupted.
+                    # This thread's start was interrupted.
                     return
                 if not self._waiters:
                     self._thread = None

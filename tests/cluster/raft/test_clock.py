@@ -70,7 +70,7 @@ def test_paused_machine(make_cluster: MakeCluster, tmp_path: Path, is_synchronou
         # Without the confirmation, 18. One can still come before the lease process notices the closed connections.
         assert len(late) < 3
         if is_synchronous:
-            # Only a response can be late whose write the standby had received before the pause.
+            # A response can be late only if the standby received its write before the pause.
             assert not [write for write in late if write.began > resumed]
             print(cluster.finish())
 

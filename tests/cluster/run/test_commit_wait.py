@@ -1,4 +1,4 @@
-"""What a commit does while its standby is silent, on two nodes with data and a witness."""
+"""Commits while the standby is not responding, on two nodes with data and a witness."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_commits_and_hooks_wait_until_the_primary_is_alone(
             assert received.state() is State.WAITING, "the rows share one wait"
 
         with silent_standby(nodes, primary), connection.cursor() as cursor:
-            cursor.executemany("INSERT INTO auth_group (name) VALUES (%s)", rows())
+            cursor.executemany("INSERT INTO auth_group (name) VALUES (%s)", rows())  # type: ignore[arg-type]
             assert received.state() is State.ALONE
 
 
