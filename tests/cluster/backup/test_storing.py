@@ -125,7 +125,9 @@ def test_snapshot_while_writing(static_cluster: StaticCluster, store: BackupStor
             backup.needs_snapshot = True
             backup.store_new()
             backup.maintain()
-    backup.store_new()
+    writing.result()
+    while not backup.store_new():  # each second has its own file
+        pass
     assert names(store, tmp_path / "restored")[-100:] == ["more"] * 100
     assert prove(store) == txid(node)
 

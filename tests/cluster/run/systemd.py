@@ -66,6 +66,8 @@ def systemd_problem() -> str | None:
         return "only root can start a container"
     if not _SYSTEMD.exists():
         return "systemd is not installed"
+    if Path(__file__).is_relative_to("/tmp"):
+        return "the repository is in /tmp, which the container and PrivateTmp=yes hide"
     return None if _cgroups() else "there are no cgroups of version 2"
 
 
