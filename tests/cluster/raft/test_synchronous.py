@@ -45,10 +45,11 @@ def test_the_primary_and_then_its_successor_fail(cluster: RaftCluster) -> None:
     for _ in range(2):
         primary, replicas = cluster.primary, cluster.replicas
         expected = standby(cluster)
-        failed = cluster.fails_now()
+        cluster.fails_now()
         cluster.kill(primary, "all")
-        cluster.wait_for_writes(replicas, failed)
-        assert cluster.primary is expected
+        # Writes still succeed while `kill` looks for the processes.
+        cluster.wait_for_writes(replicas, now())
+        assert cluster.primary.name == expected.name, f"after {primary.name}"
         cluster.restart(primary)
         cluster.is_repaired()
     print(cluster.finish())
