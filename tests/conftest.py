@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import suppress
 from pathlib import Path
 from subprocess import CalledProcessError
@@ -18,20 +18,34 @@ from litefs_django import conf
 from litefs_django._litefs.errors import BinaryError
 from tests.cluster.consul import consul
 from tests.configuring import OURS
-from tests.machine import SESSION_VARIABLE, fuse_problem, leftover_processes, litefs, mount_points
+from tests.machine import SESSION_VARIABLE, fuse_problem, killing_litefs_every, leftover_processes, litefs, mount_points
 
 # Tests of other projects do not use LiteFS.
 conf.is_test_run = lambda: False
 
 
+def _uses_litefs(item: pytest.Item) -> bool:
+    return any(mark.name in ("cluster", "consul") for mark in item.iter_markers())
+
+
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Tests of real nodes are skipped where FUSE cannot be mounted; LITEFS_TEST_NO_SKIPS=1 makes that a failure."""
-    if not any(item.iter_markers("cluster")) and not any(item.iter_markers("consul")):
+    if not _uses_litefs(item):
         return
     if problem := fuse_problem():
         if os.environ.get("LITEFS_TEST_NO_SKIPS") == "1":
             pytest.fail(f"LITEFS_TEST_NO_SKIPS=1, and {problem}", pytrace=False)
         pytest.skip(problem)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """A test that hangs on a mount fails soon after its timeout. Otherwise xdist would wait for its worker forever."""
+    if not _uses_litefs(item):
+        return (yield)
+    marker = item.get_closest_marker("timeout")
+    with killing_litefs_every(float(marker.args[0] if marker else item.config.getini("timeout")) + 10):
+        return (yield)
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:

@@ -9,6 +9,7 @@ import shutil
 import socket
 import subprocess
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -98,6 +99,30 @@ def leftover_processes() -> Iterator[psutil.Process]:
                 yield process
         except psutil.Error:
             continue
+
+
+@contextmanager
+def killing_litefs_every(seconds: float) -> Iterator[None]:
+    """Kill each LiteFS that this process has started, whenever this time has passed.
+
+    Nothing else ends a call on the mount of a LiteFS that has deadlocked. The caller cannot even exit.
+    """
+    has_ended = threading.Event()
+
+    def run() -> None:
+        while not has_ended.wait(seconds):
+            for process in leftover_processes():
+                with suppress(psutil.Error):
+                    if process.name().startswith("litefs"):
+                        process.kill()
+
+    thread = threading.Thread(target=run, daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        has_ended.set()
+        thread.join()
 
 
 def built_once(name: str, build: Callable[[Path], object]) -> Path:

@@ -174,8 +174,12 @@ class Cluster(CleanedUp):
             if node.pid is None:
                 node.start()
             if node is self.nodes[0]:
-                wait_for(lambda: any(node.is_primary() for node in self.answering), "a node is primary", self.nodes)
+                wait_for(self._has_primary, "a node is primary", self.nodes)
         self.wait_settled()
+
+    def _has_primary(self) -> bool:
+        """Read only the lag: looking for a missing file can deadlock LiteFS while it becomes the primary."""
+        return any(node.detector.lag() == 0 for node in self.answering)
 
     def clean_up(self) -> None:
         with ExitStack() as stack:

@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from litefs_django._litefs.errors import MountError
 from tests.cluster.nodes import Cluster, ConsulCluster, LiteFSNode, StaticCluster
-from tests.machine import leftover_processes, mount_points
+from tests.machine import killing_litefs_every, leftover_processes, mount_points
 
 
 def write(node: LiteFSNode, value: str) -> None:
@@ -66,6 +67,14 @@ def test_a_paused_replica_catches_up(static_cluster: StaticCluster) -> None:
     write(static_cluster.primary, "two")
     replica.resume()
     assert rows_everywhere(static_cluster) == {("one", "two")}
+
+
+@pytest.mark.cluster
+def test_a_call_on_a_hanging_mount_ends(static_cluster: StaticCluster) -> None:
+    node = static_cluster.primary
+    node.pause()
+    with killing_litefs_every(0.2), pytest.raises(MountError):
+        node.detector.lag()
 
 
 @pytest.mark.cluster
