@@ -95,6 +95,11 @@ class LiteFSProcess:
         observer = self._observer
         return observer is None or observer.is_surely_replica()
 
+    def blocked_since(self) -> float | None:
+        """Return time.monotonic() at the start of the current read of the mount, or None. Thread-safe."""
+        observer = self._observer
+        return observer.blocked_since if observer else None
+
     def kill(self) -> None:
         """Send SIGKILL. Thread-safe."""
         self._was_killed = True

@@ -33,10 +33,14 @@ class MountReport:
 
 
 class MountObserver:
-    """Observes the mount of one LiteFS process. `report` is the latest state."""
+    """Observes the mount of one LiteFS process.
+
+    `report` is the latest state. `blocked_since` is time.monotonic() at the start of the current read, if there is one.
+    """
 
     def __init__(self, mount_path: Path, databases: Sequence[str], on_change: Callable[[], None]) -> None:
         self.report = MountReport()
+        self.blocked_since: float | None = None
         self._mount = LiteFSMount(mount_path)
         self._database = next(iter(databases), None)
         self._on_change = on_change
@@ -56,7 +60,9 @@ class MountObserver:
 
     def _run(self) -> None:
         while not self._stopped.wait(_INTERVAL if self.report.is_up else _INTERVAL_UNTIL_MOUNTED):
+            self.blocked_since = time.monotonic()
             previous, self.report = self.report, self._read()
+            self.blocked_since = None
             if self.report != previous:
                 self._on_change()
 

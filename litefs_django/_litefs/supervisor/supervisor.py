@@ -25,6 +25,7 @@ from litefs_django._litefs.supervisor.control_requests import ControlRequests
 from litefs_django._litefs.supervisor.fence import Fence
 from litefs_django._litefs.supervisor.foreground import Foreground
 from litefs_django._litefs.supervisor.full_disk import FullDiskWatch
+from litefs_django._litefs.supervisor.hang_watch import HangWatch
 from litefs_django._litefs.supervisor.lease_process import NAME as LEASE_PROCESS
 from litefs_django._litefs.supervisor.lease_process import LeaseProcess
 from litefs_django._litefs.supervisor.litefs_process import LiteFSProcess
@@ -57,6 +58,7 @@ class Supervisor:
         commit_locks = CommitLocks(config.run_path, config.databases)
         self._lease = LeaseProcess(config.lease, children, self._node_file, wake) if config.lease else None
         self._litefs = LiteFSProcess(config, children, self._node_file, commit_locks, wake, self._lease)
+        HangWatch(config.urls[config.name], self._litefs.blocked_since, self._litefs.kill).start()
         if config.lease is None and config.others:
             IncomingTransactions(self._node_file.set_waiting_since, config.urls[config.name], self._primary_url)
         lease = config.lease or config.consul

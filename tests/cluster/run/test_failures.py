@@ -48,6 +48,19 @@ def test_litefs_killed_under_a_reader(node: SupervisedNode) -> None:
     node.assert_nothing_left()
 
 
+def test_litefs_hangs(node: SupervisedNode) -> None:
+    """It is restarted, also without a lease that could expire. SIGSTOP stands for LiteFS's deadlock, which is rare."""
+    node.start_and_wait("--migrate", application=python(READER))
+    node.wait_for_line("connected after")
+    node.litefs_process().suspend()
+    node.wait_for_line("LiteFS has not responded for")
+    node.wait_for_line("LiteFS exited: SIGKILL")
+    node.wait_for_line("connected after", count=2)
+    assert node.is_primary()
+    assert node.stop() == 0
+    node.assert_nothing_left()
+
+
 def test_vacuum_without_django(node: SupervisedNode) -> None:
     """LiteFS would not replicate any later transaction."""
     node.start_and_wait()

@@ -1,0 +1,60 @@
+"""Detection of a LiteFS that hangs.
+
+LiteFS v0.5.14 can deadlock when its role changes while a process looks up a missing file on the mount: `Store.setLease`
+(store.go) and `RootNode.Lookup` (fuse/root_node.go) take the same two locks in opposite order. Then every process that
+uses the mount hangs until LiteFS is killed. The fence only kills a LiteFS that it knows to be the primary.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable
+
+from litefs_django._litefs.errors import LiteFSApiError
+from litefs_django._litefs.peers.litefs_api import LiteFSClient
+
+logger = logging.getLogger(__name__)
+
+# Seconds.
+_TIMEOUT = 5.0  # for the mount, and then again for the API
+_INTERVAL = 1.0  # between two checks
+
+
+class HangWatch:
+    """Kills LiteFS if neither its mount nor its API responds.
+
+    One of them is not enough. The mount blocks during a large commit with a rollback journal, and a firewall can block
+    the API.
+
+    `url` is the API's. `blocked_since` returns time.monotonic() at the start of the current read of the mount, or None.
+    """
+
+    def __init__(self, url: str, blocked_since: Callable[[], float | None], kill: Callable[[], None]) -> None:
+        self._client = LiteFSClient(url, _TIMEOUT)
+        self._blocked_since = blocked_since
+        self._kill = kill
+
+    def start(self) -> None:
+        threading.Thread(target=self._run, name="litefs-hang-watch", daemon=True).start()
+
+    def _run(self) -> None:
+        while True:
+            time.sleep(_INTERVAL)
+            self.check()
+
+    def check(self) -> None:
+        since = self._blocked_since()
+        if since is None or time.monotonic() < since + _TIMEOUT:
+            return
+        if self._api_times_out() and self._blocked_since() == since:
+            logger.error("LiteFS has not responded for %.0f s, restarting it", time.monotonic() - since)
+            self._kill()
+
+    def _api_times_out(self) -> bool:
+        try:
+            self._client.info()
+        except LiteFSApiError as error:
+            return isinstance(error.__cause__, TimeoutError)
+        return False
