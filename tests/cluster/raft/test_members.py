@@ -98,8 +98,8 @@ def test_remove_the_primary(cluster: RaftCluster) -> None:
     other.wait_for(other.is_serving, "it serves")
 
 
-def run(node: SupervisedNode, *command: str, fails: bool = False) -> str:
+def run(node: SupervisedNode, *command: str, fails: bool = False, timeout: float = 60) -> str:
     """Run a manage.py command on this node. Return its output."""
-    result = node.run_command(*command)
+    result = node.run_command(*command, timeout=timeout)
     assert bool(result.returncode) == fails, result.stdout
     return result.stdout

@@ -32,6 +32,18 @@ with transaction.atomic():
         Tag.objects.count()
 """
 
+# One transaction of two minutes and 120 MB: more than SQLite keeps in memory.
+LONG_MIGRATION = """
+import time
+from django.db import migrations
+def fill(apps, editor):
+    for _ in range(120):
+        editor.execute("INSERT INTO large VALUES (randomblob(1000000))")
+        time.sleep(1)
+class Migration(migrations.Migration):
+    operations = [migrations.RunSQL("CREATE TABLE large (content)"), migrations.RunPython(fill)]
+"""
+
 
 def standby(cluster: RaftCluster) -> SupervisedNode:
     """Return the node that receives each write."""
@@ -134,3 +146,22 @@ def test_an_import_of_100_mb(cluster: RaftCluster, tmp_path: Path) -> None:
     run(primary, "litefs_import", "default", str(file), "--noinput")
     file.unlink()
     assert_survives(cluster, primary, 100)
+
+
+@pytest.mark.raft
+def test_a_migration_of_minutes(cluster: RaftCluster, tmp_path: Path) -> None:
+    """Other writes fail meanwhile, but the primary keeps its role. The migration returns once the standby has it."""
+    migrations = tmp_path / "slow" / "migrations"
+    migrations.mkdir(parents=True)
+    (migrations / "__init__.py").touch()
+    (migrations / "0001_fill.py").write_text(LONG_MIGRATION)
+    (tmp_path / "slow_settings.py").write_text(
+        "from tests.cluster.raft.project import *\nINSTALLED_APPS = ['litefs_django', 'slow']"
+    )
+    primary = cluster.primary
+    standby(cluster)
+    run(primary, "litefs_migrate", f"--pythonpath={tmp_path}", "--settings=slow_settings", timeout=240)
+    assert {write.by for write in cluster.acknowledged()} == {primary.name}
+    assert not primary.found("No other node receives writes")
+    assert_survives(cluster, primary, 120)
+    assert query(cluster.primary, "SELECT name FROM django_migrations WHERE app = 'slow'") == [["0001_fill"]]

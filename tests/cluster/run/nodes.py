@@ -270,7 +270,7 @@ class SupervisedNode:
             **options,
         )
 
-    def run_command(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+    def run_command(self, *arguments: str, timeout: float = 60) -> subprocess.CompletedProcess[str]:
         """Run a manage.py command on this node. `stdout` includes stderr."""
         self.environment["LITEFS_TEST_LITEFS"] = self.litefs_json()
         return subprocess.run(
@@ -280,7 +280,7 @@ class SupervisedNode:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            timeout=60,
+            timeout=timeout,
             check=False,
         )
 
