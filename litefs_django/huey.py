@@ -77,8 +77,7 @@ class DatabaseStorage(SqliteStorage):
 
     def reserve(self) -> tuple[bytes | None, int | None]:
         """Return the next task and its id in the schedule."""
-        while self._postponed.statements:
-            self._write_or_postpone(*self._postponed.statements.pop(0))
+        self.write_postponed()
         if not self.enqueued_items(limit=1):
             return None, None
         with self.db(commit=True) as cursor:
@@ -100,6 +99,11 @@ class DatabaseStorage(SqliteStorage):
     def repeat_later(self, receipt: int) -> None:
         """Schedule a running task again, as soon as this worker can write."""
         self._postponed.statements.append(("UPDATE schedule SET timestamp = 0 WHERE id = ?", [receipt]))
+
+    def write_postponed(self) -> None:
+        """Run the statements that this worker could not run. Raise OperationalError if it still cannot."""
+        while self._postponed.statements:
+            self._write_or_postpone(*self._postponed.statements.pop(0))
 
     def _write_or_postpone(self, sql: str, parameters: Sequence[Any]) -> bool:
         """Return True if a row has changed. Raise OperationalError, also if the statement is postponed."""
@@ -128,6 +132,7 @@ class DatabaseHuey(huey.Huey):
     def create_consumer(self, **options: Any) -> Consumer:
         if not self.immediate:  # otherwise, the consumer explains that it cannot run
             self.storage.repeat_interrupted()
+            self.on_shutdown(__name__)(self.storage.write_postponed)  # --max-tasks replaces workers
         return super().create_consumer(**options)
 
     def execute(self, task: Task, timestamp: datetime | None = None) -> Any:

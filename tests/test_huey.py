@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 from django.db import OperationalError, connection, transaction
+from huey.consumer import WorkerRecycle
 from huey.exceptions import ConfigurationError, TaskLockedException
 
 from litefs_django.huey import DatabaseHuey
@@ -93,6 +94,17 @@ def test_an_ended_task_is_deleted_later_after_an_error(huey: DatabaseHuey) -> No
     set_read_only(False)
     assert huey.dequeue() is None
     assert huey.scheduled_count() == 0
+
+
+def test_a_task_runs_again_if_its_worker_is_replaced(huey: DatabaseHuey) -> None:
+    ((worker, _),) = huey.create_consumer(max_tasks=1).worker_threads
+    huey.task()(set_read_only)(True)
+    with pytest.raises(WorkerRecycle):
+        worker.loop()
+    set_read_only(False)
+    worker.shutdown()
+    huey.read_schedule()
+    assert huey.pending_count() == 1
 
 
 def test_due_tasks_are_not_lost_if_one_cannot_be_queued(huey: DatabaseHuey, monkeypatch: pytest.MonkeyPatch) -> None:
