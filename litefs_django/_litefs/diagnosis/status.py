@@ -138,7 +138,7 @@ def cluster_status(settings: LiteFSSettings) -> ClusterStatus:
         problems += [*_lease_problems(lease, own), *member_problems(settings, lease.voters if lease else ())]
         problems += in_sync_problems(settings, supervisors)
     backups = [report for answer in supervisors.values() for report in backup_reports(settings, answer)]
-    problems += backup_problems(backups)
+    problems += [*backup_problems(backups), *_orphan_problems(supervisors)]
     by_name = {report.name: report for report in reports}
     times = out_of_sync_times(settings, supervisors)
     nodes = [
@@ -248,6 +248,16 @@ def _unreplicated_problems(settings: LiteFSSettings, saved: Sequence[Unreplicate
             f"{why if settings.synchronous_mode else ''} {where}. "
             "Find the lost rows, then run: manage.py litefs_status --dismiss"
         )
+
+
+def _orphan_problems(supervisors: Mapping[str, Mapping[str, Any]]) -> Iterator[Problem]:
+    for name, answer in supervisors.items():
+        if lock := answer.get("orphans_lock"):
+            yield Problem(
+                f"{name}: processes of --on-primary commands are left from an earlier litefs_run, so new commands may "
+                f"not start. End them: `fuser {lock}` on {name} lists them.",
+                node=name,
+            )
 
 
 def _events(supervisors: Mapping[str, Mapping[str, Any]]) -> Iterator[Event]:

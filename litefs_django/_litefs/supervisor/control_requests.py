@@ -79,6 +79,7 @@ class ControlRequests:
             "positions": {name: str(position) for name, position in positions.items()},
             "written_at": last_write_time(config.data_path, positions),
             "application": application.pid if application is not None and application.is_running else None,
+            "orphans_lock": str(self.primary_commands.orphans_lock or ""),
             "free_space": free_space(config.data_path),
             "stopping": self.switchovers.is_stopping,
             "uptime": time.monotonic() - self.start_time,

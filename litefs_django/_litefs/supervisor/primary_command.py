@@ -89,6 +89,7 @@ class PrimaryCommands:
         self._is_paused = False
         self._lock: int | None = None
         self._is_waiting_for_lock = False
+        self._has_orphans = self.are_running
         self._remote: _RemoteCommands | None = None
         self._commands = [
             PrimaryCommand(f"primary-{number}", argv, children, config.command_timeout)
@@ -108,6 +109,11 @@ class PrimaryCommands:
             os.close(lock)
         return lock is None
 
+    @property
+    def orphans_lock(self) -> Path | None:
+        """The lock file while processes of an earlier litefs_run hold it, which keeps new commands from starting."""
+        return self._config.run_path / _LOCK if self._has_orphans else None
+
     def pause(self) -> None:
         """Stop the commands until `resume`. Returns at once."""
         self._resume_time = math.inf
@@ -118,6 +124,7 @@ class PrimaryCommands:
 
     def update(self, *, may_run: bool) -> None:
         """Start or stop the commands if necessary. Does not block."""
+        self._has_orphans = self._has_orphans and self._lock is None and self.are_running
         report = self._litefs.mount_report
         if report.is_primary:
             self._primary_until = report.time + _ROLE_TIMEOUT

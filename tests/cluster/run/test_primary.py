@@ -90,7 +90,7 @@ def test_command_stops_while_litefs_hangs(start_nodes: StartNodes) -> None:
 
 @pytest.mark.cluster
 def test_processes_of_commands_after_a_kill_of_litefs_run(start_nodes: StartNodes, tmp_path: Path) -> None:
-    """The next litefs_run waits until they have ended."""
+    """The next litefs_run waits until they have ended, and litefs_status says how to find them."""
     (node,) = start_nodes(1)
     end = tmp_path / "end"
     options = "--on-primary", shlex.join(python(STARTS_PROCESS_CODE, str(end)))
@@ -100,8 +100,11 @@ def test_processes_of_commands_after_a_kill_of_litefs_run(start_nodes: StartNode
     node.start_and_wait(*options)
     node.wait_for_line("waiting for processes of --on-primary commands")
     assert not node.found("primary-1")
+    hint = f"fuser {node.run_path}/on_primary_lock"
+    assert hint in node.run_command("litefs_status").stdout
     end.touch()
     node.wait_for_line("primary-1 | runs")
+    assert hint not in node.run_command("litefs_status").stdout
     assert node.stop() == 0
     node.assert_nothing_left()
 
