@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 import shutil
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -66,6 +66,19 @@ def count(node: SupervisedNode) -> str:
     return node.run_command("shell", "-c", COUNT).stdout.splitlines()[-1]
 
 
+@contextmanager
+def delayed_litefs(node: SupervisedNode) -> Iterator[None]:
+    """Let LiteFS start only after the block, as if it were checking large databases."""
+    script, gate = node.directory / "delayed", node.directory / "gate"
+    script.write_text(
+        f'#!/bin/sh\nwhile [ "$1" = mount -a ! -e {gate} ]; do sleep 0.1; done\nexec {node.binary} "$@"\n'
+    )
+    script.chmod(0o755)
+    node.litefs["BINARY"] = str(script)
+    yield
+    gate.touch()
+
+
 def test_all_nodes_restart_and_one_was_away(start: Start) -> None:
     """LiteFS on the other two nodes is still checking its databases when the third one asks for the lease."""
     nodes = start()
@@ -77,16 +90,10 @@ def test_all_nodes_restart_and_one_was_away(start: Start) -> None:
     wait_until(lambda: have_stored([primary, other], away), f"{away.name} is not in sync", context=logs(nodes))
     for node in (primary, other):
         node.kill_all()
-    for node in nodes:
-        node.start()
-    checking = [node.litefs_process() for node in (primary, other)]
-    for process in checking:
-        process.suspend()
-    try:
+    with delayed_litefs(primary), delayed_litefs(other):
+        for node in nodes:
+            node.start()
         refusal = away.wait_for_line("This node cannot become the primary")
-    finally:
-        for process in checking:
-            process.resume()
     assert f"Start {' or '.join(sorted([primary.name, other.name]))}." in refusal
     assert primary_of(nodes) is not away
     wait_equal(nodes)
