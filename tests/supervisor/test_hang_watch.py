@@ -28,9 +28,10 @@ def short_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def is_killed(api: AbstractContextManager[str], *blocked_for: float | None) -> bool:
     """`blocked_for` are the seconds for which the mount has been blocked, before and after the request to the API."""
-    now, kills = time.monotonic(), []
-    times = (None if seconds is None else now - seconds for seconds in blocked_for)
+    kills = []
     with api as url:
+        now = time.monotonic()
+        times = (None if seconds is None else now - seconds for seconds in blocked_for)
         HangWatch(url, times.__next__, lambda: kills.append(True)).check()
     return bool(kills)
 
@@ -44,8 +45,9 @@ def test_only_the_mount_is_blocked() -> None:
     assert not is_killed(responding_url(), 60, 60)
 
 
-@pytest.mark.parametrize("blocked_for", [None, -60], ids=["not blocked", "not long enough"])
-def test_only_the_api_is_blocked(blocked_for: float | None) -> None:
+@pytest.mark.parametrize("blocked_for", [None, 1], ids=["not blocked", "not long enough"])
+def test_only_the_api_is_blocked(monkeypatch: pytest.MonkeyPatch, blocked_for: float | None) -> None:
+    monkeypatch.setattr(hang_watch, "_TIMEOUT", 30)
     assert not is_killed(unresponsive_url(), blocked_for, blocked_for)
 
 

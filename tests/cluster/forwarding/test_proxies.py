@@ -131,19 +131,19 @@ def test_visitors(proxies: dict[str, Proxy]) -> None:
 
 
 def test_litefs_hangs(proxies: dict[str, Proxy]) -> None:
-    """HAProxy and Caddy stop using the node. nginx repeats the reads on other nodes after `proxy_read_timeout`."""
+    """HAProxy and Caddy stop using the node. nginx repeats the reads on other nodes after `proxy_read_timeout`.
+
+    They use it again once litefs_run has restarted LiteFS.
+    """
     nodes = proxies["nginx"].nodes
     primary = primary_of(nodes)
     node = next(node for node in nodes if node is not primary)
-    litefs = node.litefs_process()
-    litefs.suspend()
-    try:
-        for proxy in (proxies["haproxy"], proxies["caddy"]):
-            wait_until(lambda: not proxy.uses(node), f"{proxy.program} uses other nodes")  # noqa: B023
-        replies = [proxies["nginx"].fetch("GET", "/has/?name=x") for _ in nodes]
-        assert all(reply.json["node"] != node.name for reply in replies)
-    finally:
-        litefs.resume()
+    node.litefs_process().suspend()
+    replies = [proxies["nginx"].fetch("GET", "/has/?name=x") for _ in nodes]
+    assert all(reply.json["node"] != node.name for reply in replies)
+    for proxy in (proxies["haproxy"], proxies["caddy"]):
+        wait_until(lambda: not proxy.uses(node), f"{proxy.program} uses other nodes")  # noqa: B023
+    node.wait_for_line("LiteFS has not responded for")
     for proxy in proxies.values():
         wait_until(partial(proxy.uses, node), f"{proxy.program} uses the node again")
 
