@@ -67,6 +67,7 @@ class Running:
         while not holds():
             assert self._process.poll() is None, f"It has ended before {what}: {self._process.communicate()}"
             assert time.monotonic() < deadline, f"Not within 100 s: {what}"
+            time.sleep(0.001)
         assert self._process.poll() is None, f"It has ended, when {what}"
 
     def wait_for_question(self, question: str) -> None:

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import os
+
+# Tests start thousands of processes, and garbage collection is a third of each start. Benchmarks keep the default.
+if "LITEFS_TEST_SESSION" in os.environ:
+    gc.set_threshold(50_000)
 
 SECRET_KEY = "only for tests"
 INSTALLED_APPS = [

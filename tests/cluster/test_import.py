@@ -28,7 +28,7 @@ from tests.machine import fill_disk, small_disk, wait_until
 pytestmark = pytest.mark.cluster
 
 # Takes half a second or more to import.
-LARGE = 40_000_000
+LARGE = 20_000_000
 
 
 @pytest.fixture

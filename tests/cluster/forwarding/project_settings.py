@@ -6,7 +6,6 @@ import json
 import os
 from typing import Any
 
-from tests.cluster.forwarding import tracing
 from tests.cluster.project_settings import DATABASES, DEFAULT_AUTO_FIELD, LITEFS, SECRET_KEY, USE_TZ
 
 INSTALLED_APPS = [
@@ -75,6 +74,8 @@ if _changes.pop("SECOND_DATABASE", False):
 if _changes.pop("DJANGO_PROMETHEUS", False):
     INSTALLED_APPS.append("django_prometheus")
 if _changes.pop("TRACING", False):
+    from tests.cluster.forwarding import tracing  # slow to import
+
     tracing.start()
 TEMPLATES[0]["DIRS"] = _changes.pop("TEMPLATE_DIRS", [])
 globals().update(_changes)

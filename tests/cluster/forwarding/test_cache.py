@@ -25,7 +25,7 @@ def test_counters(site: Site) -> None:
 
 
 def test_throttling_in_rest_framework(site: Site) -> None:
-    path = f"/throttled/?key=throttled-{site.replica.server}"
+    path = f"/rest/throttled/?key=throttled-{site.replica.server}"
     assert [node.fetch("GET", path).status for node in (*site.replicas, *site.replicas)] == [200, 200, 429, 429]
 
 

@@ -47,7 +47,6 @@ urlpatterns = [
     path("search-class/", views.Search.as_view()),
     path("cached/", cache_views.cached),
     path("counted/", cache_views.counted),
-    path("throttled/", cache_views.Throttled.as_view()),
     path("file/", views.file),
     path("store/", views.store),
     path("media/<path:name>", serve, name="media-file"),
@@ -56,6 +55,7 @@ urlpatterns = [
     path("late/", views.late),
     path("broken/", views.broken),
     path("failing/", views.failing),
-    path("rest/", views.Rest.as_view()),
+    # Unlike include(), this imports REST framework only when it is used: the tests start hundreds of servers.
+    path("rest/", ("tests.cluster.forwarding.rest_views", None, None)),
     path("admin/", admin.site.urls),
 ]
