@@ -94,6 +94,7 @@ def program(tmp_path: Path, litefs_binary: Path) -> Iterator[subprocess.Popen[st
     (programs / "litefs").symlink_to(litefs_binary)
     environment = {**os.environ, "PATH": f"{programs}:{os.environ['PATH']}", "TMPDIR": str(temporary)}
     environment["PYTHONPATH"] = str(ROOT)
+    environment.pop("TOX_ENV_NAME", None)  # the program would print a note about tox
     command = [sys.executable, "example_project/cluster.py"]
     with subprocess.Popen(command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True) as program:
         try:

@@ -29,7 +29,9 @@ def test_full_disk_of_the_raft_file(make_cluster: MakeCluster) -> None:
         for node in cluster.nodes:
             # A new term, which has to be stored.
             failed = cluster.fails_now()
-            cluster.kill(node, "lease")
+            # On the full disk, the process may already be ending and restarting by itself.
+            if not node.found("this node cannot vote"):
+                cluster.kill(node, "lease")
             cluster.wait_for_writes(others, failed)
         full.wait_for_line("this node cannot vote")
         filler.unlink()
