@@ -254,8 +254,8 @@ def _orphan_problems(supervisors: Mapping[str, Mapping[str, Any]]) -> Iterator[P
     for name, answer in supervisors.items():
         if lock := answer.get("orphans_lock"):
             yield Problem(
-                f"{name}: processes of --on-primary commands are left from an earlier litefs_run, so new commands may "
-                f"not start. End them: `fuser {lock}` on {name} lists them.",
+                f"{name}: processes of --on-primary commands from an earlier litefs_run are still running, so new "
+                f"commands cannot start. List the processes with `fuser {lock}` on {name}, and kill them.",
                 node=name,
             )
 

@@ -25,8 +25,8 @@ _INTERVAL = 1.0  # between two checks
 class HangWatch:
     """Kills LiteFS if neither its mount nor its API responds.
 
-    One of them is not enough. The mount blocks during a large commit with a rollback journal, and a firewall can block
-    the API.
+    Both must time out, because either can block while LiteFS works: the mount during a large commit with a rollback
+    journal, and the API because of a firewall.
 
     `url` is the API's. `blocked_since` returns time.monotonic() at the start of the current read of the mount, or None.
     """
