@@ -1,7 +1,8 @@
 from __future__ import annotations
 
 from django.contrib import admin
-from django.urls import path
+from django.urls import URLResolver, path
+from django.urls.resolvers import RoutePattern
 
 from litefs_django.files.views import serve
 from tests.cluster.forwarding import cache_views, views
@@ -56,6 +57,6 @@ urlpatterns = [
     path("broken/", views.broken),
     path("failing/", views.failing),
     # Unlike include(), this imports REST framework only when it is used: the tests start hundreds of servers.
-    path("rest/", ("tests.cluster.forwarding.rest_views", None, None)),
+    URLResolver(RoutePattern("rest/"), "tests.cluster.forwarding.rest_views"),
     path("admin/", admin.site.urls),
 ]

@@ -66,6 +66,11 @@ def admin(tmp_path_factory: pytest.TempPathFactory, litefs_binary: Path) -> Iter
 
 def test_promote_through_each_node(admin: Admin) -> None:
     """Through the primary, which then is a replica, and through a replica, which forwards the request."""
+
+    def count_recent_actions() -> int:
+        return admin.browser.get(admin.server(admin.roles()[0]), "/admin/").text.count("LiteFS node")
+
+    before = count_recent_actions()  # of other tests
     for through in (*admin.nodes, *admin.nodes):
         _, replica = admin.roles()
         assert replica.name in admin.browser.get(admin.server(through), f"{CLUSTER}{replica.name}/promote/").text
@@ -76,7 +81,7 @@ def test_promote_through_each_node(admin: Admin) -> None:
         text = admin.browser.get(admin.server(through), f"{CLUSTER}?status").text
         assert f"{replica.name} is the primary." in text
         assert f"{replica.name} is the primary now." in text
-    assert admin.browser.get(admin.server(replica), "/admin/").text.count("LiteFS node") == 4
+    assert count_recent_actions() == min(before + 4, 10), "the admin shows up to 10"
 
 
 def test_node_that_lags(admin: Admin) -> None:

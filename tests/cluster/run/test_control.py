@@ -64,6 +64,7 @@ def test_status(start_nodes: StartNodes) -> None:
         "positions": {},
         "written_at": None,
         "application": first.application_process().pid,
+        "orphans_lock": "",
         "stopping": False,
         "restarts": 0,
         "primary_changes": 0,
