@@ -69,8 +69,6 @@ class Faults:
             self._clocks.move(node, -seconds, boottime=-seconds)
         time.sleep(0.8)
         self._clocks.move(node, 0)
-        # This jump is a part of the fault: until the next renewal, the node may take the primary's lease for expired.
-        time.sleep(self._cluster.ttl / 2)
 
     def _network(self, detail: str, node: SupervisedNode, repairs: ExitStack) -> None:
         network = self._cluster.network
