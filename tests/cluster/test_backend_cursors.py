@@ -177,3 +177,17 @@ def test_a_long_script(primary: DatabaseWrapper) -> None:
     script = f"CREATE TEMP TABLE long (text); INSERT INTO long VALUES ('{text}'); /* {text} */ SELECT 1;"
     raw(primary).executescript(script)
     assert raw(primary).execute("SELECT text FROM long").fetchone() == (text,)
+
+
+@pytest.mark.parametrize("sql", [NAMES, "UPDATE cluster_author SET name = name"])
+def test_close_ends_the_transaction_although_a_cursor_remains(
+    cluster: StaticCluster, django_connection: DjangoConnections, primary: DatabaseWrapper, sql: str
+) -> None:
+    """The traceback of a failed statement refers to its cursor until the next garbage collection."""
+    closed = raw(django_connection(cluster.primary, alias="closed"))
+    closed.execute("BEGIN IMMEDIATE")
+    cursor = closed.execute(sql)
+    closed.close()
+    raw(primary).executescript("BEGIN IMMEDIATE; ROLLBACK")
+    with pytest.raises(sqlite3.ProgrammingError):
+        cursor.fetchone()

@@ -83,6 +83,11 @@ class Connection(LockingConnection):
 
     def close(self) -> None:
         with self.statement_lock:  # Python crashes if another thread, like that of `long_reads`, runs a statement now
+            # SQLite keeps its transaction and its locks until the last cursor is gone, and a traceback can keep one.
+            for each in self.cursors.copy():
+                if (cursor := each()) is not None:
+                    with suppress(sqlite3.ProgrammingError):  # the connection is closed already
+                        sqlite3.Cursor.close(cursor)
             self._close()
 
     def _close(self) -> None:
