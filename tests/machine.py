@@ -85,6 +85,12 @@ def mount_points() -> list[str]:
         return [line.split(" ")[4] for line in mounts]
 
 
+def unmount(path: Path | str) -> None:
+    """Unmount a LiteFS, even if its files are open. Root does not need the package with fusermount3."""
+    command = ["fusermount3", "-uz"] if os.geteuid() else ["umount", "--lazy", "--no-canonicalize"]
+    subprocess.run([*command, path], check=True, capture_output=True)
+
+
 def leftover_processes() -> Iterator[psutil.Process]:
     """The living processes that this one, or anything that it started, has started."""
     session = os.environ[SESSION_VARIABLE]

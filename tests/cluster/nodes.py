@@ -23,7 +23,7 @@ from litefs_django._litefs.install import fusermount
 from litefs_django._litefs.mount import LiteFSMount
 from litefs_django._litefs.positions import Position
 from tests.cluster.consul import ConsulAgent
-from tests.machine import SESSION_VARIABLE, CleanedUp, free_ports, mount_points, wait_until
+from tests.machine import SESSION_VARIABLE, CleanedUp, free_ports, mount_points, unmount, wait_until
 
 DATABASE = "db.sqlite3"
 
@@ -119,7 +119,7 @@ class LiteFSNode:
     def unmount(self) -> None:
         """Unmount, lazily if the mount is busy. Does nothing without a mount."""
         while str(self.mount) in mount_points():
-            subprocess.run(["fusermount3", "-uz", self.mount], env=self._environment(), check=True)
+            unmount(self.mount)
 
     def clean_up(self) -> None:
         """End LiteFS in any state, and unmount."""

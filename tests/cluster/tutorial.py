@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import psutil
 
-from tests.machine import CleanedUp, mount_points, wait_until
+from tests.machine import CleanedUp, mount_points, unmount, wait_until
 
 ROOT = Path(__file__).parents[2]
 
@@ -140,4 +140,4 @@ class Terminal(CleanedUp):
                 self._reader.join()
         for path in mount_points():
             if Path(path).is_relative_to(self.home):
-                subprocess.run(["fusermount3", "-uz", path], check=True)
+                unmount(path)

@@ -24,7 +24,7 @@ from litefs_django._litefs.node_file import NodeFile, is_litefs_up
 from litefs_django._litefs.peers.control import ask
 from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
 from tests.cluster.run.applications import IDLE, python
-from tests.machine import SECRET, free_ports, mount_points, wait_until
+from tests.machine import SECRET, free_ports, mount_points, unmount, wait_until
 
 ROOT = Path(__file__).parents[3]
 MANAGE = Path(__file__).with_name("manage.py")
@@ -256,7 +256,7 @@ class SupervisedNode:
         if self._reader is not None:
             self._reader.join(5)
         while str(self.mount) in mount_points():
-            subprocess.run(["fusermount3", "-uz", self.mount], check=True, capture_output=True)
+            unmount(self.mount)
 
     def popen(self, command: Sequence[str], **options: Any) -> subprocess.Popen[str]:
         """Start a process of the project on this node outside of the supervisor, in its own process group."""

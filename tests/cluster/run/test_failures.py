@@ -20,7 +20,7 @@ from litefs_django._litefs.file_lock import FileLock, commit_lock_path, writer_l
 from tests.cluster.run.applications import IDLE, READER, WRITERS, WRITTEN, python
 from tests.cluster.run.conftest import StartNodes
 from tests.cluster.run.nodes import DATABASE, SupervisedNode
-from tests.machine import free_ports, mount_points
+from tests.machine import free_ports, mount_points, unmount
 
 pytestmark = pytest.mark.cluster
 
@@ -116,7 +116,7 @@ def test_unmount_under_writers(node: SupervisedNode) -> None:
     node.start("--migrate", application=python(WRITERS, "4"))
     node.wait_for_line("app | wrote", count=20)
     generation = node.node_file.generation()
-    subprocess.run(["fusermount3", "-uz", node.mount], check=True)
+    unmount(node.mount)
     node.wait_for_line("was unmounted by another process")
     node.wait_for(lambda: node.is_up() and node.node_file.generation() != generation, "mounted again")
     node.wait_for_line("app | wrote", count=len(node.found("app | wrote")) + 20)
