@@ -3,14 +3,37 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any
+
+_TASK_FAILED = "A background task has failed"
 
 
 class BackgroundTasks(set["asyncio.Task[Any]"]):
     """The running tasks. The event loop itself has only weak references to them."""
 
-    def start(self, work: Coroutine[Any, Any, Any]) -> None:
+    def start(self, work: Coroutine[Any, Any, Any], *, is_vital: bool = True) -> asyncio.Task[Any]:
+        """Start a task. Its error is passed to the callback of `on_task_error`, or only logged if not `is_vital`."""
+
+        def end(task: asyncio.Task[Any]) -> None:
+            self.discard(task)
+            if not task.cancelled() and (error := task.exception()) is not None:
+                context = {"message": _TASK_FAILED, "exception": error, "is_vital": is_vital}
+                task.get_loop().call_exception_handler(context)
+
         task = asyncio.get_running_loop().create_task(work)
         self.add(task)
-        task.add_done_callback(self.discard)
+        task.add_done_callback(end)
+        return task
+
+
+def on_task_error(callback: Callable[[BaseException], None]) -> None:
+    """Call `callback` with the error of each vital task or scheduled call of the running loop. Log other errors."""
+
+    def handle(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        if context.get("is_vital", "handle" in context) and "exception" in context:
+            callback(context["exception"])
+        else:
+            loop.default_exception_handler(context)
+
+    asyncio.get_running_loop().set_exception_handler(handle)

@@ -1,15 +1,92 @@
-"""Calls that may hang: each runs in a daemon thread, so that its caller can stop waiting for it."""
+"""Daemon threads: loops that survive their errors, and calls that may hang."""
 
 from __future__ import annotations
 
+import logging
+import os
 import threading
 import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import TypeVar
+from typing import Self, TypeVar
 
 T = TypeVar("T")
+
+logger = logging.getLogger(__name__)
+
+_MIN_RETRY = 0.01  # seconds until a step that has failed runs again
+_PATIENCE = 5.0  # seconds of errors after which `failing_loops` reports a loop
+
+# The loops whose last step has failed: since when, and the last error.
+_failing: dict[Loop, tuple[float, str]] = {}
+os.register_at_fork(after_in_child=_failing.clear)
+
+
+class Loop:
+    """Calls `step` in a thread until `stop`, each time after a pause of `interval` seconds, which may be changed.
+
+    An error in a step is logged, once if it repeats, and the loop continues.
+    """
+
+    def __init__(self, name: str, step: Callable[[], object], interval: float) -> None:
+        self.name = name
+        self.interval = interval
+        self._step = step
+        self._is_stopped = False
+        self._wake = threading.Event()
+        self._thread = threading.Thread(target=self._run, name=f"litefs-{name}", daemon=True)
+
+    def start(self) -> Self:
+        """Start the thread. Raise RuntimeError if no thread can be started."""
+        self._thread.start()
+        return self
+
+    def wake(self) -> None:
+        """End the current pause, or the next one."""
+        self._wake.set()
+
+    def stop(self) -> None:
+        """Begin no further step. Returns at once, so a step can call it."""
+        self._is_stopped = True
+        self.wake()
+
+    def join(self, timeout: float | None = None) -> bool:
+        """Wait until the thread has ended. Return False after `timeout` seconds."""
+        self._thread.join(timeout)
+        return not self._thread.is_alive()
+
+    def _run(self) -> None:
+        while True:
+            if self._wake.wait(max(self.interval, _MIN_RETRY if self in _failing else 0.0)):
+                self._wake.clear()
+            if self._is_stopped:
+                _failing.pop(self, None)
+                return
+            try:
+                self._step()
+            except BaseException as error:
+                self._record(error)
+            else:
+                _failing.pop(self, None)
+
+    def _record(self, error: BaseException) -> None:
+        since, previous = _failing.get(self, (time.monotonic(), ""))
+        _failing[self] = since, (text := f"{type(error).__name__}: {error}")
+        if text != previous:
+            with suppress(Exception):  # a handler of the project, or a traceback without file descriptors
+                is_bug = not isinstance(error, OSError)
+                logger.error("thread %s failed, retrying: %s", self.name, text, exc_info=error if is_bug else None)
+
+
+def failing_loops() -> list[str]:
+    """Return a sentence for each loop of this process whose steps have failed for several seconds."""
+    now = time.monotonic()
+    return [
+        f"The thread {loop.name} has been failing for {now - since:.0f} s ({text})."
+        for loop, (since, text) in _failing.copy().items()
+        if now - since >= _PATIENCE
+    ]
 
 
 def run_in_thread(work: Callable[[], T]) -> Future[T]:

@@ -45,8 +45,7 @@ async def wait_followed(unreplicated_saver: UnreplicatedSaver, grant: int) -> No
     """Try to replicate, as LiteFS does, and wait until the comparison is finished."""
     while not unreplicated_saver.try_to_follow(grant):
         await asyncio.sleep(0.01)
-    assert unreplicated_saver._task is not None
-    await unreplicated_saver._task
+    await asyncio.gather(*unreplicated_saver._tasks)
 
 
 def follow(

@@ -137,7 +137,9 @@ def test_hanging_commit_does_not_delay_the_kill(node: FencedNode) -> None:
     node.commit_lock.release()
 
 
-def test_kills_without_free_descriptors_and_threads(node: FencedNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kills_without_free_descriptors_and_threads(
+    node: FencedNode, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     """Simulated: the test itself needs descriptors and threads."""
 
     def take(*args: object) -> None:
@@ -151,7 +153,7 @@ def test_kills_without_free_descriptors_and_threads(node: FencedNode, monkeypatc
     until = node.grant()
     wait_until(lambda: node.killed_at, "LiteFS is killed")
     assert node.killed_at[0] / 1e9 < until
-    assert node.logged.count("cannot block commits: [Errno 24] Too many open files") == 1
+    assert caplog.messages.count("thread fence failed, retrying: OSError: [Errno 24] Too many open files") == 1
     monkeypatch.undo()
     until = node.grant()
     wait_until(lambda: not node.may_commit(), "commits are blocked again")

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from litefs_django._litefs.supervisor.litefs_process import LiteFSProcess
+from litefs_django._litefs.supervisor.observer import MountReport
 
 
 class StuckProcess:
@@ -33,6 +34,7 @@ def test_aborts_the_mount(monkeypatch: pytest.MonkeyPatch, logged: list[str]) ->
     unused: Any = None
     litefs = LiteFSProcess(config, children, unused, unused, unused, unused)
     monkeypatch.setattr(litefs, "_litefs", StuckProcess())
+    monkeypatch.setattr(litefs, "_observer", SimpleNamespace(report=MountReport()))
     litefs.ensure_running()
     assert not started
     litefs.kill()

@@ -51,12 +51,21 @@ def run(config: BackupConfig) -> int:
     signal.signal(signal.SIGTERM, handle_stop)
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl+C reaches all processes: the supervisor decides
     status = StatusFile(config.run_path)
+    threading.excepthook = _exit_after_error
     threads = [threading.Thread(target=_Database(config, name, status, stop).run) for name in config.databases]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
     return 0
+
+
+def _exit_after_error(arguments: threading.ExceptHookArgs) -> None:
+    """End the process if one of its threads has died. The supervisor starts a new one."""
+    try:
+        logger.error("internal error, restarting", exc_info=arguments.exc_value)
+    finally:
+        os._exit(1)
 
 
 def _lower_priority() -> None:

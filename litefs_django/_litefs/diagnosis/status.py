@@ -138,7 +138,7 @@ def cluster_status(settings: LiteFSSettings) -> ClusterStatus:
         problems += [*_lease_problems(lease, own), *member_problems(settings, lease.voters if lease else ())]
         problems += in_sync_problems(settings, supervisors)
     backups = [report for answer in supervisors.values() for report in backup_reports(settings, answer)]
-    problems += [*backup_problems(backups), *_orphan_problems(supervisors)]
+    problems += [*backup_problems(backups), *supervisor_problems(supervisors)]
     by_name = {report.name: report for report in reports}
     times = out_of_sync_times(settings, supervisors)
     nodes = [
@@ -250,8 +250,11 @@ def _unreplicated_problems(settings: LiteFSSettings, saved: Sequence[Unreplicate
         )
 
 
-def _orphan_problems(supervisors: Mapping[str, Mapping[str, Any]]) -> Iterator[Problem]:
+def supervisor_problems(supervisors: Mapping[str, Mapping[str, Any]]) -> Iterator[Problem]:
+    """Yield the problems that the supervisors have found on their own nodes."""
     for name, answer in supervisors.items():
+        for message, hint in answer.get("problems", ()):
+            yield Problem(f"{name}: {message}", hint, name)
         if lock := answer.get("orphans_lock"):
             yield Problem(
                 f"{name}: processes of --on-primary commands from an earlier litefs_run are still running, so new "

@@ -37,6 +37,7 @@ from litefs_django._litefs.replication.unreplicated_saver import UnreplicatedSav
 from litefs_django._litefs.synchronous.receipts import MESSAGE, Receipts
 from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter
 from litefs_django._litefs.synchronous.standby import Standby
+from litefs_django._litefs.tasks import BackgroundTasks, on_task_error
 
 logger = logging.getLogger(__name__)
 
@@ -71,6 +72,7 @@ class _LeaseProcess:
         self._synchronous_mode = synchronous_mode
         self._loop = asyncio.get_running_loop()
         self._ended: asyncio.Future[None] = self._loop.create_future()
+        self._tasks = BackgroundTasks()
         self._node_file = LeaseStatusWriter(config.run_path)
         self._litefs = LiteFSClient(config.litefs_url, timeout=_POSITIONS_TIMEOUT) if config.litefs_url else None
         self._member = RaftMember(
@@ -153,6 +155,7 @@ class _LeaseProcess:
         """Return the exit status."""
         for number in (signal.SIGTERM, signal.SIGINT):
             self._loop.add_signal_handler(number, self._end)
+        on_task_error(self._end)
         # Each DNS lookup that hangs occupies a thread, and a new primary needs one within half a second.
         self._loop.set_default_executor(ThreadPoolExecutor(64))
         async with AsyncExitStack() as stack:
@@ -179,9 +182,7 @@ class _LeaseProcess:
 
     def _start(self, stack: AsyncExitStack, work: Coroutine[Any, Any, None]) -> None:
         """Run this until the process ends. An error ends the process."""
-        task = asyncio.create_task(work)
-        task.add_done_callback(self._end_with_task)
-        stack.callback(task.cancel)
+        stack.callback(self._tasks.start(work).cancel)
 
     def _run_raft(self) -> None:
         error = None
@@ -198,10 +199,6 @@ class _LeaseProcess:
     def _end(self, error: BaseException | None = None) -> None:
         if not self._ended.done():
             self._ended.set_result(None) if error is None else self._ended.set_exception(error)
-
-    def _end_with_task(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and (error := task.exception()) is not None:
-            self._end(error)
 
     async def _send_heartbeats(self) -> None:
         """Return when the process has to end."""

@@ -14,6 +14,7 @@ it is not forwarded again.
 from __future__ import annotations
 
 import json
+import logging
 import os
 import socket
 import struct
@@ -29,6 +30,9 @@ from litefs_django._litefs import unix_socket
 from litefs_django._litefs.errors import LiteFSError, SupervisorError
 from litefs_django._litefs.peers.identity import CONTROL, peer_name
 from litefs_django._litefs.peers.peers import Peers
+from litefs_django._litefs.threads import Loop
+
+logger = logging.getLogger(__name__)
 
 NAME = "control"
 VERSION = 1
@@ -52,30 +56,34 @@ class ControlServer:
         self._free_slots = threading.BoundedSemaphore(_MAX_CLIENTS)
         self._is_closed = False
         self._listener = unix_socket.listen(self.path)
-        threading.Thread(target=self._serve, name="litefs-control", daemon=True).start()
+        self._loop = Loop("control", self._accept, 0.0).start()
 
     def close(self) -> None:
         """Remove the socket. Requests in progress are still answered."""
         self._is_closed = True
+        self._loop.stop()
         self.path.unlink(missing_ok=True)
         with suppress(OSError):
             self._listener.shutdown(socket.SHUT_RDWR)
         self._listener.close()
 
-    def _serve(self) -> None:
-        while True:
-            try:
-                client, _ = self._listener.accept()
-            except OSError:
-                if self._is_closed:
-                    return
-                time.sleep(0.1)  # out of file descriptors
-                continue
-            client.settimeout(_CLIENT_TIMEOUT)
-            if self._free_slots.acquire(blocking=False):
-                threading.Thread(target=self._answer, args=(client,), daemon=True).start()
-            else:
-                client.close()
+    def _accept(self) -> None:
+        try:
+            client, _ = self._listener.accept()
+        except OSError:
+            if self._is_closed:
+                return
+            raise
+        client.settimeout(_CLIENT_TIMEOUT)
+        if not self._free_slots.acquire(blocking=False):
+            client.close()
+            return
+        try:
+            threading.Thread(target=self._answer, args=(client,), daemon=True).start()
+        except RuntimeError:
+            self._free_slots.release()
+            client.close()
+            raise
 
     def _answer(self, client: socket.socket) -> None:
         try:
@@ -101,11 +109,17 @@ class ControlServer:
             return {"done": handler(request, report)}
         except LiteFSError as error:
             return {"error": str(error)}
+        except Exception as error:
+            logger.exception("cannot answer a request")
+            return {"error": f"litefs_run failed with {error!r}. Its log has the details."}
 
 
 def _read_request(client: socket.socket) -> Mapping[str, Any]:
     # Read before refusing: a socket closed with unread data loses the answer.
-    line = _read_line(client)
+    try:
+        line = _read_line(client)
+    except OSError as error:
+        raise SupervisorError(f"Cannot read the request: {error}.") from error
     _, user, _ = struct.unpack("3i", client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
     if user not in (0, os.geteuid()):
         raise SupervisorError(f"User {user} has no access to this litefs_run.")

@@ -9,13 +9,13 @@ from __future__ import annotations
 import json
 import socket
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any
 from urllib.parse import urlsplit
 
 from litefs_django._litefs.node_file import NOT_WAITING, boottime_ns
+from litefs_django._litefs.threads import Loop
 
 _MAX_WAIT_NS = 1_000_000_000  # after which a new transaction makes readers pause again
 _RETRY = 0.5  # seconds
@@ -39,9 +39,9 @@ class IncomingTransactions:
         self._applied: dict[str, int] = {}
         self._since = 0
         self._lock = threading.RLock()
-        _repeat(lambda: self._follow_litefs(litefs))
+        _repeat("own-events", lambda: self._follow_litefs(litefs))
         if find_primary is not None:
-            _repeat(lambda: self._follow_primary(find_primary()))
+            _repeat("primary-events", lambda: self._follow_primary(find_primary()))
 
     def set_connected(self, is_connected: bool) -> None:
         """Publish NOT_WAITING with a connection to the primary, and 0 without.
@@ -108,16 +108,14 @@ class IncomingTransactions:
             self.set_connected(False)
 
 
-def _repeat(work: Callable[[], None]) -> None:
-    """Call `work` repeatedly in a thread."""
+def _repeat(name: str, follow: Callable[[], None]) -> None:
+    """Call `follow` in a thread, and again when its LiteFS has stopped."""
 
-    def run() -> None:
-        while True:
-            with suppress(OSError):
-                work()
-            time.sleep(_RETRY)
+    def step() -> None:
+        with suppress(OSError):
+            follow()
 
-    threading.Thread(target=run, name="litefs-events", daemon=True).start()
+    Loop(name, step, _RETRY).start().wake()
 
 
 def litefs_events(url: str) -> Iterator[dict[str, Any]]:

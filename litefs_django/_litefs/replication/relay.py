@@ -181,7 +181,7 @@ class Relay:
                 continue
             # As asyncio does for its own sockets. Without it small responses are delayed by 40 ms.
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            self._tasks.start(serve(accepted, address))
+            self._tasks.start(serve(accepted, address), is_vital=False)  # an error ends only this connection
 
     async def _serve_litefs(self, node: str, accepted: socket.socket, _: str) -> None:
         """Forward a connection of this node's LiteFS to `node`."""

@@ -29,6 +29,7 @@ from litefs_django._litefs.peers.peers import Peers
 from litefs_django._litefs.positions import Position, Positions, format_positions, parse_positions
 from litefs_django._litefs.raft.state import GrantStart, HeldLease, State
 from litefs_django._litefs.replication import unreplicated
+from litefs_django._litefs.tasks import BackgroundTasks
 
 logger = logging.getLogger(__name__)
 
@@ -63,7 +64,7 @@ class UnreplicatedSaver:
         self._allowed_grant = 0
         self._last_grant = 0
         self._is_litefs_waiting = asyncio.Event()
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = BackgroundTasks()
         self._logged: list[unreplicated.UnreplicatedTransactions] = []
         # One thread: files saved for an earlier grant, whose task was canceled, are complete before they are compared.
         self._disk = ThreadPoolExecutor(1, "litefs-unreplicated")
@@ -100,14 +101,13 @@ class UnreplicatedSaver:
             return
         self._last_grant = lease.grant
         self._is_litefs_waiting.clear()
-        if self._task is not None:
-            self._task.cancel()
-            self._task = None
+        for task in self._tasks:
+            task.cancel()
         if lease.node == self._name:
             self._allowed_grant = lease.grant
             self._publish_history(lease.grant)
             return
-        self._task = asyncio.get_running_loop().create_task(self._follow(lease, state.starts))
+        self._tasks.start(self._follow(lease, state.starts))
 
     async def _follow(self, lease: HeldLease, starts: tuple[GrantStart, ...]) -> None:
         """Save what may be unreplicated, allow replication, and compare afterwards."""

@@ -45,6 +45,8 @@ logger = logging.getLogger(__name__)
 class ApplicationWatch(PrimaryWatch):
     """Asks this node's application server for its health. `find_server` returns its process."""
 
+    name = "application-watch"
+
     def __init__(
         self,
         config: SupervisorConfig,

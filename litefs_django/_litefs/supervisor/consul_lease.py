@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import logging
 import os
-import threading
 from base64 import b64decode
 from collections.abc import Callable
 from http.client import HTTPException
@@ -22,6 +21,7 @@ from litefs_django._litefs.config.settings import ConsulConfig
 from litefs_django._litefs.node_file import LeaseStatusWriter, boottime_ns
 from litefs_django._litefs.raft.timing import LeaseTimes
 from litefs_django._litefs.supervisor.observer import MountReport
+from litefs_django._litefs.threads import Loop
 
 logger = logging.getLogger(__name__)
 
@@ -43,25 +43,24 @@ class ConsulLease:
         self._request = Request(
             f"{url.scheme}://{address}/v1/kv/{quote(config.key)}", headers={"X-Consul-Token": token} if token else {}
         )
-        threading.Thread(target=self._run, name="litefs-consul", daemon=True).start()
+        self._logged = ""
+        Loop("consul", self._check, self._times.margin).start()
 
-    def _run(self) -> None:
-        pause, logged = threading.Event(), ""
-        while not pause.wait(self._times.margin):
-            report = self._report()
-            if not report.is_primary:
-                if report.is_up:
-                    self._node_file.set_deadline(0)
-                continue
-            asked = boottime_ns() / 1e9
-            try:
-                if self._holds_lease():
-                    self._node_file.set_deadline(asked + self._valid_for)
-                logged = ""
-            except (OSError, HTTPException, ValueError, LookupError, TypeError) as error:
-                if str(error) != logged:
-                    logged = str(error)
-                    logger.warning("cannot read the lease in Consul: %s", error)
+    def _check(self) -> None:
+        report = self._report()
+        if not report.is_primary:
+            if report.is_up:
+                self._node_file.set_deadline(0)
+            return
+        asked = boottime_ns() / 1e9
+        try:
+            if self._holds_lease():
+                self._node_file.set_deadline(asked + self._valid_for)
+            self._logged = ""
+        except (OSError, HTTPException, ValueError, LookupError, TypeError) as error:
+            if str(error) != self._logged:
+                self._logged = str(error)
+                logger.warning("cannot read the lease in Consul: %s", error)
 
     @property
     def _valid_for(self) -> float:

@@ -28,6 +28,7 @@ from litefs_django._litefs.supervisor.primary_command import PrimaryCommands
 from litefs_django._litefs.supervisor.primary_history import PrimaryHistory
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
+from litefs_django._litefs.threads import failing_loops
 
 logger = logging.getLogger(__name__)
 
@@ -81,6 +82,7 @@ class ControlRequests:
             "application": application.pid if application is not None and application.is_running else None,
             "orphans_lock": str(self.primary_commands.orphans_lock or ""),
             "free_space": free_space(config.data_path),
+            "problems": self._problems(),
             "stopping": self.switchovers.is_stopping,
             "uptime": time.monotonic() - self.start_time,
             "restarts": self.litefs.restarts,
@@ -90,6 +92,10 @@ class ControlRequests:
             "backup": read_json(config.run_path),
             "events": list(self.output.events),
         }
+
+    def _problems(self) -> list[tuple[str, str]]:
+        """Return what is wrong with this node, each with its fix."""
+        return [(text, "Its log has the details. Restart litefs_run.") for text in failing_loops()]
 
     def _promote(self, request: Mapping[str, Any], report: ProgressCallback) -> str:
         def log_and_report(text: str) -> None:

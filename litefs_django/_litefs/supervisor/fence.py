@@ -7,7 +7,6 @@ LiteFS becomes a replica when its lease service tells it to. But it waits withou
 from __future__ import annotations
 
 import logging
-import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -15,6 +14,7 @@ from contextlib import suppress
 from litefs_django._litefs.node_file import NodeFileWriter, boottime_ns
 from litefs_django._litefs.raft.timing import LeaseTimes
 from litefs_django._litefs.supervisor.commit_locks import CommitLocks
+from litefs_django._litefs.threads import Loop, run_in_thread
 
 logger = logging.getLogger(__name__)
 
@@ -59,36 +59,22 @@ class Fence:
         self._enforced_deadline = 0
         self._holds_commit_locks = False
         self._lease_process_ended = 0  # CLOCK_BOOTTIME in ns
-        self._is_stopped = False
-        self._wake = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="litefs-fence", daemon=True)
-        self._thread.start()
+        self._loop = Loop("fence", self._check, 0.0)
+        self._loop.start()
 
     def stop(self) -> None:
         """Stop the thread. Call this after LiteFS has exited."""
-        self._is_stopped = True
-        self._wake.set()
-        self._thread.join()
+        self._loop.stop()
+        self._loop.join()
 
     def record_lease_process_exit(self) -> None:
         """Block commits until the next lease process sends a heartbeat. Returns at once."""
         self._lease_process_ended = boottime_ns()
-        self._wake.set()
+        self._loop.wake()
 
-    def _run(self) -> None:
-        interval, logged = 0.0, ""
-        while True:
-            self._wake.wait(interval)
-            self._wake.clear()
-            if self._is_stopped:
-                return
-            try:
-                interval, logged = self._step(), ""
-            except (OSError, RuntimeError) as error:  # out of file descriptors or threads: retry
-                interval = _SHORT_INTERVAL
-                if str(error) != logged:
-                    logged = str(error)
-                    logger.error("cannot block commits: %s", error)
+    def _check(self) -> None:
+        self._loop.interval = _SHORT_INTERVAL  # after an error
+        self._loop.interval = self._step()
 
     def _step(self) -> float:
         """Check once. Return the seconds until the next check."""
@@ -133,14 +119,13 @@ class Fence:
 
     def _enforce(self, deadline: int) -> None:
         """Kill LiteFS unless it is a replica by now, or the lease was renewed."""
-        answers: list[bool] = []
-        thread = threading.Thread(target=lambda: answers.append(self._is_surely_replica()), daemon=True)
-        with suppress(RuntimeError):  # out of threads: treat it as the primary
-            thread.start()
-            thread.join(max(0.0, deadline / 1e9 - self._times.margin - boottime_ns() / 1e9))
+        is_replica = False
+        with suppress(OSError, RuntimeError):  # too slow, or out of descriptors or threads: treat it as the primary
+            timeout = max(0.0, deadline / 1e9 - self._times.margin - boottime_ns() / 1e9)
+            is_replica = run_in_thread(self._is_surely_replica).result(timeout)
         if self._node_file.deadline != deadline:
             return
-        if answers != [True]:
+        if not is_replica:
             logger.error("LiteFS is still primary shortly before its lease expires, killing it")
             self._kill()
         self._enforced_deadline = deadline

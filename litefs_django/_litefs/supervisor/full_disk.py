@@ -14,6 +14,7 @@ _ANSWER_TIMEOUT = 3.0
 class FullDiskWatch(PrimaryWatch):
     """Checks the disk of DATA_PATH."""
 
+    name = "full-disk-watch"
     _has_switched_over = False  # since the disk is full
 
     def check(self) -> None:

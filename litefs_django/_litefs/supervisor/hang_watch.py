@@ -8,12 +8,12 @@ uses the mount hangs until LiteFS is killed. The fence only kills a LiteFS that 
 from __future__ import annotations
 
 import logging
-import threading
 import time
 from collections.abc import Callable
 
 from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.peers.litefs_api import LiteFSClient
+from litefs_django._litefs.threads import Loop
 
 logger = logging.getLogger(__name__)
 
@@ -37,12 +37,7 @@ class HangWatch:
         self._kill = kill
 
     def start(self) -> None:
-        threading.Thread(target=self._run, name="litefs-hang-watch", daemon=True).start()
-
-    def _run(self) -> None:
-        while True:
-            time.sleep(_INTERVAL)
-            self.check()
+        Loop("hang-watch", self.check, _INTERVAL).start()
 
     def check(self) -> None:
         since = self._blocked_since()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import logging
 import signal
-import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from http.client import HTTPConnection, HTTPException
@@ -19,6 +18,7 @@ from litefs_django._litefs.peers.control import ProgressCallback
 from litefs_django._litefs.raft.timing import StallDetector
 from litefs_django._litefs.supervisor.children import Backoff, ChildProcess, ProcessManager
 from litefs_django._litefs.supervisor.supervisor_config import LeaseProcessSpec
+from litefs_django._litefs.threads import Loop
 
 logger = logging.getLogger(__name__)
 
@@ -50,12 +50,12 @@ class LeaseProcess:
         self._backoff = Backoff()
         self._child: ChildProcess | None = None
         self._stall_detector = StallDetector(_HANG_TIMEOUT)
-        self._releasing: threading.Thread | None = None
+        self._releasing: Loop | None = None
 
     @property
     def can_start_litefs(self) -> bool:
         """False until the previous LiteFS's lease is returned or expired: a new one could be returned instead."""
-        return self._releasing is None or not self._releasing.is_alive()
+        return self._releasing is None
 
     def ensure_running(self) -> None:
         """Start or restart the process if necessary. Raise SupervisorError if it refuses to start."""
@@ -89,20 +89,25 @@ class LeaseProcess:
 
     def release_lease(self) -> None:
         """Return the lease in a thread, so that other nodes need not wait until it expires."""
-        self._releasing = threading.Thread(target=self._release, name="litefs-left", daemon=True)
-        self._releasing.start()
+        self._releasing = releasing = Loop("release", self._release, 0.0)
+        try:
+            releasing.start()
+        except RuntimeError:
+            self._releasing = None
+            raise
 
     def _release(self) -> None:
-        while True:
-            valid_until = boottime_ns() + int(_ANSWER_TIMEOUT * 1e9)
-            if (
-                self._request("PUT", f"/litefs_django/left?until={valid_until}") is not None
-                or boottime_ns() > self._node_file.deadline
-            ):
-                break
-            # The lease process ignores this request after `valid_until`, for instance if it was stopped meanwhile.
-            time.sleep(max(_RETRY_INTERVAL, (valid_until - boottime_ns()) / 1e9))
-        self._wake()
+        assert self._releasing is not None
+        valid_until = boottime_ns() + int(_ANSWER_TIMEOUT * 1e9)
+        # The lease process ignores this request after `valid_until`, for instance if it was stopped meanwhile.
+        self._releasing.interval = _ANSWER_TIMEOUT
+        is_released = self._request("PUT", f"/litefs_django/left?until={valid_until}") is not None
+        if is_released or boottime_ns() > self._node_file.deadline:
+            self._releasing.stop()
+            self._releasing = None
+            self._wake()
+        else:
+            self._releasing.interval = max(_RETRY_INTERVAL, (valid_until - boottime_ns()) / 1e9)
 
     def status(self) -> dict[str, Any]:
         """Return the state of the lease (consul_api.py); empty if the process does not answer."""

@@ -78,12 +78,14 @@ class LiteFSProcess:
             may_start = self._lease is None or self._lease.can_start_litefs
             if may_start and self._backoff.may_start and self._unmount() and self._commit_locks.renew():
                 self._start()
+        elif self._observer is None:  # `_start` ran out of descriptors or threads
+            self._observe(self._litefs)
         elif self._is_up and not is_mounted(self._config.mount_path):
             self._node_file.mark_mount_down()  # no commit is confirmed from now on
             if not self._litefs.is_stopping:
                 logger.error("%s was unmounted by another process, restarting LiteFS", self._config.mount_path)
             self._litefs.stop(_GRACE)
-        elif self._observer is not None and self._observer.report.is_up:
+        elif self._observer.report.is_up:
             self._was_synced = self._was_synced or self._observer.report.is_synced
             if not self._is_up:
                 self._is_up = self._was_ever_up = True
@@ -155,8 +157,12 @@ class LiteFSProcess:
             self._backoff.record_exit(time.monotonic())
             return
         self.restarts += self._was_ever_up
-        self._pidfd = system_calls.open_process(self._litefs.pid)
         self._was_synced = False
+        self._observe(self._litefs)
+
+    def _observe(self, litefs: ChildProcess) -> None:
+        if self._pidfd < 0:
+            self._pidfd = system_calls.open_process(litefs.pid)
         self._observer = MountObserver(self._config.mount_path, self._config.databases, self._wake)
 
     def _check_line(self, line: bytes) -> None:

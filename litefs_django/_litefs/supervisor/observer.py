@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import threading
+import errno
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -10,6 +10,7 @@ from pathlib import Path
 
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.mount import LiteFSMount
+from litefs_django._litefs.threads import Loop
 
 _SILENCE = 2.0  # seconds; a primary sends a message every second
 _INTERVAL = 0.2  # seconds
@@ -44,27 +45,28 @@ class MountObserver:
         self._mount = LiteFSMount(mount_path)
         self._database = next(iter(databases), None)
         self._on_change = on_change
-        self._stopped = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="litefs-observer", daemon=True)
-        self._thread.start()
+        self._loop = Loop("observer", self._observe, _INTERVAL_UNTIL_MOUNTED)
+        self._loop.start()
 
     def stop(self) -> None:
         """Stop using the mount; if LiteFS hangs, as soon as it exits."""
-        self._stopped.set()
-        self._thread.join(0.1)
+        self._loop.stop()
+        self._loop.join(0.1)
 
     def is_surely_replica(self) -> bool:
         """Return True if the mount says that this node is a replica. Blocks while LiteFS hangs."""
         report = self._read()
         return report.is_up and not report.is_primary
 
-    def _run(self) -> None:
-        while not self._stopped.wait(_INTERVAL if self.report.is_up else _INTERVAL_UNTIL_MOUNTED):
-            self.blocked_since = time.monotonic()
+    def _observe(self) -> None:
+        self.blocked_since = time.monotonic()
+        try:
             previous, self.report = self.report, self._read()
+        finally:
             self.blocked_since = None
-            if self.report != previous:
-                self._on_change()
+        self._loop.interval = _INTERVAL if self.report.is_up else _INTERVAL_UNTIL_MOUNTED
+        if self.report != previous:
+            self._on_change()
 
     def _read(self) -> MountReport:
         start = time.monotonic()
@@ -77,7 +79,9 @@ class MountObserver:
                 is_primary = primary is None and lag == 0.0
             else:
                 is_primary = self._mount.is_primary(self._database)
-        except (MountError, ValueError):
+        except (MountError, ValueError) as error:
+            if isinstance(cause := error.__cause__, OSError) and cause.errno in (errno.EMFILE, errno.ENFILE):
+                raise cause from None  # this says nothing about LiteFS
             return MountReport()
         return MountReport(
             is_up=True,

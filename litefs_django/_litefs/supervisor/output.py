@@ -14,7 +14,6 @@ import os
 import re
 import select
 import selectors
-import threading
 import time
 from collections import deque
 from collections.abc import Callable
@@ -23,6 +22,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 
 from litefs_django._litefs.log_format import LevelFormatter
+from litefs_django._litefs.threads import Loop
 
 _MAX_LINE = 65536  # longer lines are split, to bound memory
 _OWN = "litefs_run"
@@ -56,8 +56,8 @@ class Output:
         self.events: deque[tuple[float, str]] = deque(maxlen=_EVENTS)
         self._own = self.open(_OWN)
         self.log_handler = _PipeHandler(self._own)
-        self._thread = threading.Thread(target=self._run, name="litefs-output", daemon=True)
-        self._thread.start()
+        self._loop = Loop("output", self._copy, 0.0)
+        self._loop.start()
 
     def open(self, name: str, on_line: Callable[[bytes], None] | None = None) -> int:
         """Return a pipe for the lines of process `name`. The caller must close it.
@@ -71,12 +71,13 @@ class Output:
     def close(self, timeout: float) -> None:
         """Write the remaining output. Wait at most `timeout` seconds for processes that keep their pipe open."""
         os.close(self._own)
-        self._thread.join(timeout)
+        self._loop.join(timeout)
 
-    def _run(self) -> None:
-        while self._selector.get_map():
-            for key, _ in self._selector.select():
-                self._read(key.fd, key.data)
+    def _copy(self) -> None:
+        for key, _ in self._selector.select():
+            self._read(key.fd, key.data)
+        if not self._selector.get_map():
+            self._loop.stop()
 
     def _read(self, reader: int, source: _Source) -> None:
         data = os.read(reader, 65536)

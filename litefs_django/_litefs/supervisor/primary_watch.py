@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import logging
-import threading
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 
 from litefs_django._litefs.errors import LiteFSError
 from litefs_django._litefs.supervisor.primary_change import Switchovers
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django._litefs.threads import Loop
 
 logger = logging.getLogger(__name__)
 
@@ -20,6 +19,8 @@ _INTERVAL = 1.0  # seconds between two checks
 class PrimaryWatch(ABC):
     """Calls `check` every second in a thread, since it may block. Only for nodes that elect their primary."""
 
+    name: str  # of the thread
+
     def __init__(self, config: SupervisorConfig, switchovers: Switchovers, is_primary: Callable[[], bool]) -> None:
         self._config = config
         self._switchovers = switchovers
@@ -27,12 +28,7 @@ class PrimaryWatch(ABC):
         self._logged: set[str] = set()  # since the problem began
 
     def start(self) -> None:
-        threading.Thread(target=self._run, name=f"litefs-{type(self).__name__}", daemon=True).start()
-
-    def _run(self) -> None:
-        while True:
-            time.sleep(_INTERVAL)
-            self.check()
+        Loop(self.name, self.check, _INTERVAL).start()
 
     @abstractmethod
     def check(self) -> None:

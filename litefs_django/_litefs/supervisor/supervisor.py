@@ -84,6 +84,7 @@ class Supervisor:
         )
         self._control = ControlServer(config.run_path, requests.handlers())
         self._run_primary_commands = False
+        self._shortage = ""  # the error that `_tick` has logged last
         self._keep_litefs_running = self._keep_lease_running = True
         self._application_watch = ApplicationWatch(
             config, self._switchovers, self._is_primary, lambda: self._foreground.application
@@ -210,14 +211,23 @@ class Supervisor:
         if self._fence is not None and any(child.name == LEASE_PROCESS for child in exited):
             self._fence.record_lease_process_exit()
         try:
-            if self._lease is not None and self._keep_lease_running:
-                self._lease.ensure_running()
-            if self._keep_litefs_running:
-                self._litefs.ensure_running()
+            self._ensure_running()
         except SupervisorError as error:
             interruption = None if self._switchovers.is_stopping else error
-        if self._backup is not None and self._keep_litefs_running:
-            self._backup.ensure_running()
+        except (OSError, RuntimeError) as error:  # out of descriptors, memory or threads: the next pass retries
+            if str(error) != self._shortage:
+                self._shortage = str(error)
+                logger.error("cannot check the processes, retrying: %s", error)
+        else:
+            self._shortage = ""
         self._primary_history.update(self._litefs.mount_report)
         self._primary_commands.update(may_run=self._run_primary_commands)
         return interruption
+
+    def _ensure_running(self) -> None:
+        if self._lease is not None and self._keep_lease_running:
+            self._lease.ensure_running()
+        if self._keep_litefs_running:
+            self._litefs.ensure_running()
+            if self._backup is not None:
+                self._backup.ensure_running()

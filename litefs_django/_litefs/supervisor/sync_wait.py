@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import suppress
@@ -13,6 +12,7 @@ from litefs_django._litefs.peers.peers import Peers
 from litefs_django._litefs.supervisor.lease_process import LeaseProcess
 from litefs_django._litefs.supervisor.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django._litefs.threads import Loop
 
 _INTERVAL = 1.0  # seconds between two requests, and their timeout
 _NO_PRIMARY = "a primary"
@@ -55,31 +55,31 @@ class _SyncProgress:
         self._config = config
         self._followed_node = followed_node
         self._lease = lease
-        self._stopped = threading.Event()
-        threading.Thread(target=self._run, name="litefs-sync-progress", daemon=True).start()
+        self._initial_size: int | None = None
+        self._loop = Loop("sync-progress", self._ask, _INTERVAL).start()
+        self._loop.wake()
 
     def stop(self) -> None:
-        self._stopped.set()
+        self._loop.stop()
 
-    def _run(self) -> None:
+    def _ask(self) -> None:
         databases = self._config.data_path / "dbs"
-        initial_size = total_size(databases, "*/database")
-        while True:
-            # LiteFS receives a database as a temporary LTX file, which is compressed, and then writes it.
-            if (received := total_size(databases, "*/ltx/*.tmp")) >= 1e6:
-                self.copied = f", {received / 1e6:,.0f} MB received"
-            elif (written := total_size(databases, "*/database") - initial_size) >= 1e6:
-                self.copied = f", {written / 1e6:,.0f} MB written"
-            primary = self._config.primary or self._followed_node()
-            if primary:
-                self.old_data_since = None
-                self.missing = describe_primary(self._config, primary)
-            else:
-                status = self._lease.status() if self._lease is not None else {}
-                self.missing = describe_no_primary(self._config.peers, self._config.others, status.get("refused", {}))
-                self.old_data_since = (self.old_data_since or time.monotonic()) if status.get("has_old_data") else None
-            if self._stopped.wait(_INTERVAL):
-                return
+        size = total_size(databases, "*/database")
+        if self._initial_size is None:
+            self._initial_size = size
+        # LiteFS receives a database as a temporary LTX file, which is compressed, and then writes it.
+        if (received := total_size(databases, "*/ltx/*.tmp")) >= 1e6:
+            self.copied = f", {received / 1e6:,.0f} MB received"
+        elif (written := size - self._initial_size) >= 1e6:
+            self.copied = f", {written / 1e6:,.0f} MB written"
+        primary = self._config.primary or self._followed_node()
+        if primary:
+            self.old_data_since = None
+            self.missing = describe_primary(self._config, primary)
+        else:
+            status = self._lease.status() if self._lease is not None else {}
+            self.missing = describe_no_primary(self._config.peers, self._config.others, status.get("refused", {}))
+            self.old_data_since = (self.old_data_since or time.monotonic()) if status.get("has_old_data") else None
 
 
 def describe_no_primary(peers: Peers, others: Iterable[str], refused: Mapping[str, str]) -> str:

@@ -65,6 +65,7 @@ def test_status(start_nodes: StartNodes) -> None:
         "written_at": None,
         "application": first.application_process().pid,
         "orphans_lock": "",
+        "problems": [],
         "stopping": False,
         "restarts": 0,
         "primary_changes": 0,

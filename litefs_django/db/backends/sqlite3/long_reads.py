@@ -28,6 +28,7 @@ import django
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.node_file import NodeFile
+from litefs_django._litefs.threads import Loop
 from litefs_django.db.backends.sqlite3.mounted import MountedConnection
 from litefs_django.exceptions import ReadCanceled
 
@@ -156,12 +157,7 @@ class _Watcher:
 
     def start(self) -> None:
         with suppress(RuntimeError):  # the interpreter is shutting down
-            threading.Thread(target=self._run, name="litefs-long-reads", daemon=True).start()
-
-    def _run(self) -> None:
-        while True:
-            time.sleep(_INTERVAL)
-            self._check()
+            Loop("long-reads", self._check, _INTERVAL).start()
 
     def _check(self) -> None:
         reads = [

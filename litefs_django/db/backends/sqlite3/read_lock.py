@@ -15,6 +15,7 @@ the primary: for that, no read transaction may be open during a commit.
 
 from __future__ import annotations
 
+import logging
 import os
 import sqlite3
 import sys
@@ -28,6 +29,8 @@ from django.core.signals import request_started
 
 from litefs_django._litefs.mount import WRITABLE
 from litefs_django._litefs.node_file import NOT_WAITING, NodeFile, boottime_ns
+
+logger = logging.getLogger("litefs_django.db")
 
 _MAX_AGE_NS = 50_000_000  # of a read transaction
 _GAP_INTERVAL_NS = 1_000_000_000
@@ -128,6 +131,16 @@ class ReadLock:
         return max(0, self._expires_at - boottime_ns()) / 1e9
 
     def _watch(self, connection: sqlite3.Connection) -> None:
+        """Run `_release_in_time`. After an error close the connection: the next read opens another one."""
+        try:
+            self._release_in_time(connection)
+        except BaseException:
+            with self.mutex:
+                if self._connection is connection:
+                    self.close()
+            logger.exception("The thread that releases SQLite's read lock failed. The next read starts a new one.")
+
+    def _release_in_time(self, connection: sqlite3.Connection) -> None:
         """Release the lock when it expires or a transaction is waiting. Close the connection if it is unused."""
         while self._connection is connection:
             if not self._is_taken.wait(_UNUSED):
