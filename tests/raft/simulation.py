@@ -53,6 +53,8 @@ class SimulatedCluster:
         patch.setattr(pysyncobj.syncobj.random, "random", random.random)
         for module, name in ((sync_obj, "monotonic"), (transport, "monotonic"), (member, "monotonic"), (member, "now")):
             patch.setattr(module, name, lambda: self._now)
+        for module in (sync_obj, member):
+            patch.setattr(module, "steady_time", lambda: self._now)
         patch.setattr(raft_file, "write_atomically", self._store)
         patch.setattr(member, "NodeConnections", lambda name, others, wake: _Connections(self, name))
         for name in sorted(self.names):

@@ -218,6 +218,7 @@ class LeaseService:
         self._local_lease = local_lease
         # The lease may have ended since it was confirmed. `on_change` has then cleared the deadline already.
         if self.local_lease is not None:
+            self._member.own_deadline = local_lease.deadline
             self._publish_deadline(local_lease.deadline)
 
     async def renew(self, session: str) -> Outcome:

@@ -22,6 +22,8 @@ _MAX_UNSENT = 1 << 20
 _MAX_UNREAD = 200
 
 _LENGTH = 4
+# SILENCE is counted in so many timeouts: a jump of the clock ends only one of them.
+_SILENCE_STEPS = 5
 
 # The connection is lost, the node is silent, or its data is invalid.
 _ENDS = (OSError, EOFError, ValueError, TypeError, LookupError, RecursionError)
@@ -130,9 +132,16 @@ async def _read(reader: asyncio.StreamReader, size: int) -> bytes:
     """Return `size` bytes. Raise EOFError, or TimeoutError after SILENCE seconds without data."""
     data = bytearray()
     while len(data) < size:
-        async with asyncio.timeout(SILENCE):
-            part = await reader.read(size - len(data))
+        part = await _read_part(reader, size - len(data))
         if not part:
             raise EOFError
         data += part
     return bytes(data)
+
+
+async def _read_part(reader: asyncio.StreamReader, size: int) -> bytes:
+    for _ in range(_SILENCE_STEPS):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(SILENCE / _SILENCE_STEPS):
+                return await reader.read(size)
+    raise TimeoutError

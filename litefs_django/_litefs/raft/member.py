@@ -18,6 +18,7 @@ from litefs_django._litefs.raft.in_sync import NO_RECORD, InSync, newest
 from litefs_django._litefs.raft.member_list import MemberList
 from litefs_django._litefs.raft.raft_file import RaftFile
 from litefs_django._litefs.raft.state import Barrier, Command, CommandResult, SetClusterId, State
+from litefs_django._litefs.raft.steady_clock import steady_time
 from litefs_django._litefs.raft.sync_obj import AppliedState, LeaseSyncObj
 from litefs_django._litefs.raft.timing import RETRY, Admission, ExpiryTimer, LeaseTimes, VoteReason, VoteStatus
 from litefs_django._litefs.raft.transport import Entry, Hello
@@ -62,6 +63,7 @@ class RaftMember:
         # Set by InSyncKeeper, and sent with each hello.
         self.stored_in_sync = NO_RECORD
         self.copies: Mapping[str, str] | None = None
+        self.own_deadline = 0.0  # of this node's last lease, by `now`; set by LeaseService
         self._file = RaftFile(directory)
         self._on_change = on_change
         self._timer = ExpiryTimer()
@@ -71,7 +73,7 @@ class RaftMember:
             others,
             has_vote_record=self._file.record.has_vote_record,
             is_bootstrap=is_bootstrap,
-            started=now(),
+            started=steady_time(),
         )
         self._txids: Txids | None = None
         self._txids_at_grants = -1
@@ -99,7 +101,7 @@ class RaftMember:
     def holder(self) -> str | None:
         """Name of the node that holds the lease; None if no node does, or if it has expired by this node's clock."""
         state = self.state
-        return state.lease.node if state.lease and self._timer.seconds_left(state, now()) else None
+        return state.lease.node if state.lease and self._timer.seconds_left(state, steady_time()) else None
 
     @property
     def cluster_id(self) -> str:
@@ -114,13 +116,13 @@ class RaftMember:
 
     def status(self) -> dict[str, Any]:
         """Return this node's view of the cluster, for litefs_status and litefs_check."""
-        vote_status = self._admission.status(now())
+        vote_status = self._admission.status(steady_time())
         return {
             "leader": self.raft_leader,
             "term": self._raft.raftCurrentTerm,
             "members": self.member_list.names,
             "reachable": sorted({self.name, *self.peers}),
-            "left": self._timer.seconds_left(self.state, now()),
+            "left": self._timer.seconds_left(self.state, steady_time()),
             "votes": vote_status.is_voting,
             "vote_status": vote_status.text,
             "refused": self._raft.transport.disagreements,
@@ -245,11 +247,14 @@ class RaftMember:
             in_sync=self.stored_in_sync,
             copies=self.copies,
             is_synchronous=self._is_synchronous,
+            lease_left=max(0.0, self.own_deadline - now()),
         )
 
     def on_hello(self, name: str, hello: Hello) -> None:
         self._admission.on_hello(name, hello.term, has_vote_record=hello.has_vote_record)
         self._store_cluster_id(hello.cluster_id)
+        if self.state.lease is not None and self.state.lease.node == name:
+            self._timer.postpone(self.state, steady_time(), hello.lease_left)
         if hello.member_list.order > self.member_list.order:
             self._raft.stop_leading()  # the votes for this node were based on the old list
             self._store_list(hello.member_list)
@@ -274,7 +279,7 @@ class RaftMember:
         self._on_change()
 
     def try_to_admit(self) -> bool:
-        if not self._admission.may_vote(now()):
+        if not self._admission.may_vote(steady_time()):
             return False
         if not self.member_list.names:
             # At the first start of a cluster, all nodes have the same NODES (transport.disagreement).
@@ -328,12 +333,12 @@ class RaftMember:
             self._raft.transferLeadership()  # the next leader removes this node
 
     def _on_state_change(self, *, is_restored: bool) -> None:
-        self._timer.observe(self.state, now(), is_restored=is_restored)
+        self._timer.observe(self.state, steady_time(), is_restored=is_restored)
         self._store_cluster_id(self.state.cluster_id)
         self._on_change()
 
     def _log_vote_status(self) -> None:
-        status = self._admission.status(now())
+        status = self._admission.status(steady_time())
         is_about_to_vote = status.reason is VoteReason.NOT_CONNECTED and self.peers
         if status != self._logged_status and not is_about_to_vote:
             logger.info(status.text)
@@ -344,7 +349,7 @@ class RaftMember:
             return
         if self._raft._isLeader():
             self._update_list()
-        if expire := self._timer.expire_command(self.state, now()):
+        if expire := self._timer.expire_command(self.state, steady_time()):
             self.propose(expire)
         if self._admission.needs_catch_up and self._is_retry_due(Barrier):
             self.propose(Barrier(), self._on_caught_up)

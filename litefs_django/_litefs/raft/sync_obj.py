@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from time import monotonic
 
-from pysyncobj import SyncObj, SyncObjConf
+from pysyncobj import SyncObj, SyncObjConf, syncobj
 from pysyncobj.config import SERIALIZER_STATE
 from pysyncobj.journal import MemoryJournal
 from pysyncobj.node import Node
@@ -24,11 +24,14 @@ from litefs_django._litefs.raft import state as states
 from litefs_django._litefs.raft.connections import MAX_MESSAGE_SIZE
 from litefs_django._litefs.raft.raft_file import RaftFile
 from litefs_django._litefs.raft.state import Command, CommandResult, State
+from litefs_django._litefs.raft.steady_clock import steady_time
 from litefs_django._litefs.raft.timing import STALL_TIMEOUT, StallDetector
 from litefs_django._litefs.raft.transport import APPLIED_STATE_LOST, Entry, LeaseTransport, Owner
 
 # PySyncObj replaces this function by one for Windows, on every system.
 socket.inet_ntop = _socket.inet_ntop
+# After a jump of its clock, a leader would step down because no node has answered for so long.
+syncobj.monotonicTime = steady_time
 
 # Seconds without a leader until a node campaigns: at least, and at most.
 ELECTION_TIMEOUT = (0.3, 0.6)
@@ -224,6 +227,6 @@ class LeaseSyncObj(SyncObj):
         was_stopped = self._ticked_at > ticked_at + ELECTION_TIMEOUT[0]
         is_alone = self.otherNodes and self.otherNodes.isdisjoint(self.transport.greeted)
         if was_stopped or is_alone or not self.owner.try_to_admit():
-            self._SyncObj__raftElectionDeadline = self._ticked_at + self._SyncObj__generateRaftTimeout()
+            self._SyncObj__raftElectionDeadline = steady_time() + self._SyncObj__generateRaftTimeout()
         super()._onTick(timeToWait)
         self.transport.exchange_messages()

@@ -1,7 +1,7 @@
 """Lease expiry, and when a node may vote. Pure functions of time.
 
-All times are seconds of this machine's CLOCK_BOOTTIME, which includes suspends. They are never compared with another
-machine's.
+All times are seconds, and are never compared with another machine's. A holder's deadline is a time of CLOCK_BOOTTIME,
+which includes suspends. ExpiryTimer and Admission get the time of steady_clock.py, which does not jump.
 """
 
 from __future__ import annotations
@@ -80,6 +80,12 @@ class ExpiryTimer:
         renewal = None if state.lease is None else (state.lease.grant, state.lease.renewals)
         if renewal != self._renewal or is_restored:
             self._renewal, self._renewed_at, self._proposed_at = renewal, now, 0.0
+
+    def postpone(self, state: State, now: float, left: float) -> None:
+        """Do not expire the lease before the holder's deadline, which is in `left` seconds by the holder's clock."""
+        if state.lease is not None and left > 0:
+            times = LeaseTimes(state.lease.ttl)
+            self._renewed_at = max(self._renewed_at, now + min(left, times.ttl) - times.expiry)
 
     def seconds_left(self, state: State, now: float) -> float | None:
         """Return the seconds until the lease expires without a renewal; None if no node holds it."""

@@ -63,6 +63,7 @@ class Hello:
     - `copies`: positions ("TXID/checksum") of its databases, about once per second; None for a node that cannot become
       the primary
     - `is_synchronous`: True if it needs confirmations while it is the primary (synchronous/receipts.py)
+    - `lease_left`: seconds until the deadline of its last lease
     """
 
     nodes: Sequence[str]
@@ -76,6 +77,7 @@ class Hello:
     in_sync: InSync | None = None
     copies: Mapping[str, str] | None = None
     is_synchronous: bool = False
+    lease_left: float = field(default=0.0, compare=False)
     version: int = VERSION
     oldest_version: int = OLDEST_VERSION
     type: str = field(default="hello", init=False)
@@ -85,6 +87,7 @@ class Hello:
         """Return the hello in a message. Raise ValueError, TypeError or LookupError."""
         content = known_fields(cls, message)
         content["member_list"] = MemberList.read(message["member_list"])
+        content["lease_left"] = float(content.get("lease_left", 0.0))
         if content.get("in_sync") is not None:
             content["in_sync"] = InSync.read(content["in_sync"])
         return cls(**content)

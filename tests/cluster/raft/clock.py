@@ -19,10 +19,10 @@ class Clocks:
         subprocess.run(["gcc", "-shared", "-fPIC", "-O1", "-o", library, SOURCE, "-ldl"], check=True)
         self._files = {node.name: directory / f"{node.name}.clock" for node in nodes}
         for node in nodes:
-            self._files[node.name].write_bytes(struct.pack("2l", 0, 0))
+            self._files[node.name].write_bytes(struct.pack("3l", 0, 0, 0))
             node.environment |= {"LD_PRELOAD": str(library), "CLOCK_FILE": str(self._files[node.name])}
 
-    def move(self, node: SupervisedNode, seconds: int, *, boottime: int = 0) -> None:
-        """Set the node's wall clock and CLOCK_BOOTTIME to the machine's time plus so many seconds."""
+    def move(self, node: SupervisedNode, seconds: float, *, boottime: float = 0, monotonic: float = 0) -> None:
+        """Set the node's wall clock and its other clocks to the machine's time plus so many seconds."""
         with self._files[node.name].open("r+b", buffering=0) as file:
-            file.write(struct.pack("2l", seconds, boottime))
+            file.write(struct.pack("3l", *(round(offset * 1e9) for offset in (seconds, boottime, monotonic))))

@@ -1,0 +1,34 @@
+"""A clock without jumps, for timers that must never end early (DESIGN.md, "Clocks")."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+
+from litefs_django._litefs.node_file import boottime_ns
+
+# Seconds that count between two readings, at most: the smallest margin of a lease.
+MAX_STEP = 0.2
+
+
+class SteadyClock:
+    """Follows the seconds of `source` in steps of at most MAX_STEP. Thread-safe.
+
+    It loses time unless it is read more often than that. Raft's thread and the event loop both do.
+    """
+
+    def __init__(self, source: Callable[[], float]) -> None:
+        self._source = source
+        self._lock = threading.Lock()
+        self._time = self._last_reading = source()
+
+    def read(self) -> float:
+        with self._lock:
+            reading = self._source()
+            self._time += min(max(0.0, reading - self._last_reading), MAX_STEP)
+            self._last_reading = reading
+            return self._time
+
+
+# One for the process, as PySyncObj has.
+steady_time = SteadyClock(lambda: boottime_ns() / 1e9).read
