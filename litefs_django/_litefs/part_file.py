@@ -6,12 +6,17 @@ import errno
 import fcntl
 import os
 import struct
+from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Self
 
+from litefs_django._litefs.system_calls import exchange_files
+
 # struct flock: a write lock of the first byte. SQLite locks bytes from 1 GiB on (its "pending byte").
 _FIRST_BYTE = struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 0, 1, 0)
+# Bytes that `reserve_space` reserves.
+RESERVED_SIZE = 16 << 10
 
 
 class PartFile:
@@ -71,10 +76,58 @@ class PartFile:
 
 
 def write_atomically(path: Path, text: str) -> None:
-    """Replace the file, with mode 0600, and sync it to disk. Raise OSError if this fails."""
+    """Replace the file, with mode 0600, and sync it to disk. Raise OSError if this fails.
+
+    After `reserve_space` the text is padded with spaces, and a full disk is no obstacle.
+    """
+    data, has_spare = text.encode(), _spare_of(path).exists()
+    try:
+        # On a full disk, this file becomes the spare.
+        _replace(path, data.ljust(RESERVED_SIZE) if has_spare else data)
+    except OSError as error:
+        if not has_spare or error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise
+        try:
+            _replace_by_spare(path, data)
+        except OSError as reason:
+            message = f"{error.strerror}, and the reserved space cannot be used: {reason.strerror}"
+            raise OSError(error.errno, message, str(path)) from reason
+
+
+def reserve_space(path: Path) -> None:
+    """Create a spare file for `write_atomically`, unless it exists or the disk is full already.
+
+    Only for files that may end with spaces, as JSON does, and that have one writer.
+    """
+    with suppress(OSError):
+        if not _spare_of(path).exists():
+            _replace(_spare_of(path), b" " * RESERVED_SIZE)
+
+
+def _spare_of(path: Path) -> Path:
+    return path.with_name(f".{path.name}.spare")
+
+
+def _replace(path: Path, data: bytes) -> None:
     with PartFile(path) as part:
-        part.path.write_text(text, "utf-8")
+        part.path.write_bytes(data)
         part.put(path)
+
+
+def _replace_by_spare(path: Path, data: bytes) -> None:
+    """Overwrite the spare, and swap it with the file. This needs neither a block nor an inode."""
+    spare = _spare_of(path)
+    # A process may have ended right after a swap. On the disk, the spare would still be the file.
+    sync(path.parent)
+    with spare.open("r+b") as file:
+        file.write(data.ljust(os.fstat(file.fileno()).st_size))
+        file.flush()
+        os.fsync(file.fileno())
+    if path.exists():
+        exchange_files(spare, path)
+    else:
+        spare.rename(path)
+    sync(path.parent)
 
 
 def sync(path: Path) -> None:

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import ctypes
+import errno
 import os
 import signal
+from pathlib import Path
 
 _MFD_CLOEXEC = 1
+_AT_FDCWD = -100
+_RENAME_EXCHANGE = 2
 # These numbers are the same on all architectures.
 _PIDFD_SEND_SIGNAL = 424
 _PIDFD_OPEN = 434
@@ -16,6 +20,14 @@ def create_memory_file(name: str) -> int:
     """Return the descriptor of a new file in memory. Raise OSError."""
     libc = ctypes.CDLL(None, use_errno=True)
     return _checked(libc.memfd_create(name.encode(), _MFD_CLOEXEC))
+
+
+def exchange_files(one: Path, other: Path) -> None:
+    """Swap two files atomically. Raise OSError, also if the file system or the C library cannot do that."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    if not hasattr(libc, "renameat2"):
+        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+    _checked(libc.renameat2(_AT_FDCWD, os.fsencode(one), _AT_FDCWD, os.fsencode(other), _RENAME_EXCHANGE))
 
 
 def open_process(pid: int) -> int:

@@ -88,6 +88,7 @@ class FakeMember:
         self.lost_records: list[str] = []
         self.copies: Mapping[str, str] | None = None
         self.is_disk_full = False
+        self.gives_way = False
         self.is_incomplete = False
         self.starts: list[int] = []
         self.was_cut: list[str] = []
@@ -291,6 +292,17 @@ def test_no_lease_if_storing_the_start_takes_too_long() -> None:
         # After a handoff LiteFS does not release the lease itself (LiteFS v0.5.14, consul.go, AcquireExisting).
         await asyncio.gather(*lease._tasks)
         assert member.state.lease is None
+
+    play(scenario)
+
+
+def test_node_with_a_full_disk_lets_the_others_try_first() -> None:
+    async def scenario(lease: LeaseService, member: FakeMember) -> None:
+        member.gives_way = True
+        assert await lease.acquire("s1", "") is REFUSED
+        assert member.state.grants == 0
+        await asyncio.sleep(candidacy.FULL_DISK_WAIT)
+        assert await lease.acquire("s2", "") is DONE
 
     play(scenario)
 

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import errno
 import json
+import os
 import stat
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import fields
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from litefs_django._litefs import part_file
 from litefs_django._litefs.errors import LeaseError
 from litefs_django._litefs.raft.member_list import MemberList
 from litefs_django._litefs.raft.raft_file import NAME, PersistentState, RaftFile
-from tests.machine import fill_disk, small_disk
+from tests.machine import exhaust_disk, ext4_disk, fill_disk, small_disk
 
 MEMBERS = MemberList(names=("web1", "web2"), term=7, version=2)
 RECORD = PersistentState(
@@ -43,7 +49,7 @@ def test_update_is_read_by_the_next_process(tmp_path: Path) -> None:
     file = RaftFile(tmp_path)
     file.update(**CHANGES)
     assert file.record == RaftFile(tmp_path).record == RECORD
-    assert [path.name for path in tmp_path.iterdir()] == [NAME]
+    assert {path.name for path in tmp_path.iterdir()} == {NAME, f".{NAME}.spare"}
     assert stat.S_IMODE(file.path.stat().st_mode) == 0o600
 
 
@@ -75,12 +81,45 @@ def test_unreadable_file_is_an_error(tmp_path: Path) -> None:
 
 
 @pytest.mark.cluster
-def test_update_on_a_full_disk_keeps_the_old_record(tmp_path: Path) -> None:
+@pytest.mark.parametrize("make_disk", [small_disk, pytest.param(ext4_disk, marks=pytest.mark.raft)])
+def test_votes_on_a_full_disk(tmp_path: Path, make_disk: Callable[[Path], AbstractContextManager[None]]) -> None:
+    disk = tmp_path / "disk"
+    with make_disk(disk):
+        RaftFile(disk).update(term=1)
+        for term in range(2, 50):
+            exhaust_disk(disk)
+            vote = "web" * (term % 7 * 200)  # it grows beyond a block, and shrinks
+            RaftFile(disk).update(term=term, vote=vote)
+            assert RaftFile(disk).record == PersistentState(term=term, vote=vote)
+
+
+@pytest.mark.cluster
+def test_full_disk_that_cannot_swap_files_keeps_the_old_record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The error is a fake: tmpfs and ext4 can swap files."""
+    monkeypatch.setattr(part_file, "exchange_files", Mock(side_effect=OSError(errno.EINVAL, "Invalid argument")))
     disk = tmp_path / "disk"
     with small_disk(disk):
         file = RaftFile(disk)
         file.update(term=1)
         fill_disk(disk)
-        with pytest.raises(LeaseError, match=r"No space left on device.*cannot vote"):
+        with pytest.raises(LeaseError, match=r"No space left on device.*Invalid argument.*cannot vote"):
             file.update(**CHANGES)
         assert file.record == RaftFile(disk).record == PersistentState(term=1)
+
+
+@pytest.mark.cluster
+def test_spare_is_on_the_disk_before_the_swap(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A power cut leaves a readable file if it has the old record until the new one is synced."""
+    disk, fsync, synced = tmp_path / "disk", os.fsync, []
+
+    def record_fsync(descriptor: int) -> None:
+        fsync(descriptor)
+        synced.append((Path(f"/proc/self/fd/{descriptor}").readlink().name, RaftFile(disk).record.term))
+
+    with small_disk(disk):
+        file = RaftFile(disk)
+        file.update(term=1)
+        fill_disk(disk)
+        monkeypatch.setattr(os, "fsync", record_fsync)
+        file.update(term=2)
+    assert synced == [("disk", 1), (f".{NAME}.spare", 1), ("disk", 2)]

@@ -21,6 +21,8 @@ logger = logging.getLogger(__name__)
 
 # Seconds that an acquire waits for a better candidate, at most.
 MAX_WAIT = 0.2
+# Seconds for which a node with a full disk leaves the free lease to the others.
+FULL_DISK_WAIT = 2.0
 
 _INCOMPLETE = (
     "it has not copied all databases yet. Start a node that has them. If there is none, restart litefs_run with "
@@ -67,6 +69,7 @@ class Candidacy:
         self._refusal: Refusal | None = None
         self._announced_grants = -1
         self._is_announcing = False
+        self._first_request = -1, 0.0  # State.grants, and when LiteFS first asked for the lease after that grant
         self._changed = asyncio.Event()
 
     @property
@@ -106,6 +109,16 @@ class Candidacy:
     @property
     def _txids(self) -> dict[str, int] | None:
         return None if self.positions is None else {name: it.txid for name, it in self.positions.items()}
+
+    def gives_way(self) -> bool:
+        """Return True while this node leaves the free lease to one with space on its disk.
+
+        That node may be unable to get it. Then this one does, and its supervisor switches over.
+        """
+        grants = self._member.state.grants
+        if self._first_request[0] != grants:
+            self._first_request = grants, now()
+        return self._member.gives_way and now() < self._first_request[1] + FULL_DISK_WAIT
 
     async def wait_for_better(self) -> None:
         """Wait while another node should get the free lease (`should_wait`)."""

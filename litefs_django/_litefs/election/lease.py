@@ -173,6 +173,8 @@ class LeaseService:
                 TakeOver(**holder, grant=lease.grant, positions=positions, in_sync=member.in_sync)
             )
         if lease is None:
+            if candidacy.gives_way():
+                return Outcome.REFUSED
             await candidacy.wait_for_better()
         state = member.state
         if state.lease or session in self._ended or self._cluster_id != member.cluster_id:

@@ -33,7 +33,7 @@ from litefs_django._litefs.raft.in_sync_keeper import InSyncKeeper
 from litefs_django._litefs.raft.member import RaftMember
 from litefs_django._litefs.replication.incoming import IncomingTransactions
 from litefs_django._litefs.replication.relay import Relay
-from litefs_django._litefs.replication.unreplicated_saver import UnreplicatedSaver
+from litefs_django._litefs.replication.unreplicated_saver import OWN_START, UnreplicatedSaver
 from litefs_django._litefs.synchronous.receipts import MESSAGE, Receipts
 from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter
 from litefs_django._litefs.synchronous.standby import Standby
@@ -126,6 +126,7 @@ class _LeaseProcess:
             is_primary=lambda: self._lease.local_lease is not None,
             update=self._lease.update_in_sync,
             is_synchronous=bool(synchronous_mode),
+            reserved=[OWN_START],
         )
 
     def _make_receipts(self, litefs_url: str) -> Receipts:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Mapping
@@ -11,11 +12,14 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from litefs_django._litefs.config.directories import is_disk_full
 from litefs_django._litefs.ltx import history_contains
+from litefs_django._litefs.part_file import reserve_space
 from litefs_django._litefs.positions import Positions, format_positions, has_reached, parse_positions
 from litefs_django._litefs.raft.in_sync import InSync
 from litefs_django._litefs.raft.in_sync_file import InSyncFile
 from litefs_django._litefs.raft.member import RaftMember
+from litefs_django._litefs.raft.raft_file import NAME as RAFT_FILE
 
 logger = logging.getLogger(__name__)
 
@@ -94,7 +98,8 @@ class InSyncKeeper:
 
     `read_positions` returns the positions of a node's databases; None if LiteFS does not answer, and for nodes that
     cannot become the primary. `update` proposes a record while this node is the primary, and returns True once it is
-    valid. If `is_synchronous`, only `synchronous/standby.py` adds and removes nodes.
+    valid. If `is_synchronous`, only `synchronous/standby.py` adds and removes nodes. `reserved` are the names of
+    other files in `directory` that an election writes: they get space for a full disk, too.
     """
 
     def __init__(
@@ -108,12 +113,14 @@ class InSyncKeeper:
         is_primary: Callable[[], bool],
         update: Callable[[InSync], Awaitable[bool]],
         is_synchronous: bool = False,
+        reserved: Collection[str] = (),
     ) -> None:
         self._member = member
         self._is_synchronous = is_synchronous
         self._others = set(nodes) - {member.name}
         self._data_path = data_path
         self._file = InSyncFile(directory)
+        self._reserved = [self._file.path, *(directory / name for name in (RAFT_FILE, *reserved))]
         self._read_positions = read_positions
         self._is_primary = is_primary
         self._update = update
@@ -134,10 +141,17 @@ class InSyncKeeper:
             await self._store()
             if time.monotonic() >= next_report:
                 next_report = time.monotonic() + INTERVAL
+                await asyncio.to_thread(self._check_disk)
                 await self._report()
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._has_changed.wait(), max(0.0, next_report - time.monotonic()))
             self._has_changed.clear()
+
+    def _check_disk(self) -> None:
+        """Note whether the disk is full. Reserve space that is missing: it may have been full before. Blocks."""
+        self._member.is_disk_full = is_disk_full(self._data_path) or _lacks_inodes(self._data_path)
+        for path in self._reserved:
+            reserve_space(path)
 
     async def _store(self) -> None:
         # Never one that is only on other nodes' disks: a new disk must not seem to have been there before.
@@ -232,3 +246,10 @@ class InSyncKeeper:
             # A node that is away remains in sync until the first write without it.
             return watch.lag(name) <= (MAX_LAG if name in self._member.peers else 0.0)
         return watch.is_current(name)
+
+
+def _lacks_inodes(path: Path) -> bool:
+    with suppress(OSError):
+        room = os.statvfs(path)
+        return room.f_files > 0 and room.f_favail == 0
+    return False

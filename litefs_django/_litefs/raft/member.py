@@ -63,6 +63,7 @@ class RaftMember:
         # Set by InSyncKeeper, and sent with each hello.
         self.stored_in_sync = NO_RECORD
         self.copies: Mapping[str, str] | None = None
+        self.is_disk_full = False
         self.own_deadline = 0.0  # of this node's last lease, by `now`; set by LeaseService
         self._file = RaftFile(directory)
         self._on_change = on_change
@@ -206,6 +207,16 @@ class RaftMember:
         missing = set(record.stored_by) - stored - ({self.name} if self.stored_in_sync.version else set())
         return sorted(missing) if 2 * len(missing) >= len(record.stored_by) else []
 
+    @property
+    def gives_way(self) -> bool:
+        """True if this node's disk is full, and a replica with free space could be the standby or the next primary."""
+        lease = self.state.lease
+        return self.is_disk_full and any(
+            hello.copies is not None and not hello.is_disk_full
+            for name, hello in self.peers.items()
+            if name in self.member_list.names and (lease is None or lease.node != name)
+        )
+
     def find_storing(self, record: InSync) -> tuple[str, ...]:
         """Return the members that store records: those with an older release do not. `record` is the last one."""
         storing = {name for name, hello in self.peers.items() if hello.in_sync is not None}
@@ -245,7 +256,8 @@ class RaftMember:
             positions=self._txids,
             grants=self._txids_at_grants,
             in_sync=self.stored_in_sync,
-            copies=self.copies,
+            copies=None if self.gives_way else self.copies,
+            is_disk_full=self.is_disk_full,
             is_synchronous=self._is_synchronous,
             lease_left=max(0.0, self.own_deadline - now()),
         )

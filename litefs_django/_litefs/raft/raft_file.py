@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from litefs_django._litefs.errors import LeaseError
-from litefs_django._litefs.part_file import write_atomically
+from litefs_django._litefs.part_file import reserve_space, write_atomically
 from litefs_django._litefs.raft.member_list import NO_MEMBERS, MemberList, known_fields
 
 NAME = "raft.json"
@@ -43,6 +43,7 @@ class RaftFile:
         except (OSError, ValueError) as error:
             raise LeaseError(f"Cannot read {self.path}: {error}.") from error
         self.record = PersistentState() if text is None else self._parse(text)
+        reserve_space(self.path)
 
     def update(self, **changes: Any) -> None:
         """Change fields of the record, and return once it is on the disk. Raise LeaseError if that fails."""

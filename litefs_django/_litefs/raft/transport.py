@@ -61,8 +61,9 @@ class Hello:
     - `grants`: State.grants when the positions were read; -1 before that
     - `in_sync`: the newest record that it has stored; None if its release has none
     - `copies`: positions ("TXID/checksum") of its databases, about once per second; None for a node that cannot become
-      the primary
+      the primary, or leaves that to another one (RaftMember.gives_way)
     - `is_synchronous`: True if it needs confirmations while it is the primary (synchronous/receipts.py)
+    - `is_disk_full`: True if it has no space for transactions
     - `lease_left`: seconds until the deadline of its last lease
     """
 
@@ -77,6 +78,7 @@ class Hello:
     in_sync: InSync | None = None
     copies: Mapping[str, str] | None = None
     is_synchronous: bool = False
+    is_disk_full: bool = False
     lease_left: float = field(default=0.0, compare=False)
     version: int = VERSION
     oldest_version: int = OLDEST_VERSION
