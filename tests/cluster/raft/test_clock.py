@@ -18,6 +18,7 @@ from tests.cluster.raft.clock import Clocks
 from tests.cluster.raft.conftest import MakeCluster
 from tests.cluster.raft.writers import Outcome, now
 from tests.cluster.run.nodes import DATABASE
+from tests.cluster.run.test_full_voter import lease_status
 
 pytestmark = [
     pytest.mark.cluster,
@@ -44,6 +45,35 @@ def test_wall_clock_jumps(make_cluster: MakeCluster, tmp_path: Path, role: str, 
         assert cluster.primary is primary
         clocks.move(node, 0)
         print(cluster.finish())
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_other_clocks_jump_forward(make_cluster: MakeCluster, tmp_path: Path, role: str) -> None:
+    """CLOCK_BOOTTIME and CLOCK_MONOTONIC of a replica jump again and again, while clients write."""
+    cluster = make_cluster()
+    clocks = Clocks(cluster.nodes, tmp_path)
+    with cluster:
+        primary = cluster.primary
+        while role == "leader" and lease_status(primary)["leader"] in (primary.name, None):
+            replica = cluster.replicas[0]
+            assert not replica.run_command("litefs_promote", replica.name).returncode
+            cluster.is_repaired()
+            primary = cluster.primary
+        before = lease_status(primary)
+        node = next(node for node in cluster.replicas if (node.name == before["leader"]) is (role == "leader"))
+        began, ahead = now(), 0
+        for seconds in [2, 5, HOUR, 20] * 5:
+            ahead += seconds
+            clocks.move(node, 0, boottime=ahead, monotonic=ahead)
+            for _ in range(3):
+                cluster.wait_for_writes(cluster.nodes, now())
+        after = lease_status(primary)
+        print(cluster.finish())
+        assert after["state"]["grants"] == before["state"]["grants"]
+        assert after["term"] == before["term"]
+        # A request that the node itself is forwarding at that moment reaches its timeout.
+        writes = [write for write in cluster.writes if write.began > began and write.asked != node.name]
+        assert not [write for write in writes if write.outcome is not Outcome.ACKNOWLEDGED]
 
 
 @pytest.mark.parametrize("is_synchronous", [True, False], ids=["synchronous", "asynchronous"])
