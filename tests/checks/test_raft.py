@@ -17,6 +17,7 @@ from litefs_django import conf
 from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.diagnosis.lease_checkup import check_lease
 from litefs_django._litefs.diagnosis.local_checkup import LocalState, check_supervisor
+from litefs_django._litefs.diagnosis.status import ask_supervisors
 from litefs_django._litefs.peers import peers
 from litefs_django._litefs.peers.control import ControlServer
 from litefs_django.checks import configuration, machine, project
@@ -184,7 +185,11 @@ def node(run_path: Path, status: Mapping[str, Any], *, listens: bool = True) -> 
 
 
 def found(settings: Any, *, is_supervised: bool = True) -> list[tuple[str, str, str]]:
-    findings = list(check_lease(settings, is_supervised=is_supervised))
+    findings = list(
+        check_lease(
+            settings, ask_supervisors(settings, peers.peers_from_settings(settings)), is_supervised=is_supervised
+        )
+    )
     assert all(finding.hint for finding in findings if finding.level != "ok")
     return [(finding.level, finding.subject, finding.message) for finding in findings]
 
@@ -244,4 +249,4 @@ def test_unreplicated_transactions(tmp_path: Path) -> None:
 
 
 def test_no_findings_without_raft() -> None:
-    assert list(check_lease(parse_settings({}, {}), is_supervised=True)) == []
+    assert list(check_lease(parse_settings({}, {}), {}, is_supervised=True)) == []

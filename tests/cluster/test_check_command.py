@@ -10,13 +10,14 @@ import socket
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from litefs_django._litefs.peers.control import ControlServer
 from litefs_django._litefs.start import listening
 from tests.cluster.commands import run
 from tests.cluster.nodes import LiteFSNode, StaticCluster
@@ -93,7 +94,7 @@ def test_before_a_node_has_ever_run(tmp_path: Path, litefs_binary: Path) -> None
     assert "is down" in of(found, "supervisor")["message"]
     assert of(found, "port")["message"] == f"127.0.0.1, port {node.http_port} is free"
     assert level(found, "node2") == "warning"
-    assert not [it for it in found if it["subject"] in ("mount", "cluster", "clocks")]
+    assert not [it for it in found if it["subject"] in ("mount", "cluster", "clocks", "migrations")]
     assert not (tmp_path / "new").exists()
 
 
@@ -117,6 +118,39 @@ def test_a_healthy_cluster(start_nodes: StartNodes) -> None:
         # One machine has one clock.
         assert re.match(r"differ by at most [01]\.\d s", of(found, "clocks")["message"])
         assert "databases use" in of(found, "disk")["message"]
+        assert level(found, "migrations") == "ok"
+
+
+def test_missing_migrations(cluster: StaticCluster) -> None:
+    position = cluster.primary.position()
+    for node, fix in zip(cluster.nodes, ["Run litefs_migrate.", "Migrate the primary (node1)"], strict=False):
+        code, found = check(node)
+        assert (code, level(found, "migrations")) == (0, "warning")
+        assert re.fullmatch(
+            r"database 'default' \(db.sqlite3\) lacks \S+ and \d+ more\.", of(found, "migrations")["message"]
+        )
+        assert of(found, "migrations")["hint"].startswith(fix)
+    assert cluster.primary.position() == position
+
+
+def test_missing_database_is_not_created(static_cluster: StaticCluster, litefs_binary: Path) -> None:
+    _, found = check(static_cluster.primary, BINARY=str(litefs_binary))
+    assert "does not exist on this node yet" in of(found, "migrations")["message"]
+    assert not static_cluster.primary.database().exists()
+
+
+def test_problems_that_the_supervisor_reports(cluster: StaticCluster) -> None:
+    """The supervisor is a fake: a real one has no problem on demand."""
+    node = cluster.primary
+    run_path = node.settings.run_path
+    run_path.mkdir(parents=True, exist_ok=True)
+    answer = {"problems": [("The disk hangs.", "Replace it.")]}
+    with closing(ControlServer(run_path, {"status": lambda request, report: answer})):
+        code, found = check(node)
+    assert code == 1
+    assert [(it["subject"], it["message"], it["hint"]) for it in found if it["level"] == "error"] == [
+        ("supervisor", "node1: The disk hangs.", "Replace it.")
+    ]
 
 
 def test_the_urls_of_nodes_that_run(cluster: StaticCluster) -> None:
@@ -185,7 +219,10 @@ def test_a_litefs_that_is_stopped(cluster: StaticCluster, index: int) -> None:
     assert said["message"] == f"LiteFS does not respond on {node.mount}: process {node.pid} is stopped."
     assert said["hint"] == f"Run: kill -CONT {node.pid}"
     assert level(found, "port") == "ok"
+    assert not [it for it in found if it["subject"] == "migrations"]
     _, found = check(cluster.nodes[1])
+    assert "No node is primary." not in errors_in(found)
+    assert ("The primary, node1, does not answer in time." in errors_in(found)) is (node is cluster.primary)
     assert f"http://127.0.0.1:{node.http_port}/info did not answer within 2 s." in errors_in(found)
     node.resume()
     wait_until(lambda: not errors_in(check(node)[1]), "it goes on")

@@ -154,6 +154,11 @@ def test_a_primary_that_is_gone(cluster: StaticCluster) -> None:
     assert second == "No node is primary."
 
 
+def test_a_primary_that_is_busy(cluster: StaticCluster) -> None:
+    cluster.nodes[0].pause()
+    assert reasons(cluster.nodes[1])[1:] == ["The primary, node1, does not answer in time."]
+
+
 def test_a_primary_that_hangs(cluster: StaticCluster) -> None:
     """LiteFS's replicas wait for it forever and log nothing."""
     cluster.nodes[0].pause()

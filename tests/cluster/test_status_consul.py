@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from tests.cluster.nodes import ConsulCluster
-from tests.cluster.test_status import answer, open_database
+from tests.cluster.test_status import answer, open_database, reasons
 
 
 @pytest.mark.consul
@@ -18,3 +18,11 @@ def test_after_a_change_of_the_primary(consul_cluster: ConsulCluster) -> None:
     assert [node["role"] for node in found["nodes"]] == ["replica", "replica", "primary"]
     assert {node["primary"] for node in found["nodes"]} == {"node3"}
     assert all(node["candidate"] for node in found["nodes"])
+
+
+@pytest.mark.consul
+def test_a_primary_that_is_busy(consul_cluster: ConsulCluster) -> None:
+    primary = consul_cluster.primary
+    replica = next(node for node in consul_cluster.nodes if node is not primary)
+    primary.pause()
+    assert reasons(replica)[1:] == [f"The primary, {primary.name}, does not answer in time."]

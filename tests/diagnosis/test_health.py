@@ -8,7 +8,7 @@ import pytest
 
 from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.diagnosis.health import cluster_problems, member_problems, node_problems
-from litefs_django._litefs.diagnosis.status import NodeStatus
+from litefs_django._litefs.diagnosis.status import Lease, NodeStatus
 from litefs_django._litefs.node_file import NodeFileWriter
 from litefs_django._litefs.peers.litefs_api import NodeInfo
 from litefs_django._litefs.peers.peers import NodeReport
@@ -100,6 +100,43 @@ def test_hints_without_a_primary(litefs: dict[str, Any], hint: str) -> None:
     settings = parse_settings({"NODE": "a", "NODES": TWO_NODES["NODES"], **litefs}, {})
     (problem,) = cluster_problems(settings, [REPLICA])
     assert hint in problem.hint
+
+
+STATIC = {"PRIMARY": "a"}
+RAFT = {"LEADER_ELECTION": "raft", "SECRET": SECRET}
+CONSUL = {"LEADER_ELECTION": "consul", "CONSUL": {"URL": "http://10.0.0.9:8500", "KEY": "k"}}
+BUSY = NodeReport(name="a", error="Timeout.", has_timed_out=True)
+ENDED = NodeReport(name="a", error="Connection refused.", is_down=True)
+ALONE = without_info(REPLICA, primary=None)
+HELD = Lease(holder="a", expires_in=2.0, term=1, leader="b", voters={}, votes=True, vote_status="")
+LATE, NONE = "The primary, a, does not answer in time.", "No node is primary."
+UNKNOWN = "The primary is unknown: no node that answers is primary, and there is no answer from a."
+
+
+@pytest.mark.parametrize(
+    ("litefs", "reports", "lease", "expected"),
+    [
+        (STATIC, [BUSY, ALONE], None, LATE),
+        (STATIC, [replace(BUSY, has_timed_out=False), ALONE], None, "The primary, a, does not answer."),
+        (STATIC, [ENDED, REPLICA], None, NONE),
+        (STATIC, [ENDED, replace(BUSY, name="b")], None, NONE),
+        (CONSUL, [BUSY, REPLICA], None, LATE),
+        (CONSUL, [BUSY, ALONE], None, UNKNOWN),
+        (CONSUL, [ENDED, REPLICA], None, NONE),
+        (RAFT, [BUSY, ALONE], HELD, LATE),
+        (RAFT, [BUSY, REPLICA], None, LATE),
+        (RAFT, [BUSY, REPLICA], replace(HELD, leader=None), LATE),
+        (RAFT, [BUSY, REPLICA], replace(HELD, leader=None, expires_in=0.0), UNKNOWN),
+        (RAFT, [BUSY, REPLICA], replace(HELD, holder=None, expires_in=None), NONE),
+        (RAFT, [ENDED, REPLICA], HELD, NONE),
+    ],
+)
+def test_primary_that_does_not_answer(
+    litefs: dict[str, Any], reports: list[NodeReport], lease: Lease | None, expected: str
+) -> None:
+    settings = parse_settings({"NODE": "a", "NODES": TWO_NODES["NODES"], **litefs}, {})
+    *_, problem = cluster_problems(settings, reports, lease)
+    assert problem.message == expected
 
 
 def test_two_primaries() -> None:

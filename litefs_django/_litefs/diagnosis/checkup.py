@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 from litefs_django._litefs.config.settings import LiteFSSettings, endpoint
 from litefs_django._litefs.config.values import redacted
 from litefs_django._litefs.diagnosis.finding import Finding, Level
-from litefs_django._litefs.diagnosis.health import cluster_problems
+from litefs_django._litefs.diagnosis.health import replication_problems
 from litefs_django._litefs.diagnosis.lease_checkup import check_lease
 from litefs_django._litefs.diagnosis.local_checkup import (
     LocalState,
@@ -28,6 +28,7 @@ from litefs_django._litefs.diagnosis.local_checkup import (
     check_supervisor,
     mount_state,
 )
+from litefs_django._litefs.diagnosis.status import Lease, ask_supervisors, read_lease, supervisor_problems
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.node_file import NodeFile
 from litefs_django._litefs.peers.clocks import clock_offsets
@@ -51,22 +52,25 @@ def check_up(settings: LiteFSSettings) -> Iterator[Finding]:
         answers = pool.submit(ask_all_nodes, peers, [node.name for node in cluster.data_nodes])
         listener = pool.submit(find_listener, settings)
         joining = pool.submit(_joining_problem, settings)
-        lease = pool.submit(lambda: list(check_lease(settings, is_supervised=generation is not None)))
+        asked = pool.submit(ask_supervisors, settings, peers)
         state = LocalState(generation, mount, listener.result(), unresponsive_pid)
         reports = [_without_foreign_litefs(report, settings, state) for report in answers.result()]
         joining_problem = "" if state.is_running else joining.result()
+    supervisors = asked.result()
     if settings.leader_election != "raft":  # with Raft, litefs_run chooses a free port
         yield from check_http_port(settings, state)
     yield check_supervisor(settings, state)
+    for problem in supervisor_problems(supervisors):
+        yield Finding("error", "supervisor", problem.message, problem.hint)
     if generation is not None:
         yield from check_changed_settings(settings)
     if not cluster.this_node.is_witness and unresponsive_pid is None:
         yield from check_mount(settings, state)
     if unresponsive_pid is None:
-        yield from lease.result()
+        yield from check_lease(settings, supervisors, is_supervised=generation is not None)
     if joining_problem:
         yield Finding("error", "cluster", joining_problem, "litefs_run does not start this node until this is fixed.")
-    yield from _check_cluster(settings, peers, state, reports)
+    yield from _check_cluster(settings, peers, state, reports, read_lease(supervisors[cluster.this_name]))
     running = [report.name for report in reports if report.info and report.name != cluster.this_name]
     yield from _check_urls(settings, running)
     yield from check_clocks(peers, running)
@@ -88,7 +92,7 @@ def _cluster_id(data_path: Path, reports: Sequence[NodeReport]) -> str | None:
 def _without_foreign_litefs(report: NodeReport, settings: LiteFSSettings, state: LocalState) -> NodeReport:
     """Return the report, or an error if another LiteFS answered on this node's port."""
     if report.name == settings.cluster.this_name and state.listener and not state.listener.is_ours:
-        return NodeReport(name=report.name, error="another LiteFS answers")
+        return NodeReport(name=report.name, error="another LiteFS answers", is_down=True)
     return report
 
 
@@ -105,7 +109,7 @@ def _joining_problem(settings: LiteFSSettings) -> str:
 
 
 def _check_cluster(
-    settings: LiteFSSettings, peers: Peers, state: LocalState, reports: Sequence[NodeReport]
+    settings: LiteFSSettings, peers: Peers, state: LocalState, reports: Sequence[NodeReport], lease: Lease | None
 ) -> Iterator[Finding]:
     this = settings.cluster.this_name
     answering = [report for report in reports if report.info is not None]
@@ -123,7 +127,7 @@ def _check_cluster(
             yield Finding("error", f"{this} (here)", report.error, "LiteFS's log contains the reason.")
     if not answering:
         return
-    problems = list(cluster_problems(settings, answering))
+    problems = list(replication_problems(settings, reports, lease))
     for problem in problems:
         yield Finding(level, "cluster", problem.message, problem.hint)
     if not problems:

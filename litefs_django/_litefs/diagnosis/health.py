@@ -12,7 +12,7 @@ from litefs_django._litefs.node_file import NodeFile
 from litefs_django._litefs.peers.peers import NodeReport
 
 if TYPE_CHECKING:
-    from litefs_django._litefs.diagnosis.status import NodeStatus
+    from litefs_django._litefs.diagnosis.status import Lease, NodeStatus
 
 _NO_PRIMARY: dict[LeaderElectionMode, str] = {
     "static": 'Start the node in LITEFS["PRIMARY"].',
@@ -30,8 +30,10 @@ class Problem:
     node: str = ""
 
 
-def cluster_problems(settings: LiteFSSettings, reports: Sequence[NodeReport]) -> Iterator[Problem]:
-    """Yield the problems that the reports of a cluster with these settings show."""
+def cluster_problems(
+    settings: LiteFSSettings, reports: Sequence[NodeReport], lease: Lease | None = None
+) -> Iterator[Problem]:
+    """Yield the problems that the reports of a cluster with these settings show. `lease` is Raft's, if it is known."""
     for report in reports:
         if report.info is None:
             yield Problem(
@@ -39,6 +41,13 @@ def cluster_problems(settings: LiteFSSettings, reports: Sequence[NodeReport]) ->
                 "Check that litefs_run is running there and the port is open.",
                 report.name,
             )
+    yield from replication_problems(settings, reports, lease)
+
+
+def replication_problems(
+    settings: LiteFSSettings, reports: Sequence[NodeReport], lease: Lease | None
+) -> Iterator[Problem]:
+    """Yield `cluster_problems` without the one for each node that does not answer."""
     cluster_ids = sorted({report.info.cluster_id for report in reports if report.info and report.info.cluster_id})
     if len(cluster_ids) > 1:
         yield Problem(
@@ -49,7 +58,7 @@ def cluster_problems(settings: LiteFSSettings, reports: Sequence[NodeReport]) ->
 
     primaries = [report for report in reports if report.is_primary]
     if not primaries:
-        yield Problem("No node is primary.", _NO_PRIMARY[settings.leader_election])
+        yield _missing_primary(settings, reports, lease)
     elif len(primaries) > 1:
         yield Problem(
             f"More than one node is primary: {', '.join(report.name for report in primaries)}.",
@@ -65,6 +74,39 @@ def cluster_problems(settings: LiteFSSettings, reports: Sequence[NodeReport]) ->
         for report in reports:
             if report.info is not None and report is not primary:
                 yield from _replica_problems(settings, report, report.info.primary, primary)
+
+
+def _missing_primary(settings: LiteFSSettings, reports: Sequence[NodeReport], lease: Lease | None) -> Problem:
+    """Return the problem if no node that answers is the primary. One that does not answer may be."""
+    unknown = {report.name: report for report in reports if report.info is None and not report.is_down}
+    named, is_certain = _named_primaries(settings, reports, lease)
+    if name := next((name for name in unknown if name in named), None):
+        return Problem(
+            f"The primary, {name}, does not answer{' in time' if unknown[name].has_timed_out else ''}.",
+            f"It may be busy, stopped or unreachable. If this lasts, run `manage.py litefs_check` on {name}.",
+            name,
+        )
+    if unknown and not is_certain:
+        names = ", ".join(unknown)
+        return Problem(
+            f"The primary is unknown: no node that answers is primary, and there is no answer from {names}.",
+            _NO_PRIMARY[settings.leader_election],
+        )
+    return Problem("No node is primary.", _NO_PRIMARY[settings.leader_election])
+
+
+def _named_primaries(
+    settings: LiteFSSettings, reports: Sequence[NodeReport], lease: Lease | None
+) -> tuple[Collection[str | None], bool]:
+    """Return the nodes that others consider the primary, and True if no other node can be."""
+    if settings.leader_election == "static":
+        return [settings.cluster.primary], True
+    if lease is not None and lease.leader is not None:
+        return [lease.holder], True
+    if lease is not None:
+        # Without a leader this node's state may be old, and so is the name that its LiteFS has read from it.
+        return [lease.holder] if lease.expires_in else [], False
+    return [report.info.primary for report in reports if report.info], False
 
 
 def member_problems(settings: LiteFSSettings, members: Collection[str]) -> Iterator[Problem]:

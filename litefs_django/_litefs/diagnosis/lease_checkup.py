@@ -9,22 +9,20 @@ from typing import Any
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.diagnosis.finding import Finding
 from litefs_django._litefs.diagnosis.health import member_problems
-from litefs_django._litefs.diagnosis.in_sync import in_sync_problems
-from litefs_django._litefs.diagnosis.status import ask_supervisors
-from litefs_django._litefs.peers.peers import peers_from_settings
+from litefs_django._litefs.diagnosis.in_sync import Supervisors, in_sync_problems
 from litefs_django._litefs.replication import unreplicated
 from litefs_django._litefs.start.listening import bind_problem
 
 _RESTART_HINT = "Restart litefs_run on each node that you change."
 
 
-def check_lease(settings: LiteFSSettings, *, is_supervised: bool) -> Iterator[Finding]:
+def check_lease(settings: LiteFSSettings, supervisors: Supervisors, *, is_supervised: bool) -> Iterator[Finding]:
     """Yield nothing without Raft. `is_supervised` is True if this node's supervisor is running."""
     if settings.leader_election != "raft":
         return
     this = settings.cluster.this_name
-    supervisors = ask_supervisors(settings, peers_from_settings(settings)) if is_supervised else {this: {}}
-    status, error = supervisors[this].get("lease") or {}, supervisors[this].get("error")
+    own = supervisors[this] if is_supervised else {}
+    status, error = own.get("lease") or {}, own.get("error")
     yield _check_port(settings, is_supervised=is_supervised)
     if status:
         for problem in status.get("refused", {}).values():

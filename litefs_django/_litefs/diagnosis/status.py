@@ -131,9 +131,9 @@ def cluster_status(settings: LiteFSSettings) -> ClusterStatus:
     reports = ask_all_nodes(peers, [node.name for node in cluster.data_nodes])
     supervisors = answers.result()
     own = supervisors[cluster.this_name]
-    lease = _lease(own) if settings.leader_election == "raft" else None
+    lease = read_lease(own) if settings.leader_election == "raft" else None
     saved = tuple(unreplicated.find(settings.data_path))
-    problems = [*cluster_problems(settings, reports), *_unreplicated_problems(settings, saved)]
+    problems = [*cluster_problems(settings, reports, lease), *_unreplicated_problems(settings, saved)]
     if settings.leader_election == "raft":
         problems += [*_lease_problems(lease, own), *member_problems(settings, lease.voters if lease else ())]
         problems += in_sync_problems(settings, supervisors)
@@ -206,7 +206,8 @@ def _witness(name: str, lease: Lease | None) -> NodeStatus:
     return NodeStatus(name=name, role="witness", error="" if is_reached else f"This node is not connected to {name}.")
 
 
-def _lease(supervisor: Mapping[str, Any]) -> Lease | None:
+def read_lease(supervisor: Mapping[str, Any]) -> Lease | None:
+    """Return the lease in a supervisor's answer; None without Raft, or if its lease process does not answer."""
     if not (status := supervisor.get("lease")):
         return None
     holder = status["state"]["lease"]

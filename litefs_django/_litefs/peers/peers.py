@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ssl
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
@@ -15,6 +16,8 @@ from litefs_django._litefs.threads import call_for_each
 
 # setup.cfg has their versions.
 _EXTRAS = {"raft": ("aiohttp", "cryptography", "pysyncobj"), "backup": ("fastcrc", "lz4", "obstore")}
+# Nothing listens on the port, or a relay has closed the connection because it cannot reach its LiteFS.
+_NOT_RUNNING = (ConnectionRefusedError, ConnectionResetError, BrokenPipeError, ssl.SSLEOFError)
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,11 +73,14 @@ def missing_extra(settings: LiteFSSettings) -> SettingProblem | None:
 class NodeReport:
     """State of a node. Without an answer, `info` is None and `error` is the reason.
 
-    `lag` is in seconds, None if the node has never been in sync.
+    `lag` is in seconds, None if the node has never been in sync. `is_down` is True if its machine has answered that
+    LiteFS is not running, `has_timed_out` if it may only be busy.
     """
 
     name: str
     error: str = ""
+    is_down: bool = False
+    has_timed_out: bool = False
     info: NodeInfo | None = None
     lag: float | None = None
     positions: Mapping[str, Position] = field(default_factory=dict)
@@ -109,12 +115,17 @@ def _reports(
         try:
             return ask(peers.client(name, timeout), name)
         except LiteFSApiError as error:
-            return NodeReport(name=name, error=str(error))
+            # With Raft, this node's own URL has port 0 while litefs_run is not running.
+            is_down = isinstance(error.__cause__, _NOT_RUNNING) or peers.urls[name].endswith(":0")
+            has_timed_out = isinstance(error.__cause__, TimeoutError)
+            return NodeReport(name=name, error=str(error), is_down=is_down, has_timed_out=has_timed_out)
 
     # The client's timeout does not cover DNS lookups, which can take 30 s (resolv.conf(5)).
     found = call_for_each(names, report, timeout)
     return {
         name: found.get(name)
-        or NodeReport(name=name, error=f"{peers.urls[name]}/info did not answer within {timeout:g} s.")
+        or NodeReport(
+            name=name, error=f"{peers.urls[name]}/info did not answer within {timeout:g} s.", has_timed_out=True
+        )
         for name in names
     }

@@ -77,8 +77,12 @@ def _findings() -> Iterator[dict[str, str]]:
             yield _finding("ok", subject, summary)
     if sys.platform == "linux":
         from litefs_django._litefs.diagnosis.checkup import check_up
+        from litefs_django.management.missing_migrations import check_migrations
 
-        for found in check_up(conf.read()):
+        findings = list(check_up(conf.read()))
+        if any((found.subject, found.level) == ("mount", "ok") for found in findings):
+            findings += check_migrations()
+        for found in findings:
             yield {**asdict(found), "id": ""}
 
 

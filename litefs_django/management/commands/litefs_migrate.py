@@ -13,7 +13,6 @@ from typing import cast
 from django.core.management import call_command
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import DatabaseError, OperationalError, connections
-from django.db.migrations.executor import MigrationExecutor
 
 from litefs_django import conf
 from litefs_django._litefs.config.settings import ClusterConfig
@@ -24,6 +23,7 @@ from litefs_django._litefs.peers.peers import Peers, peers_from_settings
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.database_file import Role
 from litefs_django.db.backends.sqlite3.locks import open_lock
+from litefs_django.management.missing_migrations import find_missing_migrations
 from litefs_django.management.resumable_migrate import (
     create_command,
     delete_records,
@@ -236,23 +236,8 @@ def _is_primary(database: DatabaseWrapper) -> bool:
 
 
 def _missing_migrations(database: DatabaseWrapper) -> str:
-    """Return which migrations the database lacks on this node, "" if none. Does not create a database."""
-    database_file = database.database_file
-    name = f"database {database.alias!r} ({database_file.path.name})"
+    """Return which migrations the database lacks on this node and the fix, "" if none."""
     try:
-        is_mounted = database_file.mount.device() is not None
-        if is_mounted and database_file.mount.is_primary(database_file.path.name):
-            fix = "Run litefs_migrate."
-        else:
-            fix = f"Migrate the primary ({database_file.mount.primary_name() or 'none is known'}) with this release."
-        if is_mounted and not database_file.path.exists():
-            return f"{name} does not exist on this node yet. {fix}"
-        executor = MigrationExecutor(database)
-        plan = executor.migration_plan(executor.loader.graph.leaf_nodes())
+        return " ".join(find_missing_migrations(database) or ())
     except (OperationalError, MountError) as error:
         return str(error)
-    if not plan:
-        return ""
-    (first, _), *others = plan
-    more = f" and {len(others)} more" if others else ""
-    return f"{name} lacks {first.app_label}.{first.name}{more}. {fix}"

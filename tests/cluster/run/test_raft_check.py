@@ -8,9 +8,10 @@ import signal
 from contextlib import ExitStack
 from pathlib import Path
 
+import psutil
 import pytest
 
-from tests.cluster.run.nodes import SupervisedNode, raft_nodes
+from tests.cluster.run.nodes import SupervisedNode, primary_of, raft_nodes
 
 pytestmark = pytest.mark.cluster
 
@@ -49,7 +50,7 @@ def test_two_nodes_and_a_witness(tmp_path: Path, litefs_binary: Path) -> None:
             levels = check(node)
             assert {"port", "supervisor", "lease", "voters"} <= levels.keys()
             assert all(found == {"ok"} for found in levels.values()), levels
-            assert ("mount" in levels) is (node is not witness)
+            assert ("mount" in levels) is ("migrations" in levels) is (node is not witness)
         assert 'type: "consul"' in data[0].run_command("litefs_config").stdout
 
         changed = SupervisedNode(
@@ -97,3 +98,22 @@ def test_different_settings(tmp_path: Path, litefs_binary: Path) -> None:
         third.wait_for(lambda: third.found(refused), "the refusal")
         assert f"{ttl}." in [finding["message"] for finding in findings(first)]
         assert f"- {ttl}." in first.run_command("litefs_status").stdout
+
+
+def test_primary_that_does_not_answer(tmp_path: Path, litefs_binary: Path) -> None:
+    """The lease is long, so that it outlasts the commands."""
+    with ExitStack() as stack:
+        nodes = [stack.enter_context(node) for node in raft_nodes(2, tmp_path, litefs_binary, LEASE_TTL=120)]
+        for node in nodes:
+            node.start("--migrate")
+        for node in nodes:
+            node.wait_for_line("app | ")
+        primary = primary_of(nodes)
+        (replica,) = (node for node in nodes if node is not primary)
+        for process in [psutil.Process(primary.pid), primary.litefs_process()]:
+            process.suspend()
+        expected = f"The primary, {primary.name}, does not answer in time."
+        assert [it["message"] for it in findings(replica) if it["subject"] == "cluster"] == [expected]
+        printed = replica.run_command("litefs_status").stdout
+        assert expected in printed
+        assert "No node is primary" not in printed
