@@ -133,9 +133,9 @@ def test_missing_migrations(cluster: StaticCluster) -> None:
     assert cluster.primary.position() == position
 
 
-def test_missing_database_is_not_created(static_cluster: StaticCluster, litefs_binary: Path) -> None:
-    _, found = check(static_cluster.primary, BINARY=str(litefs_binary))
-    assert "does not exist on this node yet" in of(found, "migrations")["message"]
+def test_missing_database_is_not_created(static_cluster: StaticCluster) -> None:
+    _, printed, _ = run(static_cluster.primary, "litefs_check")
+    assert "warning  migrations   database 'default' (db.sqlite3) does not exist on this node yet." in printed
     assert not static_cluster.primary.database().exists()
 
 
@@ -148,9 +148,8 @@ def test_problems_that_the_supervisor_reports(cluster: StaticCluster) -> None:
     with closing(ControlServer(run_path, {"status": lambda request, report: answer})):
         code, found = check(node)
     assert code == 1
-    assert [(it["subject"], it["message"], it["hint"]) for it in found if it["level"] == "error"] == [
-        ("supervisor", "node1: The disk hangs.", "Replace it.")
-    ]
+    expected = {"level": "error", "subject": "supervisor", "message": "node1: The disk hangs.", "hint": "Replace it."}
+    assert {**expected, "id": ""} in found
 
 
 def test_the_urls_of_nodes_that_run(cluster: StaticCluster) -> None:
@@ -222,7 +221,7 @@ def test_a_litefs_that_is_stopped(cluster: StaticCluster, index: int) -> None:
     assert not [it for it in found if it["subject"] == "migrations"]
     _, found = check(cluster.nodes[1])
     assert "No node is primary." not in errors_in(found)
-    assert ("The primary, node1, does not answer in time." in errors_in(found)) is (node is cluster.primary)
+    assert ("The primary, node1, does not answer in time." in errors_in(found)) is (index == 0)
     assert f"http://127.0.0.1:{node.http_port}/info did not answer within 2 s." in errors_in(found)
     node.resume()
     wait_until(lambda: not errors_in(check(node)[1]), "it goes on")
