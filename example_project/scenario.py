@@ -1,4 +1,4 @@
-"""The steps of `cluster.py --check`: use the site on all nodes, then change the primary in four ways."""
+"""The steps of `cluster.py --check`: use the site on all nodes, kill a writer, then change the primary in four ways."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import os
 import re
 import secrets
 import signal
+import subprocess
 import time
 import urllib.parse
 import urllib.request
@@ -15,7 +16,7 @@ from dataclasses import dataclass
 from http.client import HTTPResponse
 from http.cookiejar import CookieJar
 
-from nodes import Node, NodeError
+from nodes import MANAGE, Node, NodeError
 
 WAIT_SECONDS = 60
 PASSWORD = "correct horse battery"
@@ -144,6 +145,7 @@ class Scenario:
             self.read_and_write()
             self.upload_a_picture()
             self.read_own_writes()
+            self.kill_a_writer()
             self.promote_a_replica()
             self.restart_the_primary()
             self.kill_the_primary()
@@ -210,6 +212,18 @@ class Scenario:
                 self.post_message(text, self.nodes[number % 3])
                 page = self.browser.get(self.nodes[(number + 1) % 3].url)
                 expect(f"{text!r} on the other node", text in page.text, True)
+
+    def kill_a_writer(self) -> None:
+        text = "Message of a process that was killed"
+        command = [*MANAGE, "shell", "-c", f"import dying_writer; dying_writer.post_and_die({text!r})"]
+        with self.step(f"kill a process on {self.primary.name} in its commit: its message is on all nodes or on none"):
+            killed = subprocess.run(command, env=self.primary.environment, capture_output=True, text=True)
+            expect(f"exit code of the process {killed.stderr}".strip(), killed.returncode, -signal.SIGKILL)
+            wait_until(self.expect_footers)
+            if text in self.messages(self.replicas[0]):
+                self.posted.append(text)
+            self.expect_all_agree()
+        self.write_on_all_nodes("after the death of the writer")
 
     def promote_a_replica(self) -> None:
         other, new = self.replicas

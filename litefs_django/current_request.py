@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from enum import Enum, auto
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from django.db.utils import OperationalError
 
@@ -51,6 +51,10 @@ class RequestState:
         self.written: set[str] = set()
         # True if anything was committed to any database, or may have been.
         self.has_written = False
+        # True if the response may claim that something is saved. It then waits for `reads`.
+        self.may_write = read_only_request is None
+        # By alias, the backend's `standby.Reads` since the last commit of this request.
+        self.reads: dict[str, Any] = {}
         self.on_end: Callable[[], None] = lambda: None
         self._hooks: list[Callable[[], None]] = []
 
@@ -67,7 +71,8 @@ class RequestState:
             from litefs_django._litefs import unfinished_requests
 
             unfinished_requests.add(conf.get_settings().run_path)
-            self.has_written, self.on_end = True, unfinished_requests.remove
+            self.has_written = self.may_write = True
+            self.on_end = unfinished_requests.remove
 
     def defer(self, hook: Callable[[], None]) -> None:
         """Call `hook` after the view, unless the request is forwarded or runs again."""

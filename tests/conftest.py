@@ -19,6 +19,7 @@ from litefs_django._litefs.errors import BinaryError
 from tests.cluster.consul import consul
 from tests.configuring import OURS
 from tests.machine import SESSION_VARIABLE, fuse_problem, killing_litefs_every, leftover_processes, litefs, mount_points
+from tests.requirements import require
 
 # Tests of other projects do not use LiteFS.
 conf.is_test_run = lambda: False
@@ -30,12 +31,8 @@ def _uses_litefs(item: pytest.Item) -> bool:
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Tests of real nodes are skipped where FUSE cannot be mounted; LITEFS_TEST_NO_SKIPS=1 makes that a failure."""
-    if not _uses_litefs(item):
-        return
-    if problem := fuse_problem():
-        if os.environ.get("LITEFS_TEST_NO_SKIPS") == "1":
-            pytest.fail(f"LITEFS_TEST_NO_SKIPS=1, and {problem}", pytrace=False)
-        pytest.skip(problem)
+    if _uses_litefs(item):
+        require(fuse_problem())
 
 
 @pytest.hookimpl(wrapper=True)

@@ -11,7 +11,9 @@ from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.mount import LiteFSMount
 from litefs_django._litefs.node_file import LeaseStatusWriter, NodeFile, NodeFileWriter, boottime_ns
+from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile, Role
+from litefs_django.db.backends.sqlite3.errors import LiteFSUnavailable
 from tests.machine import SECRET
 
 
@@ -59,4 +61,16 @@ def test_a_lease_alone_does_not_make_a_primary_either(tmp_path: Path, litefs: di
     file.chmod(0o444)
     assert found.role(device) is Role.REPLICA
     assert found.role(device + 1) is Role.GONE
+    writer.close()
+
+
+def test_the_state_of_the_standby_is_required_with_raft(tmp_path: Path) -> None:
+    writer = NodeFileWriter(tmp_path)
+    writer.mark_mount_up()
+    file = database_file(tmp_path, **RAFT, RUN_PATH=str(tmp_path))
+    with pytest.raises(LiteFSUnavailable, match="Nothing was written"):
+        file.received_file(file.node_file.generation())
+    assert database_file(tmp_path).received_file(writer.generation).grant() == 0
+    ReceivedFileWriter(tmp_path).begin(7)
+    assert file.received_file(writer.generation).grant() == 7, "the error is not cached"
     writer.close()

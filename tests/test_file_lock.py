@@ -646,6 +646,21 @@ def test_helper_thread_cannot_be_started(path: Path, monkeypatch: pytest.MonkeyP
     wait_for_writer_lock(path)
 
 
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
+def test_the_helper_thread_dies(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The next waiter starts another one."""
+    with closing(FileLock(path)) as holder, closing(FileLock(path)) as waiter:
+        assert holder.acquire(0)
+        with monkeypatch.context() as patch:
+            patch.setattr(file_lock._Queue, "_serve", lambda queue: 1 / 0)
+            assert not waiter.acquire(0.01)
+        thread = file_lock._queue(path.stat())._thread
+        assert thread is not None
+        thread.join()
+        holder.release()
+        assert waiter.acquire(60)
+
+
 def test_process_exits_while_a_thread_waits(path: Path, start: Start) -> None:
     with closing(FileLock(path)) as lock:
         assert lock.acquire(0)

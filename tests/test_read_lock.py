@@ -56,6 +56,23 @@ def test_the_thread_cannot_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         assert not lock.is_open
 
 
+def test_the_thread_dies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+    """The lock must not stay behind."""
+    monkeypatch.setattr(read_lock, "_serving", {os.getpid()})
+    path = tmp_path / "db.sqlite3"
+    with closing(sqlite3.connect(path)):
+        lock = read_lock.ReadLock(path, NodeFile(tmp_path))
+        with monkeypatch.context() as patch:
+            patch.setattr(lock, "_remaining", lambda: 1 / 0)
+            lock.prepare_read()
+            wait_until(lambda: "ZeroDivisionError" in caplog.text, "the error is logged")
+        assert not lock.is_open
+        lock.prepare_read()
+        with lock.mutex:
+            assert lock._connection is not None
+            lock.close()
+
+
 @pytest.mark.parametrize("has_threads", [0, 1])
 def test_uwsgi_keeps_the_lock_only_with_threads(monkeypatch: pytest.MonkeyPatch, has_threads: int) -> None:
     """Uses a fake `uwsgi` module. Without threads, uWSGI 2.0.26 sets has_threads to 0."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +12,7 @@ from django.dispatch import Signal
 from litefs_django import signals
 from litefs_django._litefs.diagnosis.health import Problem
 from litefs_django._litefs.diagnosis.status import NodeStatus
+from litefs_django.monitoring import signal_sender
 from litefs_django.monitoring.signal_sender import SentState, send_changes
 
 NAMES = {each: name for name, each in vars(signals).items() if isinstance(each, Signal)}
@@ -84,3 +85,20 @@ def test_state_file(tmp_path: Path) -> None:
     assert SentState.read(path) == SentState()
     SentState("a", is_healthy=False).write(path)
     assert SentState.read(path) == SentState("a", is_healthy=False)
+
+
+def test_the_thread_survives_an_error(
+    tmp_path: Path, configure: Callable[..., None], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    errors = [KeyboardInterrupt(), ZeroDivisionError("a bug")]  # the second one ends this test
+
+    def watch(*args: object) -> None:
+        raise errors.pop()
+
+    configure({"RUN_PATH": str(tmp_path)})
+    monkeypatch.setattr(signal_sender, "_watch", watch)
+    monkeypatch.setattr(signal_sender, "_RETRY_INTERVAL", 0)
+    monkeypatch.setattr(signal_sender, "_is_running", False)
+    with pytest.raises(KeyboardInterrupt):
+        signal_sender._run()
+    assert "ZeroDivisionError: a bug" in caplog.text

@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 
-from litefs_django._litefs import lz4
+from litefs_django._litefs import lz4, wal
 from litefs_django._litefs.positions import Position, Positions
 
 # ltx.FormatFilename: first and last TXID.
@@ -19,6 +19,7 @@ _NAME = re.compile(r"[0-9a-f]{16}-[0-9a-f]{16}\.ltx")
 _CHECKSUM_SIZE = 8
 _PRE_APPLY_CHECKSUM_OFFSET = 40  # ltx.Header.PreApplyChecksum
 _HEADER = struct.Struct(">4sIII")  # ltx.Header: magic, flags, page size, size of the database in pages
+_WAL_PLACE = struct.Struct(">8xI36xqq8s")  # ltx.Header: page size; offset, size and salt of the frames in the WAL
 _HEADER_SIZE = 100
 _IS_COMPRESSED = 1  # ltx.HeaderFlagCompressLZ4
 _MAX_STEPS = 200  # takes about as long as reading NAME-pos
@@ -81,15 +82,30 @@ def ltx_files(data_path: Path, database: str) -> LtxFiles:
 def find_last_txid(data_path: Path, database: str, earlier: int) -> int | None:
     """Return the last TXID on the primary, starting from an earlier one; None if that is impossible.
 
-    It takes some microseconds. Reading LiteFS's file NAME-pos takes over a millisecond. On the primary, each
-    transaction has a file, and LiteFS deletes the oldest files first. So a file without a next one is the last.
+    It takes some microseconds. Reading LiteFS's file NAME-pos takes over a millisecond. A missing file proves nothing:
+    LiteFS deletes its files by their times, and the clock may have been set back.
     """
-    directory, txid = f"{data_path}/dbs/{database}/ltx", earlier
-    for following in range(earlier + 1, earlier + _MAX_STEPS):
-        if not os.path.exists(f"{directory}/{following:016x}-{following:016x}.ltx"):
-            return txid if os.path.exists(f"{directory}/{txid:016x}-{txid:016x}.ltx") else None
-        txid = following
+    directory = f"{data_path}/dbs/{database}/ltx"
+    for txid in range(earlier, earlier + _MAX_STEPS):
+        if not os.access(f"{directory}/{txid + 1:016x}-{txid + 1:016x}.ltx", os.F_OK):
+            return txid if is_end_of_wal(data_path, database, txid) else None
     return None
+
+
+def is_end_of_wal(data_path: Path, database: str, txid: int) -> bool:
+    """Return True if this transaction is the last commit in the primary's WAL; False if not, or if that is unknown."""
+    directory = f"{data_path}/dbs/{database}"
+    try:
+        with (
+            open(f"{directory}/ltx/{txid:016x}-{txid:016x}.ltx", "rb", buffering=0) as file,
+            open(f"{directory}/wal", "rb", buffering=0) as log,
+        ):
+            page_size, offset, size, salt = _WAL_PLACE.unpack(file.read(_WAL_PLACE.size))
+            frames = wal.count_frames(offset + size, page_size)
+            # In this order, because SQLite may begin to overwrite the WAL meanwhile.
+            return size > 0 and not wal.has_commit_after(log.fileno(), frames) and wal.read_salt(log.fileno()) == salt
+    except (OSError, struct.error):
+        return False
 
 
 def all_ltx_files(data_path: Path) -> dict[str, LtxFiles]:

@@ -78,17 +78,26 @@ class NodeFileWriter:
 
     def __init__(self, run_path: Path, litefs_address: str = "0.0.0.0:0") -> None:
         self.path = run_path / NAME
-        temporary = run_path / f".{NAME}.{os.getpid()}"
+        host, _, port = litefs_address.partition(":")
+        address = int(IPv4Address(host)) << 16 | int(port)
+        self._words = self._create(_WORDS.pack(FORMAT, boottime_ns(), boottime_ns() | 1, 0, 0, 0, address, 0, 0, 0, 0))
+
+    def _create(self, content: bytes) -> memoryview:
+        temporary = self.path.with_name(f".{NAME}.{os.getpid()}")
         descriptor = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
         try:
             os.fchmod(descriptor, 0o644)
-            host, _, port = litefs_address.partition(":")
-            address = int(IPv4Address(host)) << 16 | int(port)
-            os.write(descriptor, _WORDS.pack(FORMAT, boottime_ns(), boottime_ns() | 1, 0, 0, 0, address, 0, 0, 0, 0))
-            self._words = memoryview(mmap.mmap(descriptor, _WORDS.size)).cast("Q")
+            os.write(descriptor, content)
+            words = memoryview(mmap.mmap(descriptor, _WORDS.size)).cast("Q")
         finally:
             os.close(descriptor)
         temporary.rename(self.path)
+        return words
+
+    def create_again(self) -> None:
+        """Replace a file that was removed, with LiteFS down. Then restart LiteFS and the lease process."""
+        self.mark_mount_down()
+        self._words = self._create(self._words.tobytes())
 
     def beat(self) -> None:
         """Write the heartbeat. Call this every HEARTBEAT seconds."""
@@ -132,6 +141,10 @@ class NodeFileWriter:
     def set_waiting_since(self, since: int) -> None:
         """Write the same word as LeaseStatusWriter.set_waiting_since, for nodes without a lease process."""
         self._words[_WAITING] = since
+
+    def set_deadline(self, deadline: float) -> None:
+        """Write the same word as LeaseStatusWriter.set_deadline, with Consul."""
+        self._words[_DEADLINE] = int(deadline * 1e9)
 
     def mark_stopping(self) -> None:
         """Make the health checks return 503, except `liveness`."""
@@ -222,6 +235,11 @@ class NodeFile:
         self.generation()  # opens the current file
         words = self._words
         return 0 if words is None or len(words) <= _HISTORY else words[_HISTORY]
+
+    def is_of_first_release(self) -> bool:
+        """Return True if the supervisor is of a release without SYNCHRONOUS_MODE."""
+        words = self._words
+        return words is not None and len(words) <= _HISTORY
 
     def is_stopping(self) -> bool:
         """Return True during a planned stop."""

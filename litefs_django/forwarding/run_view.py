@@ -11,9 +11,11 @@ from django.http.response import HttpResponseBase
 from litefs_django import current_request
 from litefs_django.current_request import RequestState
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
+from litefs_django.forwarding import error_pages
+from litefs_django.forwarding.error_pages import Abort
 from litefs_django.forwarding.log import describe, logger
 from litefs_django.forwarding.other_middleware import is_forward_request
-from litefs_django.forwarding.steps import RunSync, RunView, Steps
+from litefs_django.forwarding.steps import ReadMount, RunSync, RunView, Sleep, Steps
 from litefs_django.forwarding.transport import close_resources
 from litefs_django.forwarding.waiting import Wait
 
@@ -37,6 +39,8 @@ def run_view(
         if state.unknown is not None and (state.stopped_by is not None or response.status_code == 400):
             # Django's sessions turn the exception into a 400.
             raise state.unknown
+        if state.reads and state.stopped_by is None and state.unknown is None:
+            yield from _wait_for_standby(request, response, state)
     if state.stopped_by is None:
         return response, state
     yield RunSync(_discard_connections)
@@ -59,6 +63,26 @@ def _run(request: HttpRequest, wait: Wait, state: RequestState) -> Steps[HttpRes
         # `other_middleware` or the project caught ForwardRequest, so this response is never sent.
         close_resources(response)
     return response
+
+
+def _wait_for_standby(request: HttpRequest, response: HttpResponseBase, state: RequestState) -> Steps[None]:
+    """Hold the response until the standby has each transaction that the view may have read. Raise Abort.
+
+    A view that finds the row of an earlier request answers "saved", too.
+    """
+    from litefs_django.db.backends.sqlite3 import standby  # only on Linux
+
+    try:
+        for reads in list(state.reads.values()):
+            pauses = standby.pauses(reads.database_file)
+            while reads.must_wait and not (yield ReadMount(reads.are_received)):
+                yield Sleep(next(pauses))
+    except BaseException as error:
+        close_resources(response)
+        if not isinstance(error, standby.NotReceived):
+            raise
+        logger.warning("%s may have read a transaction that can be lost: %s", describe(request), error)
+        raise Abort(error_pages.UNKNOWN if state.has_written else error_pages.NOT_AVAILABLE) from None
 
 
 def _discard_connections() -> None:

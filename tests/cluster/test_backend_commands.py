@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
@@ -12,6 +11,7 @@ import pytest
 
 from tests.cluster.connections import run_python
 from tests.cluster.nodes import LiteFSNode, StaticCluster
+from tests.requirements import require_program
 
 pytestmark = pytest.mark.cluster
 
@@ -82,7 +82,7 @@ def test_django_s_commands(cluster: StaticCluster, tmp_path: Path) -> None:
 
 
 def test_dbshell(cluster: StaticCluster) -> None:
-    assert shutil.which("sqlite3"), "the sqlite3 shell is missing: apt-get install sqlite3"
+    require_program("sqlite3")
     shell = "from django.core.management import call_command\ncall_command('dbshell', '--', '{}')"
     primary, replica = cluster.nodes
     run_python(primary, shell.format("CREATE TABLE t (x)"), "shell.sqlite3")

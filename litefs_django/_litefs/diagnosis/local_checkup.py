@@ -20,7 +20,8 @@ from litefs_django._litefs.mount import NAMESPACE_HINT, LiteFSMount
 from litefs_django._litefs.mount_table import is_mounted, unmount_command
 from litefs_django._litefs.node_file import ACCESS_HINT, NodeFile, is_litefs_up
 from litefs_django._litefs.start.launch import SUPERVISOR_CONFIG
-from litefs_django._litefs.start.listening import Listener, bind_problem, host_and_port, is_stopped
+from litefs_django._litefs.start.listening import Listener, bind_problem, host_and_port
+from litefs_django._litefs.supervisor.activity import is_stopped
 from litefs_django._litefs.threads import run_in_thread
 
 MountState = Literal["none", "responds", "hangs", "stale", "forbidden"]

@@ -13,6 +13,7 @@ it is not forwarded again.
 
 from __future__ import annotations
 
+import errno
 import json
 import logging
 import os
@@ -54,24 +55,25 @@ class ControlServer:
         self.path = run_path / NAME
         self._handlers = handlers
         self._free_slots = threading.BoundedSemaphore(_MAX_CLIENTS)
-        self._is_closed = False
         self._listener = unix_socket.listen(self.path)
         self._loop = Loop("control", self._accept, 0.0).start()
 
+    def listen_again(self) -> None:
+        """Replace a socket that was removed. Raise OSError."""
+        old, self._listener = self._listener, unix_socket.listen(self.path)
+        _shut_down(old)
+
     def close(self) -> None:
         """Remove the socket. Requests in progress are still answered."""
-        self._is_closed = True
         self._loop.stop()
         self.path.unlink(missing_ok=True)
-        with suppress(OSError):
-            self._listener.shutdown(socket.SHUT_RDWR)
-        self._listener.close()
+        _shut_down(self._listener)
 
     def _accept(self) -> None:
         try:
             client, _ = self._listener.accept()
-        except OSError:
-            if self._is_closed:
+        except OSError as error:
+            if error.errno in (errno.EINVAL, errno.EBADF):  # it was shut down
                 return
             raise
         client.settimeout(_CLIENT_TIMEOUT)
@@ -112,6 +114,12 @@ class ControlServer:
         except Exception as error:
             logger.exception("cannot answer a request")
             return {"error": f"litefs_run failed with {error!r}. Its log has the details."}
+
+
+def _shut_down(listener: socket.socket) -> None:
+    with suppress(OSError):
+        listener.shutdown(socket.SHUT_RDWR)  # ends a call of accept()
+    listener.close()
 
 
 def _read_request(client: socket.socket) -> Mapping[str, Any]:

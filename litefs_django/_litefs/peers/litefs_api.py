@@ -98,6 +98,16 @@ class LiteFSClient:
         """Return `positions`, or None if this node cannot become the primary (LITEFS_YML)."""
         return self._read_store(lambda store: _positions(store) if _typed(store["candidate"], bool) else None)
 
+    def open_transactions(self) -> dict[str, int]:
+        """Return the next TXID of each database on which a process has SQLite's write lock."""
+        return self._read_store(
+            lambda store: {
+                name: position.txid + 1
+                for name, position in _positions(store).items()
+                if store["dbs"][name]["locks"]["write"] == "exclusive"
+            }
+        )
+
     def _read_store(self, read: Callable[[Any], T]) -> T:
         answer = self._json("/debug/vars")
         try:

@@ -24,7 +24,8 @@ _FILES = {
     "RUN_PATH": (
         "node.json",
         re.compile(
-            r"\..+|.+_lock|bin|forwarded|lease(\.json)?|litefs\.yml|metrics|signals|tmp|unfinished_requests|lost\+found"
+            r"\..+|.+_lock|.+\.writes|backup\.json|backup_status|bin|control|forwarded|lease(\.json)?|litefs\.yml"
+            r"|metrics|node|received|signals|tmp|unfinished_requests|lost\+found"
         ),
     ),
 }

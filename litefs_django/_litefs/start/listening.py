@@ -116,13 +116,6 @@ def find_listener(settings: LiteFSSettings) -> Listener | None:
     return Listener(is_ours=Path(info.path) == settings.data_path, pid=pid)
 
 
-def is_stopped(pid: int) -> bool:
-    """True if the process was stopped by a signal, such as SIGSTOP (proc_pid_stat(5))."""
-    with suppress(OSError):
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
-    return False
-
-
 def public_addresses(host: str) -> list[Address]:
     """Return the addresses of `host` outside of private networks; none if the name cannot be resolved."""
     try:

@@ -8,7 +8,7 @@ A busy server can look like one that hangs. With these rules, a wrong decision d
   a single thread, one such request looks like a hang.
 - While another process writes, for instance a migration, all threads may wait for it.
 - A server that is stopped in the middle of a commit (SIGSTOP) could still acknowledge it. So the switchover fails, and
-  is tried again until the server continues.
+  `write_watch.py` restarts LiteFS.
 - If the applications of the other nodes do not answer either, a switchover would not help.
 """
 

@@ -12,13 +12,12 @@ import os
 from base64 import b64decode
 from collections.abc import Callable
 from http.client import HTTPException
-from pathlib import Path
 from urllib.error import HTTPError
 from urllib.parse import quote, unquote, urlsplit
 from urllib.request import Request, urlopen
 
 from litefs_django._litefs.config.settings import ConsulConfig
-from litefs_django._litefs.node_file import LeaseStatusWriter, boottime_ns
+from litefs_django._litefs.node_file import NodeFileWriter, boottime_ns
 from litefs_django._litefs.raft.timing import LeaseTimes
 from litefs_django._litefs.supervisor.observer import MountReport
 from litefs_django._litefs.threads import Loop
@@ -32,10 +31,12 @@ class ConsulLease:
     There is no deadline before Consul has answered once: then LiteFS is not fenced.
     """
 
-    def __init__(self, config: ConsulConfig, name: str, run_path: Path, report: Callable[[], MountReport]) -> None:
+    def __init__(
+        self, config: ConsulConfig, name: str, node_file: NodeFileWriter, report: Callable[[], MountReport]
+    ) -> None:
         self._name = name
         self._times = LeaseTimes(config.ttl)
-        self._node_file = LeaseStatusWriter(run_path)
+        self._node_file = node_file
         self._report = report
         url = urlsplit(config.url)
         address = url.netloc.rpartition("@")[2]

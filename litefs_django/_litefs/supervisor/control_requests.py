@@ -22,13 +22,13 @@ from litefs_django._litefs.positions import Position
 from litefs_django._litefs.supervisor.foreground import Foreground
 from litefs_django._litefs.supervisor.lease_process import LeaseProcess
 from litefs_django._litefs.supervisor.litefs_process import LiteFSProcess
+from litefs_django._litefs.supervisor.node_health import NodeHealth
 from litefs_django._litefs.supervisor.output import Output
 from litefs_django._litefs.supervisor.primary_change import Switchovers
 from litefs_django._litefs.supervisor.primary_command import PrimaryCommands
 from litefs_django._litefs.supervisor.primary_history import PrimaryHistory
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
-from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
-from litefs_django._litefs.threads import failing_loops
+from litefs_django._litefs.synchronous.received_file import State
 
 logger = logging.getLogger(__name__)
 
@@ -48,6 +48,7 @@ class ControlRequests:
     output: Output
     primary_history: PrimaryHistory
     primary_commands: PrimaryCommands
+    health: NodeHealth
     start_time: float = field(default_factory=time.monotonic)
 
     def handlers(self) -> dict[str, Handler]:
@@ -64,6 +65,7 @@ class ControlRequests:
 
     def _status(self, request: Mapping[str, Any], report: ProgressCallback) -> dict[str, Any]:
         config, mount, application = self.config, self.litefs.mount_report, self.foreground.application
+        has_no_disk = bool(self.health.disk.problem)  # reading it could hang
         positions: Mapping[str, Position] = {}
         with suppress(LiteFSApiError):
             positions = config.peers.client(config.name, _ANSWER_TIMEOUT).positions()
@@ -76,12 +78,12 @@ class ControlRequests:
             "generation": self.node_file.generation,
             "lease": self.lease.status() if self.lease is not None else None,
             "synchronous_mode": config.settings.get('LITEFS["SYNCHRONOUS_MODE"]'),
-            "refuses_writes": mount.is_primary and ReceivedFile(config.run_path).state() is State.REFUSING,
+            "refuses_writes": mount.is_primary and self.health.standby_state is State.REFUSING,
             "positions": {name: str(position) for name, position in positions.items()},
-            "written_at": last_write_time(config.data_path, positions),
+            "written_at": None if has_no_disk else last_write_time(config.data_path, positions),
             "application": application.pid if application is not None and application.is_running else None,
             "orphans_lock": str(self.primary_commands.orphans_lock or ""),
-            "free_space": free_space(config.data_path),
+            "free_space": None if has_no_disk else free_space(config.data_path),
             "problems": self._problems(),
             "stopping": self.switchovers.is_stopping,
             "uptime": time.monotonic() - self.start_time,
@@ -95,7 +97,7 @@ class ControlRequests:
 
     def _problems(self) -> list[tuple[str, str]]:
         """Return what is wrong with this node, each with its fix."""
-        return [(text, "Its log has the details. Restart litefs_run.") for text in failing_loops()]
+        return self.health.problems()
 
     def _promote(self, request: Mapping[str, Any], report: ProgressCallback) -> str:
         def log_and_report(text: str) -> None:

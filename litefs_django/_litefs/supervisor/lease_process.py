@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import signal
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -86,6 +87,17 @@ class LeaseProcess:
         except OSError as error:
             logger.error("cannot start the lease process: %s", error)
             self._backoff.record_exit(time.monotonic())
+
+    def kill(self) -> None:
+        """Send SIGKILL. `ensure_running` starts the next process."""
+        if self._child is not None:
+            self._child.send_signal(signal.SIGKILL)
+
+    def listen_again(self) -> None:
+        """Replace a socket that was removed, and restart the process. Raise OSError."""
+        with unix_socket.listen(self._spec.path) as listener:
+            os.dup2(listener.fileno(), self._spec.listener, inheritable=False)
+        self.kill()
 
     def release_lease(self) -> None:
         """Return the lease in a thread, so that other nodes need not wait until it expires."""

@@ -54,6 +54,7 @@ class LiteFSProcess:
         self._litefs: ChildProcess | None = None
         self._pidfd = -1  # unlike a pid, it is never reused by another process
         self._was_killed = False
+        self._suspended_until = 0.0
         self._aborting: ChildProcess | None = None
         self._unmounting: ChildProcess | None = None
         self._next_unmount = 0.0
@@ -69,15 +70,30 @@ class LiteFSProcess:
         """Latest state of the mount."""
         return self._observer.report if self._observer and self._is_up else MountReport()
 
+    @property
+    def generation(self) -> int:
+        """The mount generation."""
+        return self._node_file.generation
+
+    @property
+    def pid(self) -> int:
+        """The process id, or 0. Thread-safe."""
+        litefs = self._litefs
+        return litefs.pid if litefs else 0
+
     def ensure_running(self) -> None:
         """Start or restart LiteFS if necessary. Raise SupervisorError if it refuses to start."""
         returncode = self._handle_exit()
         if not self._was_ever_up and returncode is not None and returncode > 0:
             raise SupervisorError('LiteFS cannot start. See the lines "litefs | ..." above.')
         if self._litefs is None:
-            may_start = self._lease is None or self._lease.can_start_litefs
+            may_start = time.monotonic() >= self._suspended_until
+            may_start = may_start and (self._lease is None or self._lease.can_start_litefs)
             if may_start and self._backoff.may_start and self._unmount() and self._commit_locks.renew():
                 self._start()
+        elif self._was_killed:  # with a disk that hangs, it cannot exit
+            self._is_up = False
+            self._node_file.mark_mount_down()
         elif self._observer is None:  # `_start` ran out of descriptors or threads
             self._observe(self._litefs)
         elif self._is_up and not is_mounted(self._config.mount_path):
@@ -108,6 +124,11 @@ class LiteFSProcess:
         with suppress(OSError):  # already exited
             system_calls.send_signal(self._pidfd, signal.SIGKILL)
 
+    def suspend(self, seconds: float) -> None:
+        """Send SIGKILL, and do not start LiteFS again for this long. Thread-safe."""
+        self._suspended_until = time.monotonic() + seconds
+        self.kill()
+
     def stop(self) -> Iterator[str]:
         """Stop LiteFS and unmount. Yield the status.
 
@@ -131,6 +152,7 @@ class LiteFSProcess:
             yield f"unmounting {self._config.mount_path}"
 
     def _start(self) -> None:
+        self._was_killed = False  # `kill` may have been called without a process
         environment = {"PATH": self._config.search_path}
         descriptors = []
         try:
@@ -201,7 +223,7 @@ class LiteFSProcess:
         if self._lease is not None:
             self._lease.release_lease()
         litefs, self._litefs = self._litefs, None
-        self._was_killed, self._aborting = False, None
+        self._aborting = None
         pidfd, self._pidfd = self._pidfd, -1
         if pidfd >= 0:
             os.close(pidfd)

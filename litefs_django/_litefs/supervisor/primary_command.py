@@ -104,6 +104,8 @@ class PrimaryCommands:
     @property
     def are_running(self) -> bool:
         """True if commands run on this node, even those of an earlier litefs_run, or if they may start."""
+        if self._lock is not None:  # its file may have been removed
+            return True
         lock = _take_lock(self._config.run_path)
         if lock is not None:
             os.close(lock)

@@ -9,8 +9,10 @@ from __future__ import annotations
 import logging
 import signal
 import time
-from collections.abc import Generator
+from collections.abc import Callable, Generator
+from functools import partial
 
+from litefs_django._litefs import writes_file
 from litefs_django._litefs.errors import LiteFSError, SupervisorError
 from litefs_django._litefs.node_file import HEARTBEAT, NodeFileWriter
 from litefs_django._litefs.peers.control import ControlServer
@@ -29,13 +31,17 @@ from litefs_django._litefs.supervisor.hang_watch import HangWatch
 from litefs_django._litefs.supervisor.lease_process import NAME as LEASE_PROCESS
 from litefs_django._litefs.supervisor.lease_process import LeaseProcess
 from litefs_django._litefs.supervisor.litefs_process import LiteFSProcess
+from litefs_django._litefs.supervisor.node_health import NodeHealth
 from litefs_django._litefs.supervisor.os_signals import FORWARDED, STOP, SignalQueue
 from litefs_django._litefs.supervisor.output import Output
 from litefs_django._litefs.supervisor.primary_change import Switchovers
 from litefs_django._litefs.supervisor.primary_command import PrimaryCommands
 from litefs_django._litefs.supervisor.primary_history import PrimaryHistory
+from litefs_django._litefs.supervisor.run_files import RunFiles
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.sync_wait import wait_until_synced
+from litefs_django._litefs.synchronous.received_file import NAME as RECEIVED_FILE
+from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter
 
 logger = logging.getLogger(__name__)
 
@@ -64,13 +70,18 @@ class Supervisor:
         lease = config.lease or config.consul
         self._fence = self._make_fence(lease.ttl) if lease else None
         if config.consul:
-            ConsulLease(config.consul, config.name, config.run_path, lambda: self._litefs.mount_report)
+            ConsulLease(config.consul, config.name, self._node_file, lambda: self._litefs.mount_report)
         self._backup = BackupProcess(config.backup, children) if config.backup else None
         self._foreground = Foreground(config, children, self._litefs)
         self._primary_commands = PrimaryCommands(config, children, self._litefs)
         self._switchovers = Switchovers(config, commit_locks, self._primary_commands, self._lease)
         self._clean_stop = CleanStop(config, self._switchovers, self._litefs, commit_locks, wake)
         self._primary_history = PrimaryHistory(config.name)
+        self._received = ReceivedFileWriter(config.run_path) if config.lease else None
+        for database in config.databases:
+            writes_file.reset(writes_file.writes_path(config.run_path, database))
+        health = NodeHealth(config, self._litefs, self._received)
+        health.start()
         requests = ControlRequests(
             config=config,
             litefs=self._litefs,
@@ -81,8 +92,10 @@ class Supervisor:
             output=self._output,
             primary_history=self._primary_history,
             primary_commands=self._primary_commands,
+            health=health,
         )
         self._control = ControlServer(config.run_path, requests.handlers())
+        self._run_files = self._make_run_files()
         self._run_primary_commands = False
         self._shortage = ""  # the error that `_tick` has logged last
         self._keep_litefs_running = self._keep_lease_running = True
@@ -110,6 +123,27 @@ class Supervisor:
             seems_primary=self._is_primary,
             kill=self._litefs.kill,
         )
+
+    def _make_run_files(self) -> RunFiles:
+        """Connections map the shared files again only when LiteFS has restarted."""
+
+        def restarting(create: Callable[[], None]) -> Callable[[], None]:
+            def create_and_restart() -> None:
+                create()
+                self._litefs.kill()
+                if self._lease is not None:
+                    self._lease.kill()
+
+            return create_and_restart
+
+        shared: dict[str, Callable[[], None]] = {self._node_file.path.name: self._node_file.create_again}
+        for database in self._config.databases:
+            path = writes_file.writes_path(self._config.run_path, database)
+            shared[path.name] = partial(writes_file.reset, path)
+        if self._config.lease and self._lease and self._received:
+            shared |= {self._config.lease.path.name: self._lease.listen_again, RECEIVED_FILE: self._received.open}
+        in_use = {name: restarting(create) for name, create in shared.items()}
+        return RunFiles(self._config.run_path, in_use | {self._control.path.name: self._control.listen_again})
 
     def run(self) -> int:
         """Run the node until it stops. Return the exit code."""
@@ -225,6 +259,8 @@ class Supervisor:
         return interruption
 
     def _ensure_running(self) -> None:
+        if self._keep_litefs_running:
+            self._run_files.restore()
         if self._lease is not None and self._keep_lease_running:
             self._lease.ensure_running()
         if self._keep_litefs_running:

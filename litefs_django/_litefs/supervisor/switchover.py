@@ -8,7 +8,8 @@ timeouts: reading the mount of a LiteFS that hangs would block, with the commit 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -19,7 +20,7 @@ from litefs_django._litefs.peers.litefs_api import LiteFSClient, NodeInfo
 from litefs_django._litefs.positions import Position
 from litefs_django._litefs.supervisor.commit_locks import CommitLocks
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
-from litefs_django._litefs.synchronous.received_file import ReceivedFile
+from litefs_django._litefs.synchronous.received_file import ReceivedFile, ReceivedFileWriter
 
 T = TypeVar("T")
 
@@ -81,9 +82,9 @@ class Switchover:
         target = self.wait_until_ready(name)
         self._block_commits()
         self._wait_until_caught_up(target)
-        self._wait_for_acknowledgements()
-        self._hand_off(target)
-        self._wait_until_replica()
+        with self._complete_grant():
+            self._hand_off(target)
+            self._wait_until_replica()
         self._wait_until_primary(target)
 
     def _block_commits(self) -> None:
@@ -135,14 +136,31 @@ class Switchover:
             f"{target.name} to receive the last transactions",
         )
 
-    def _wait_for_acknowledgements(self) -> None:
-        """Let the last commits return: once the lease is gone, their outcome is unknown (SYNCHRONOUS_MODE)."""
+    @contextmanager
+    def _complete_grant(self) -> Iterator[None]:
+        """Let the last commits return, and the responses that may have read them (SYNCHRONOUS_MODE).
+
+        Once the lease is gone, nothing else shows that another node has them.
+        """
+        if self._config.lease is None or not self._wait_for_acknowledgements():
+            yield
+            return
+        received = ReceivedFileWriter(self._config.run_path)
+        received.set_complete(True)
+        try:
+            yield
+        except BaseException:
+            received.set_complete(False)  # commits may continue
+            raise
+
+    def _wait_for_acknowledgements(self) -> bool:
         received, deadline = ReceivedFile(self._config.run_path), time.monotonic() + _ACKNOWLEDGEMENT_TIMEOUT
         positions = self._ask_own(self._own_client.positions)
         while received.grant() and time.monotonic() < deadline:
             if all(received.has_received(name, position.txid) for name, position in positions.items()):
-                return
+                return True
             time.sleep(_POLL_INTERVAL)
+        return False
 
     def _hand_off(self, target: _Target) -> None:
         node_id = target.info().node_id

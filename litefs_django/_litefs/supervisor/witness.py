@@ -6,15 +6,18 @@ import logging
 import os
 import signal
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.node_file import HEARTBEAT, NodeFileWriter
 from litefs_django._litefs.peers.control import ControlServer, ProgressCallback, ask_primary
 from litefs_django._litefs.supervisor.children import ProcessManager
+from litefs_django._litefs.supervisor.disk_watch import DiskWatch
 from litefs_django._litefs.supervisor.lease_process import LeaseProcess
 from litefs_django._litefs.supervisor.os_signals import STOP, SignalQueue
 from litefs_django._litefs.supervisor.output import Output
+from litefs_django._litefs.supervisor.run_files import RunFiles
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 
 logger = logging.getLogger(__name__)
@@ -33,6 +36,8 @@ class Witness:
         self._children = ProcessManager(self._output)
         self._node_file = NodeFileWriter(config.run_path)
         self._lease = LeaseProcess(config.lease, self._children, self._node_file, self._signals.wake)
+        self._disk = DiskWatch(config.data_path)
+        self._disk.start()
         self._control = ControlServer(
             config.run_path,
             {
@@ -43,6 +48,16 @@ class Witness:
                 "stop": self._request_stop,
             },
         )
+        in_use = {
+            self._node_file.path.name: self._create_node_file,
+            config.lease.path.name: self._lease.listen_again,
+            self._control.path.name: self._control.listen_again,
+        }
+        self._run_files = RunFiles(config.run_path, in_use)
+
+    def _create_node_file(self) -> None:
+        self._node_file.create_again()
+        self._lease.kill()
 
     def run(self) -> int:
         """Run until SIGTERM or SIGINT, or until the lease process refuses to start. Return the exit code."""
@@ -51,6 +66,8 @@ class Witness:
         try:
             while not STOP.intersection(self._signals.wait(HEARTBEAT)):
                 self._beat()
+                with suppress(OSError):  # out of descriptors or space: the next pass retries
+                    self._run_files.restore()
                 self._lease.ensure_running()
         except SupervisorError as error:
             logger.error(str(error))
@@ -72,7 +89,7 @@ class Witness:
         self._children.reap()
 
     def _status(self, request: Mapping[str, Any], report: ProgressCallback) -> dict[str, Any]:
-        return {"node": self._name, "lease": self._lease.status()}
+        return {"node": self._name, "lease": self._lease.status(), "problems": self._disk.problems()}
 
     def _promote(self, request: Mapping[str, Any], report: ProgressCallback) -> str:
         status = self._lease.status()

@@ -2,12 +2,13 @@
 
 The file is in RUN_PATH. It consists of aligned 64-bit words, which are read and written atomically:
 
-    0  format      FORMAT; readers ignore a file with any other
+    0  format      FORMAT
     1  grant       number of the grant that the other words belong to; 0 if commits need not wait
     2  state       a State
     3  database    `name_digest` of a database, or 0
     4  txid        other nodes have received its transactions up to this TXID
     5, 6 ...       the same for the next database
+    last           number of a grant that ends with all transactions received, or 0; written by the supervisor
 
 After the primary has lost the lease, the words remain until its next grant, because they are still true.
 """
@@ -17,7 +18,6 @@ from __future__ import annotations
 import mmap
 import os
 from enum import IntEnum
-from functools import lru_cache
 from pathlib import Path
 
 from litefs_django._litefs.node_file import name_digest
@@ -26,6 +26,7 @@ NAME = "received"
 FORMAT = 0x4C46_444A_0001_0052
 
 _FORMAT, _GRANT, _STATE, _FIRST = range(4)
+_COMPLETE = -1
 _DATABASES = 1022  # more than a cluster of LiteFS can have
 _SIZE = 8 * (_FIRST + 1 + 2 * _DATABASES)
 
@@ -48,7 +49,12 @@ class ReceivedFileWriter:
     """Create the file if necessary. Running applications have mapped it, so it is never replaced."""
 
     def __init__(self, run_path: Path) -> None:
-        descriptor = os.open(run_path / NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        self._run_path = run_path
+        self.open()
+
+    def open(self) -> None:
+        """Map the file; a new one if it was removed."""
+        descriptor = os.open(self._run_path / NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
             os.fchmod(descriptor, 0o644)
             os.ftruncate(descriptor, _SIZE)
@@ -57,12 +63,21 @@ class ReceivedFileWriter:
             os.close(descriptor)
         self._words[_FORMAT] = FORMAT
 
+    @property
+    def state(self) -> State:
+        return State(self._words[_STATE])
+
     def begin(self, grant: int) -> None:
         """Forget what was received before this grant, in which TXIDs can be lower."""
         self._words[_STATE] = State.WAITING
+        self._words[_COMPLETE] = 0
         for at in range(_FIRST, len(self._words) - 1, 2):
             self._words[at + 1] = 0
         self._words[_GRANT] = grant
+
+    def set_complete(self, is_complete: bool) -> None:
+        """Publish that other nodes have received all transactions, and that commits are blocked."""
+        self._words[_COMPLETE] = self._words[_GRANT] if is_complete else 0
 
     def set_state(self, state: State) -> None:
         self._words[_STATE] = state
@@ -77,18 +92,18 @@ class ReceivedFileWriter:
 class ReceivedFile:
     """Read the file. One object is enough for a process and its forks.
 
-    Raise OSError if the file exists, but cannot be opened. Ignoring that would skip the wait for the standby.
+    Raise OSError if the file is missing or unusable: ignoring that would skip the wait for the standby. Without
+    `run_path`, for nodes that have no such file, commits need not wait.
     """
 
-    def __init__(self, run_path: Path) -> None:
+    def __init__(self, run_path: Path | None) -> None:
         self._words: memoryview | None = None
-        try:
+        if run_path is not None:
             with (run_path / NAME).open("rb") as file:
-                words = memoryview(mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)).cast("Q")
-        except (FileNotFoundError, ValueError, TypeError):
-            return  # no Raft, or an older release of litefs_run
-        if words[_FORMAT] == FORMAT:
-            self._words = words
+                if os.fstat(file.fileno()).st_size >= _SIZE:
+                    self._words = memoryview(mmap.mmap(file.fileno(), _SIZE, prot=mmap.PROT_READ)).cast("Q")
+            if self._words is None or self._words[_FORMAT] != FORMAT:
+                raise OSError(f"{run_path / NAME} has an unknown format")
 
     def grant(self) -> int:
         """Return the number of the current grant, or 0 if commits need not wait."""
@@ -105,8 +120,6 @@ class ReceivedFile:
         at = _find(words, database)
         return at is not None and words[at + 1] >= txid
 
-
-@lru_cache(maxsize=16)
-def open_received_file(run_path: Path, generation: int | None) -> ReceivedFile:
-    """Return the file as it was when this generation of the mount began (node_file.py)."""
-    return ReceivedFile(run_path)
+    def is_complete(self, grant: int) -> bool:
+        """Return True during and after a switchover that ends this grant, once other nodes have received everything."""
+        return self._words is not None and self._words[_COMPLETE] == grant

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -11,6 +10,7 @@ import pytest
 
 from tests.cluster.raft.cluster import RaftCluster
 from tests.cluster.raft.network import network_problem
+from tests.requirements import require
 
 MakeCluster = Callable[..., RaftCluster]
 
@@ -20,10 +20,7 @@ asynchronous = pytest.mark.parametrize("cluster", [{"SYNCHRONOUS_MODE": False}],
 @pytest.fixture
 def requires_network() -> None:
     """Skip the test if this machine cannot simulate a network."""
-    if problem := network_problem():
-        if os.environ.get("LITEFS_TEST_NO_SKIPS") == "1":
-            pytest.fail(f"LITEFS_TEST_NO_SKIPS=1, and {problem}", pytrace=False)
-        pytest.skip(problem)
+    require(network_problem())
 
 
 @pytest.fixture

@@ -4,8 +4,14 @@ from __future__ import annotations
 
 import math
 import random
+import select
+import signal
+import subprocess
+import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
@@ -13,9 +19,11 @@ from tests.cluster.raft.clock import Clocks
 from tests.cluster.raft.cluster import RaftCluster
 from tests.cluster.raft.writers import now
 from tests.cluster.run.nodes import SupervisedNode
+from tests.disks import frozen
 from tests.machine import fill_disk
 
 SLOW = "network: slow and lossy"
+HANGING_DISK = "disk: hangs"
 RESTART = "restart: all nodes, one of which was away"
 KINDS = (
     *(f"kill: {part}" for part in ("litefs", "lease", "supervisor", "application", "worker", "all")),
@@ -26,12 +34,16 @@ KINDS = (
     "network: one node sends nothing",
     "network: one node receives nothing",
     SLOW,
+    "writer: killed in its commit",
+    "writer: killed at any time",
     "disk: full",
+    HANGING_DISK,
     "clock: moved",
     RESTART,
 )
 # Faults that end the node: it has to be started again. RESTART ends all nodes.
 ENDING = ("kill: supervisor", "kill: application", "kill: all")
+NOTICED = 9.0  # seconds until a node has given up a disk that hangs
 JUMPS = (-3600, -20, -5, 5, 20, 3600)  # seconds
 
 
@@ -39,6 +51,7 @@ class Faults:
     """Causes faults on a cluster. Each node has a clock in `clocks`, and a disk of its own for DATA_PATH."""
 
     def __init__(self, cluster: RaftCluster, clocks: Clocks, chance: random.Random) -> None:
+        self.acknowledged: list[str] = []  # tags of the writers that were killed
         self._cluster = cluster
         self._clocks = clocks
         self._chance = chance
@@ -96,7 +109,37 @@ class Faults:
                 repairs.callback(self._cluster.kill, other, "all")
 
     def _disk(self, name: str, node: SupervisedNode, repairs: ExitStack) -> None:
-        repairs.callback(_fill(node.data).unlink)
+        if name == "full":
+            repairs.callback(_fill(node.data).unlink)
+        else:
+            repairs.enter_context(frozen(node.data))
+            time.sleep(self._chance.choice([0, NOTICED]))
+
+    def _writer(self, detail: str, node: SupervisedNode, repairs: ExitStack) -> None:
+        """One process after the other writes, and is killed."""
+        stop, chance = threading.Event(), random.Random(self._chance.random())
+
+        def run() -> None:
+            while not stop.is_set():
+                self._kill_writer(node, chance, stop, is_in_commit=detail == "killed in its commit")
+
+        pool = repairs.enter_context(ThreadPoolExecutor(1))
+        repairs.callback(pool.submit(run).result)
+        repairs.callback(stop.set)
+
+    def _kill_writer(
+        self, node: SupervisedNode, chance: random.Random, stop: threading.Event, *, is_in_commit: bool
+    ) -> None:
+        name, commits = f"killed{chance.getrandbits(48):x}", chance.randrange(10) if is_in_commit else -1
+        command = [sys.executable, "-m", "tests.cluster.killed_writer", name, str(commits)]
+        with node.popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as process:
+            assert process.stdout is not None
+            while not stop.is_set() and not select.select([process.stdout], [], [], 0.1)[0]:
+                pass  # until its first commit; a replica refuses it
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(1.0 if is_in_commit else chance.uniform(0, 0.1))
+            process.send_signal(chance.choice([signal.SIGKILL, signal.SIGTERM]))
+            self.acknowledged += process.stdout.read().split()
 
     def _clock(self, name: str, node: SupervisedNode, repairs: ExitStack) -> None:
         repairs.callback(self._clocks.move, node, 0)
@@ -117,4 +160,4 @@ def may_lose(kind: str, *, is_primary: bool) -> bool:
     sort, _, detail = kind.partition(": ")
     if sort in ("network", "restart"):
         return True
-    return is_primary and sort != "clock" and detail not in ("application", "worker")
+    return is_primary and sort not in ("clock", "writer") and detail not in ("application", "worker")

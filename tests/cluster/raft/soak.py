@@ -27,7 +27,7 @@ from typing import TextIO
 from tests.cluster.raft.clock import Clocks
 from tests.cluster.raft.cluster import RaftCluster, query, tags
 from tests.cluster.raft.consistency import SETTLING, Disturbance, find_wrong
-from tests.cluster.raft.faults import ENDING, KINDS, RESTART, SLOW, Faults, may_lose
+from tests.cluster.raft.faults import ENDING, HANGING_DISK, KINDS, NOTICED, RESTART, SLOW, Faults, may_lose
 from tests.cluster.raft.history import REPLICATION
 from tests.cluster.raft.network import network_problem
 from tests.cluster.raft.recovery import ask_threads, recover
@@ -36,7 +36,8 @@ from tests.cluster.raft.report import Round, summary, table
 from tests.cluster.raft.visitors import Traffic
 from tests.cluster.raft.writers import now
 from tests.cluster.run.nodes import SupervisedNode
-from tests.machine import fuse_problem, litefs, small_disk, wait_until
+from tests.disks import disk_problem, loop_disk
+from tests.machine import fuse_problem, litefs, wait_until
 
 PAIRS = 8  # of simultaneous faults, per pass through all kinds
 DISK = 128  # megabytes of each DATA_PATH
@@ -78,7 +79,7 @@ class Soak:
             settings = {"FORWARDING_TIMEOUT": 20, "SYNCHRONOUS_MODE": self._is_synchronous}
             self._cluster = RaftCluster(3, Path(directory), litefs(), asgi=self._asgi, **settings)
             for node in self._cluster.nodes:
-                stack.enter_context(small_disk(node.data, DISK))
+                stack.enter_context(loop_disk(node.data, DISK))
             self._faults = Faults(self._cluster, Clocks(self._cluster.nodes, Path(directory)), self._chance)
             stack.enter_context(self._cluster)
             self._cluster.finish()
@@ -153,7 +154,7 @@ class Soak:
         found.findings += ask_threads(self._cluster, f"{name}-threads", found.visits)
         after = self._cluster.ttl + REPLICATION
         # On a slow network, the primary can lose its role at any time.
-        until = (healed if SLOW in faults else began) + after
+        until = (healed if SLOW in faults else began + NOTICED * (HANGING_DISK in faults)) + after
         losses = [(began, until), (healed, healed + after)]
         is_lossy = any(may_lose(kind, is_primary=node is primary) for kind, node in faults.items())
         moments = [(began, until), (healed, settled)]
@@ -189,6 +190,8 @@ class Soak:
             found.findings.append("rows of earlier rounds have changed")
         new = [name for name in rows[len(self._rows) :] if name.startswith(f"round{len(self.rounds)}-")]
         self._rows = rows
+        if self._is_synchronous:
+            found.findings += [f"lost: {name}" for name in sorted(set(self._faults.acknowledged).difference(rows))]
         counters = dict(query(self._cluster.nodes[0], "SELECT name, value FROM cluster_counter"))
         wrong, found.lost = find_wrong(found.visits, new, counters, disturbance)
         found.findings += wrong
@@ -243,7 +246,7 @@ def main() -> int | str:
     parser.add_argument("--asynchronous", action="store_true", help="turn SYNCHRONOUS_MODE off: faults may lose writes")
     parser.add_argument("--stop", action="store_true", help="stop at the first finding")
     options = parser.parse_args()
-    if problem := fuse_problem() or network_problem():
+    if problem := fuse_problem() or network_problem() or disk_problem():
         return problem
     isolate()
     asgi = random.Random(options.seed).random() < 0.5 if options.asgi is None else options.asgi

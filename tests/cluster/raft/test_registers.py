@@ -57,5 +57,6 @@ def test_unknown_outcome() -> None:
 
 def test_read_of_a_write_that_was_lost_before_it_was_acknowledged() -> None:
     unknown = operation(3, 0, 20, "unknown")
-    assert is_linearizable(FIRST, unknown, operation(5, 20), operation(7, 10))
+    assert is_linearizable(FIRST, unknown, operation(5, 20), operation(7, 20))
+    assert not is_linearizable(FIRST, unknown, operation(5, 20), operation(7, 10))
     assert not is_linearizable(FIRST, unknown, operation(5, 20, 30), operation(7, 10))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable
 from contextlib import closing
 from typing import Any
@@ -10,26 +11,52 @@ from urllib.parse import quote
 from django.db.backends.sqlite3 import client
 
 from litefs_django import conf
+from litefs_django.exceptions import CommitOutcomeUnknown
 
 # The shell does not take the writer lock. Before version 3.51.3, SQLite could damage the database by a checkpoint while
 # another program writes (https://sqlite.org/wal.html#walresetbug).
 _NO_CHECKPOINTS = [".output /dev/null", "PRAGMA wal_autocheckpoint = 0", ".output stdout"]
+
+_WARNING = (
+    "Warning: a commit in this shell returns before another node has received it, and is lost if this node fails at "
+    "that moment. The shell waits for the other node when it ends. 'manage.py shell' waits in each commit.\n"
+)
 
 
 class DatabaseClient(client.DatabaseClient):
     """Runs the sqlite3 shell on the database's file on this node."""
 
     def runshell(self, parameters: Iterable[str]) -> None:
+        """On the primary, raise CommitOutcomeUnknown unless the standby has received the shell's commits."""
         database: Any = self.connection
-        shell = database.copy()
-        options: list[str] = []
-        if database.is_on_litefs:
-            # Without LiteFS the shell would create a plain file: this raises an error, or creates the database on
-            # LiteFS.
-            with closing(database.get_new_connection(database.get_connection_params())) as connection:
-                mode = "rw" if connection.is_writable else "ro"
-            shell.settings_dict["NAME"] = f"file:{quote(str(database.database_file.path))}?mode={mode}"
-            options = ["-readonly"] if mode == "ro" else [word for line in _NO_CHECKPOINTS for word in ("-cmd", line)]
-        elif not database.is_in_memory_db():
-            shell.settings_dict["NAME"] = conf.plain_file_path(database.settings_dict["NAME"])
-        client.DatabaseClient(shell).runshell([*options, *parameters])
+        if not database.is_on_litefs:
+            name = database.settings_dict["NAME"]
+            self._run(name if database.is_in_memory_db() else conf.plain_file_path(name), parameters)
+            return
+        uri = f"file:{quote(str(database.database_file.path))}"
+        # Without LiteFS the shell would create a plain file: this raises an error, or creates the database on LiteFS.
+        # While it is open, the shell does not delete the WAL, which it could do with the commit of a writer that died.
+        with closing(database.get_new_connection(database.get_connection_params())) as connection:
+            if connection.is_writable:
+                self._run_on_primary(connection, f"{uri}?mode=rw", parameters)
+                return
+        self._run(f"{uri}?mode=ro", ["-readonly", *parameters])
+
+    def _run_on_primary(self, connection: Any, uri: str, parameters: Iterable[str]) -> None:
+        from litefs_django.db.backends.sqlite3 import standby  # only on Linux
+
+        file = connection.database_file
+        reads = standby.Reads(file, file.received_file(connection.generation))
+        if reads.must_wait and len(file.settings.cluster.data_nodes) > 1:
+            sys.stderr.write(_WARNING)
+        self._run(uri, [*(word for line in _NO_CHECKPOINTS for word in ("-cmd", line)), *parameters])
+        try:
+            standby.wait(file, reads.are_received)
+        except standby.NotReceived as error:
+            message = f"The shell's last commit to database {file.alias!r}, if there was one, may be lost: {error}."
+            raise CommitOutcomeUnknown(message, file.alias) from None
+
+    def _run(self, name: Any, parameters: Iterable[str]) -> None:
+        shell = self.connection.copy()
+        shell.settings_dict["NAME"] = name
+        client.DatabaseClient(shell).runshell(parameters)

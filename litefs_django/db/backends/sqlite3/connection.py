@@ -92,6 +92,15 @@ class Connection(LockingConnection):
 
     def _close(self) -> None:
         try:
+            # The last connection on the machine deletes the WAL, with any commit that is not in the WAL index.
+            if self.is_writable and not self.read_lock.is_open and not self.is_inherited:
+                self.wal_index.try_to_repair()
+        finally:
+            self.wal_index.close()
+            self._close_files()
+
+    def _close_files(self) -> None:
+        try:
             super().close()
         finally:
             self.locks.close()

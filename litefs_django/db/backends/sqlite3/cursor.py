@@ -53,13 +53,15 @@ class Cursor(sqlite3.Cursor):
         if self._rows is not None or self._changed is not None or self.is_canceled:
             self.__dict__.clear()
         connection.cursors[ref(self, connection.cursors.pop)] = time.monotonic()
+        connection.record_read()  # also for a write: an IntegrityError shows that a row exists
         if not sql.startswith("SELECT "):
             kind, sql = check_statement(connection, sql, parameters)
             if kind is not StatementKind.READ:
                 self._execute_guarded(kind, sql, parameters)
                 return self
-        if connection.generation is not None and not connection.in_transaction:
-            connection.read_lock.prepare_read()
+        is_new_read = connection.generation is not None and not connection.in_transaction
+        if is_new_read and connection.read_lock.prepare_read() and connection.is_writable:
+            connection.wal_index.try_to_repair()  # otherwise only the replicas would show a dead writer's commit
         try:
             with connection.statement_lock:
                 if connection.canceled_transaction is not None:
@@ -100,7 +102,13 @@ class Cursor(sqlite3.Cursor):
         begins = kind is StatementKind.DML and connection.isolation_level is not None
         if not connection.is_writable or connection.in_transaction or begins:
             execute = super().executemany
-            self._run(kind, sql, lambda: execute(sql, parameters))
+
+            def statement() -> None:
+                connection.writes_file.end_statement()  # the iterator may block, which is no hang of LiteFS
+                execute(sql, parameters)
+
+            connection.record_read()
+            self._run(kind, sql, statement)
             return self
         return self._execute_each(sql, parameters)
 

@@ -16,8 +16,10 @@ from litefs_django._litefs.config.values import database_name_problem
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.ltx import find_last_txid
 from litefs_django._litefs.mount import WRITABLE, LiteFSMount
-from litefs_django._litefs.node_file import NodeFile
-from litefs_django.db.backends.sqlite3.errors import DiskFull
+from litefs_django._litefs.node_file import NodeFile, is_litefs_up
+from litefs_django._litefs.synchronous.received_file import ReceivedFile
+from litefs_django._litefs.writes_file import WritesFile, writes_path
+from litefs_django.db.backends.sqlite3.errors import DiskFull, LiteFSUnavailable
 from litefs_django.exceptions import NotPrimaryError
 from litefs_django.monitoring import metrics
 
@@ -25,6 +27,16 @@ from litefs_django.monitoring import metrics
 _node_file = lru_cache(maxsize=None)(NodeFile)
 # The last TXID that this process has seen of each database.
 _last_txids: dict[Path, int] = {}
+
+
+@lru_cache(maxsize=16)
+def _open_received_file(run_path: Path, generation: int | None) -> ReceivedFile:
+    return ReceivedFile(run_path)
+
+
+@lru_cache(maxsize=64)
+def _open_writes_file(run_path: Path, database: str, generation: int | None) -> WritesFile:
+    return WritesFile(writes_path(run_path, database))
 
 
 class Role(Enum):
@@ -72,6 +84,21 @@ class DatabaseFile:
     def has_valid_lease(self) -> bool:
         """False if this node's lease has expired. Only Raft's lease can be read; without Raft return True."""
         return self.settings.leader_election != "raft" or self.node_file.has_valid_lease()
+
+    def received_file(self, generation: int | None) -> ReceivedFile:
+        """Return what the standby has received, in this generation of the mount. Raise LiteFSUnavailable."""
+        run_path = self.settings.run_path
+        if self.settings.leader_election != "raft" or self.node_file.is_of_first_release():
+            return ReceivedFile(None)
+        try:
+            # The supervisor begins a new generation if it replaces the file.
+            return _open_received_file(run_path, generation) if is_litefs_up(generation) else ReceivedFile(run_path)
+        except OSError as error:
+            raise LiteFSUnavailable(f"Nothing was written: cannot read the state of the standby: {error}") from error
+
+    def writes_file(self, generation: int | None) -> WritesFile:
+        """Return the file in which writers report to the supervisor, in this generation of the mount. Raise OSError."""
+        return _open_writes_file(self.settings.run_path, self.path.name, generation)
 
     def last_txid(self) -> int:
         """Return the TXID of the last transaction on the primary. Raise MountError when LiteFS does not answer."""

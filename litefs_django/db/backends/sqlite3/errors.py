@@ -27,6 +27,10 @@ class LiteFSUnavailable(sqlite3.OperationalError):
     """LiteFS does not serve the database on this node now. Nothing was committed."""
 
 
+class WriteRejected(LiteFSUnavailable):
+    """A program without the writer lock died in its commit while this write waited for it. Nothing was written."""
+
+
 class DiskFull(sqlite3.OperationalError):
     """LiteFS has no room left on this node. Nothing was written."""
 
@@ -56,6 +60,14 @@ class GuardedErrorWrapper(DatabaseErrorWrapper):
 
 # Causes that another node would not have.
 _FROM_NODE = (StaleConnection, LiteFSUnavailable, DiskFull, StandbyMissing)
+
+
+def is_storage_error(error: BaseException) -> bool:
+    """True for SQLite's errors that LiteFS, the disk or a damaged file cause, and not the statement or its process."""
+    code = getattr(error, "sqlite_errorcode", 0)
+    if code & 0xFF == sqlite3.SQLITE_IOERR:
+        return code not in (sqlite3.SQLITE_IOERR_GETTEMPPATH, sqlite3.SQLITE_IOERR_NOMEM)
+    return code in (sqlite3.SQLITE_PROTOCOL, sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 
 
 def was_not_run(error: OperationalError) -> bool:

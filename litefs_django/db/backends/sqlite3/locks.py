@@ -37,6 +37,11 @@ class WriteLocks:
         self._commit_lock: FileLock | None = None
 
     @property
+    def timeout(self) -> float:
+        """Seconds that a writer waits for the locks."""
+        return self._timeout
+
+    @property
     def has_writer_lock(self) -> bool:
         return self._writer_lock is not None and self._writer_lock.is_held
 

@@ -14,9 +14,8 @@ from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.node_file import ACCESS_HINT, is_litefs_up
 from litefs_django.db.backends.sqlite3.connection import Connection
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile, Role
-from litefs_django.db.backends.sqlite3.errors import LiteFSUnavailable
+from litefs_django.db.backends.sqlite3.errors import LiteFSUnavailable, is_storage_error
 from litefs_django.db.backends.sqlite3.sql_classifier import StatementKind
-from litefs_django.db.backends.sqlite3.wal_index import store_size
 
 # Bytes of the first block of SQLite's WAL index, the only one mapped at opening (sqlite.org/walformat.html).
 _SHM_SIZE = 32768
@@ -68,10 +67,12 @@ def opening_parameters(database_file: DatabaseFile) -> dict[str, Any]:
 def _connect(*args: Any, database_file: DatabaseFile, device: int, **kwargs: Any) -> Connection:
     try:
         return _open(*args, database_file=database_file, device=device, **kwargs)
-    except (sqlite3.OperationalError, OSError) as error:
+    except (sqlite3.DatabaseError, OSError) as error:
         if database_file.role(device) is not Role.GONE:
             if database_file.is_disk_full():  # opening writes the -shm file
                 raise database_file.as_disk_full_error() from error
+            if kwargs["is_writable"] and is_storage_error(error):
+                database_file.writes_file(kwargs["generation"]).record_failure(kwargs["generation"])
             raise
         raise LiteFSUnavailable(f"LiteFS stopped while {database_file.path} was being opened.") from error
 
@@ -81,7 +82,9 @@ def _open(*args: Any, database_file: DatabaseFile, is_empty: bool, **kwargs: Any
     try:
         if not connection.read_lock.is_open:
             _open_shm(connection, database_file)
-            store_size(connection)
+            connection.wal_index.store_size()
+            if connection.is_writable:
+                connection.wal_index.try_to_repair()
         if is_empty:
             # LiteFS replicates a new database from the moment it is in WAL mode.
             cursor = sqlite3.Cursor(connection)

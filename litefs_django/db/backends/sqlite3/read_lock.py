@@ -60,8 +60,11 @@ class ReadLock:
         """True if the additional connection is open."""
         return self._connection is not None
 
-    def prepare_read(self) -> None:
-        """Take the lock, or pause for a waiting transaction. Call this before a read outside of a transaction."""
+    def prepare_read(self) -> bool:
+        """Take the lock, or pause for a waiting transaction. Call this before a read outside of a transaction.
+
+        Return True if the lock was due, which happens every 50 ms in a process that serves requests.
+        """
         if self._node_file.waiting_since() > NOT_WAITING:
             self.pause()
         elif boottime_ns() >= self._expires_at and is_serving() and self.mutex.acquire(blocking=False):
@@ -69,6 +72,8 @@ class ReadLock:
                 self._take()
             finally:
                 self.mutex.release()
+            return True
+        return False
 
     def pause(self) -> None:
         """Release the lock, and wait until no replicated transaction is waiting, for at most _MAX_PAUSE_NS."""

@@ -1,64 +1,164 @@
-"""Stores a database's size in SQLite's WAL index, the -shm file.
-
-For each read outside of a transaction, SQLite takes the size from the WAL index. The first connection on a machine
-writes a new index, in which the size is 0 if the WAL is empty. Until the next commit, SQLite would then ask LiteFS for
-the file's size in each query.
-
-LiteFS stores the size in the same place when it applies a transaction (v0.5.14, db.go: updateSHM). The format is
-described in https://sqlite.org/walformat.html.
-"""
+"""Corrects SQLite's WAL index, the -shm file (https://sqlite.org/walformat.html). DESIGN.md has the reasons."""
 
 from __future__ import annotations
 
+import fcntl
+import logging
 import os
 import sqlite3
 import struct
+import time
 from contextlib import closing, suppress
 from urllib.parse import quote
 
+from litefs_django._litefs import wal
 from litefs_django._litefs.file_lock import writer_lock_path
+from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.backends.sqlite3.locks import open_lock
-from litefs_django.db.backends.sqlite3.mounted import MountedConnection
 from litefs_django.db.backends.sqlite3.open_files import find_descriptor
 
-_HEADER = struct.Struct("=12I")  # the last two words are a checksum
-_PAGES = 5
+logger = logging.getLogger("litefs_django.db")
+
+_HEADER = struct.Struct("=12I")  # the file has two copies; the last two words are a checksum
+_VERSION, _PAGES, _CHECKSUM = 0, 5, 10
+_KNOWN_VERSION = 3007000  # since SQLite 3.7.0
+_FRAMES = struct.Struct("=16xI76xI")  # the frames that are committed, and those that are copied into the database
+_WRITE_LOCK, _RECOVERY_LOCK = 120, 122  # bytes of the file
+_LOCK = struct.Struct("hhqqi4x")  # struct flock
+_PAUSE = 0.01  # seconds between two checks of a lock
 
 
-def store_size(reader: MountedConnection) -> None:
-    """Store the size if it is missing. `reader` must have read, so that SQLite has the WAL index open.
+class WalIndex:
+    """The WAL index of one connection, which must have read from the database. `device` is the mount's st_dev."""
 
-    Does nothing while another connection writes, whose commit stores the size.
-    """
-    path = reader.database_file.path
-    with suppress(sqlite3.Error, OSError, struct.error):  # LiteFS has stopped, or the file is too short
-        index = find_descriptor(path.with_name(f"{path.name}-shm"), reader.device)
-        if index is None or _read(index)[_PAGES]:
+    def __init__(self, database_file: DatabaseFile, device: int) -> None:
+        self._database_file = database_file
+        self._device = device
+        self._index: int | None = None  # SQLite's own descriptor
+        self._wal: int | None = None
+        self._is_closed = False
+
+    def close(self) -> None:
+        """Call this before SQLite closes the connection."""
+        descriptor, self._wal, self._index, self._is_closed = self._wal, None, None, True
+        if descriptor is not None:
+            with suppress(OSError):  # LiteFS has stopped
+                os.close(descriptor)
+
+    def repair(self, timeout: float) -> None:
+        """Add the commit of a writer that died before it had updated the index. Call this with the writer lock.
+
+        Wait up to `timeout` seconds for programs that write without that lock. Raise sqlite3.Error or OSError.
+        """
+        if (files := self._open()) is None:
             return
-        uri = f"file:{quote(str(path))}?mode=rw"
-        with (
-            closing(open_lock(reader.database_file, writer_lock_path)) as writer_lock,
-            closing(sqlite3.connect(uri, uri=True, timeout=0, isolation_level=None)) as connection,
-        ):
-            if writer_lock.acquire(0):
-                # Takes SQLite's lock for changes of the WAL index, also on a replica. LiteFS respects it.
-                connection.execute("BEGIN IMMEDIATE")
-                header = _read(index)
-                if not header[_PAGES]:
-                    (header[_PAGES],) = connection.execute("PRAGMA page_count").fetchone()
-                    _write(index, header)
+        index, log = files
+        frames, copied = _FRAMES.unpack(_read(index, _FRAMES.size))
+        # If such a program died while this connection waits for it, LiteFS would not reject the write in a new log.
+        is_at_risk = frames == copied and _is_locked(index, _WRITE_LOCK)
+        if not is_at_risk and not wal.has_commit_after(log, _committed_frames(index)):
+            return
+        deadline = time.monotonic() + timeout
+        with closing(self._connect(timeout)) as connection:
+            connection.execute("BEGIN IMMEDIATE")
+            if self.lacks_commit():
+                _invalidate(index, deadline)
+                connection.execute("ROLLBACK")
+                connection.execute("PRAGMA schema_version")  # SQLite rebuilds the index from the WAL
+                logger.warning(
+                    "A process ended in the middle of a commit to database %r. Its transaction is committed now.",
+                    self._database_file.alias,
+                )
+
+    def try_to_repair(self) -> None:
+        """Do the same as `repair`, unless that has to wait or fails. The next writer repeats it."""
+        with suppress(sqlite3.Error, OSError):
+            if (files := self._open()) is not None and wal.has_frame_after(files[1], _committed_frames(files[0])):
+                with closing(open_lock(self._database_file, writer_lock_path)) as writer_lock:
+                    if writer_lock.acquire(0):
+                        self.repair(0)
+
+    def lacks_commit(self) -> bool:
+        """Return True if the WAL has a commit that is not in the index. Raise OSError."""
+        files = self._open()
+        return files is not None and wal.has_commit_after(files[1], _committed_frames(files[0]))
+
+    def store_size(self) -> None:
+        """Store the database's size if it is missing, unless another connection writes, whose commit stores it."""
+        with suppress(sqlite3.Error, OSError):  # LiteFS has stopped, or the file is too short
+            index = self._find_index()
+            if index is None or _read_header(index)[_PAGES]:
+                return
+            with (
+                closing(open_lock(self._database_file, writer_lock_path)) as writer_lock,
+                closing(self._connect(0)) as connection,
+            ):
+                if writer_lock.acquire(0):
+                    # Takes SQLite's lock for changes of the WAL index, also on a replica. LiteFS respects it.
+                    connection.execute("BEGIN IMMEDIATE")
+                    header = _read_header(index)
+                    if header[_VERSION] == _KNOWN_VERSION and not header[_PAGES]:
+                        (header[_PAGES],) = connection.execute("PRAGMA page_count").fetchone()
+                        _write_header(index, header)
+
+    def _connect(self, timeout: float) -> sqlite3.Connection:
+        uri = f"file:{quote(str(self._database_file.path))}?mode=rw"
+        return sqlite3.Connection(uri, uri=True, timeout=timeout, isolation_level=None)
+
+    def _find_index(self) -> int | None:
+        if self._index is None and not self._is_closed:
+            path = self._database_file.path
+            self._index = find_descriptor(path.with_name(f"{path.name}-shm"), self._device)
+        return self._index
+
+    def _open(self) -> tuple[int, int] | None:
+        """Return descriptors of the index and the WAL; None if the database is not in WAL mode."""
+        if (index := self._find_index()) is None:
+            return None
+        if self._wal is None:
+            file = self._database_file
+            try:
+                # The same file as on the mount, where each read would be a request to LiteFS.
+                self._wal = os.open(file.settings.data_path / "dbs" / file.path.name / "wal", os.O_RDONLY)
+            except (PermissionError, FileNotFoundError):  # another user, or a container without DATA_PATH
+                self._wal = os.open(f"{file.path}-wal", os.O_RDONLY)
+        return index, self._wal
 
 
-def _read(index: int) -> list[int]:
-    return list(_HEADER.unpack(os.pread(index, _HEADER.size, 0)))
+def _read(index: int, size: int) -> bytes:
+    return os.pread(index, size, 0).ljust(size, b"\0")  # SQLite rebuilds an index that is too short
 
 
-def _write(index: int, header: list[int]) -> None:
-    first = second = 0
-    for word, next_word in zip(header[:10:2], header[1:10:2], strict=True):
-        first = (first + word + second) & 0xFFFFFFFF
-        second = (second + next_word + first) & 0xFFFFFFFF
-    data = _HEADER.pack(*header[:10], first, second)
-    # There are two copies. SQLite reads the first one first, so it must be the last to change.
+def _committed_frames(index: int) -> int:
+    return int(_FRAMES.unpack(_read(index, _FRAMES.size))[0])
+
+
+def _read_header(index: int) -> list[int]:
+    return list(_HEADER.unpack(_read(index, _HEADER.size)))
+
+
+def _write_header(index: int, header: list[int]) -> None:
+    data = _HEADER.pack(*header[:_CHECKSUM], *wal.checksum(header[:_CHECKSUM]))
+    # SQLite reads the first copy first, so it must be the last to change.
     os.pwrite(index, data, _HEADER.size)
     os.pwrite(index, data, 0)
+
+
+def _invalidate(index: int, deadline: float) -> None:
+    """Change the checksum of the header's first copy. Call this with SQLite's write lock."""
+    # While LiteFS sends a snapshot, SQLite cannot rebuild the index, and nobody could read.
+    while _is_locked(index, _RECOVERY_LOCK):
+        if time.monotonic() > deadline:
+            raise sqlite3.OperationalError("database is locked")
+        time.sleep(_PAUSE)
+    header = _read_header(index)
+    if header[_VERSION] != _KNOWN_VERSION:
+        raise sqlite3.OperationalError(f"Cannot write: the WAL index has the unknown version {header[_VERSION]}.")
+    header[_CHECKSUM] ^= 1
+    os.pwrite(index, _HEADER.pack(*header), 0)
+
+
+def _is_locked(index: int, byte: int) -> bool:
+    """Return True if another process, or LiteFS, has locked this byte."""
+    found = fcntl.fcntl(index, fcntl.F_GETLK, _LOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, byte, 1, 0))
+    return bool(_LOCK.unpack(found)[0] != fcntl.F_UNLCK)

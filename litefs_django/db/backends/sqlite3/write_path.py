@@ -1,7 +1,7 @@
 """The path of a write: locks, checks and commit.
 
 1. Take the writer lock: the queue of writers on this machine.
-2. Check that this node is still the primary.
+2. Check that this node is still the primary, and that the last writer has not died in its commit (`wal_index.py`).
 3. Run the statements.
 4. Take the commit lock. The supervisor takes it to stop LiteFS or to change the primary.
 5. Commit.
@@ -14,29 +14,34 @@ a statement in autocommit mode. On a replica SQLite itself refuses writes, becau
 
 from __future__ import annotations
 
-import logging
-import math
 import sqlite3
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, TypeVar
 
 from litefs_django import current_request
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.node_file import boottime_ns
-from litefs_django._litefs.synchronous.received_file import ReceivedFile, State, open_received_file
+from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
+from litefs_django.db.backends.sqlite3 import standby
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile, Role
-from litefs_django.db.backends.sqlite3.errors import LiteFSUnavailable, StaleConnection, StandbyMissing
+from litefs_django.db.backends.sqlite3.errors import (
+    LiteFSUnavailable,
+    StaleConnection,
+    StandbyMissing,
+    WriteRejected,
+    is_storage_error,
+)
 from litefs_django.db.backends.sqlite3.locks import WriteLocks, close_with_thread, run_with_remaining_timeout
 from litefs_django.db.backends.sqlite3.long_reads import CancelableConnection, caller
 from litefs_django.db.backends.sqlite3.spilling import Spilling
 from litefs_django.db.backends.sqlite3.sql_classifier import StatementKind
+from litefs_django.db.backends.sqlite3.wal_index import WalIndex
 from litefs_django.exceptions import CommitOutcomeUnknown, NotPrimaryError
 from litefs_django.monitoring import metrics
-
-logger = logging.getLogger("litefs_django.db")
 
 T = TypeVar("T")
 
@@ -54,13 +59,6 @@ _FROM_LITEFS = {
 # transaction, and all other writers wait for it. COMMIT finds a lost role anyway.
 _CONFIRMED_NS = 100_000_000
 
-# Seconds between two checks if another node has received a commit. It takes about 2 ms.
-_SHORTEST_PAUSE, _LONGEST_PAUSE = 0.0003, 0.005
-# Seconds of this wait after which a warning is logged.
-_SLOW_STANDBY = 5.0
-
-_NOT_RECEIVED = "this node lost the primary role before another one had received it"
-
 
 class LockingConnection(CancelableConnection):
     """A connection that runs writes under the writer lock and commits under the commit lock."""
@@ -70,6 +68,9 @@ class LockingConnection(CancelableConnection):
         # Threads that share a connection share its locks, too.
         self.one_at_a_time = threading.RLock()
         self.spilling = Spilling(self)
+        self.wal_index = WalIndex(database_file, kwargs["device"])
+        self.writes_file = database_file.writes_file(kwargs["generation"])
+        self._committed_changes = 0  # `total_changes` at the last commit
         self._has_written = False
         self._began_with_savepoint = False
         self._confirmed_at = 0
@@ -85,7 +86,25 @@ class LockingConnection(CancelableConnection):
                 if not self.is_writable:
                     self.read_lock.pause()
                 self.last_transaction = time.monotonic(), caller()
-            return self._run_on_primary(kind, statement) if self.is_writable else self._run_on_replica(kind, statement)
+            if not self.is_writable:
+                return self._run_on_replica(kind, statement)
+            return self._run_on_primary(kind, partial(self._run_watched, statement))
+
+    def _run_watched(self, statement: Callable[[], T]) -> T:
+        """Let the supervisor see if the statement hangs (_litefs/supervisor/write_watch.py)."""
+        if not self.locks.has_writer_lock:
+            return statement()
+        self.writes_file.begin_statement()
+        try:
+            return statement()
+        finally:
+            self.writes_file.end_statement()
+
+    def record_read(self) -> None:
+        """Let the response to the current request wait until the standby has what the request reads."""
+        request, file = current_request.get(), self.database_file
+        if request is not None and request.may_write and file.alias not in request.reads:
+            request.reads[file.alias] = standby.Reads(file, self._received_file)
 
     def _run_on_primary(self, kind: StatementKind, statement: Callable[[], T]) -> T:
         if not self.in_transaction:
@@ -138,9 +157,12 @@ class LockingConnection(CancelableConnection):
                 self._check_first_write()
                 begin = sqlite3.Cursor(self).execute
                 self._execute(lambda: begin("BEGIN IMMEDIATE"), waited=waited)
+                self.writes_file.record_transaction()
                 self._has_written = True
                 return self._write(statement)
-            return self._execute(statement, waited=waited)
+            result = self._execute(statement, waited=waited)
+            self.writes_file.record_transaction()
+            return result
         except NotPrimaryError:
             if kind is StatementKind.BEGIN_WRITE:
                 # The transaction may only read, which a replica allows.
@@ -195,7 +217,10 @@ class LockingConnection(CancelableConnection):
             waited = self._take_writer_lock(with_commit_lock=True)
             began = time.monotonic()
             self._check_first_write()
-            result = self._execute(statement, is_commit=True, waited=waited)
+            try:
+                result = self._execute(statement, is_commit=True, waited=waited)
+            except WriteRejected:
+                result = self._execute(statement, is_commit=True, waited=self._repair_wal_index(waited))
             self._confirm_commit()
         finally:
             self._release_locks()
@@ -210,11 +235,15 @@ class LockingConnection(CancelableConnection):
         acknowledged while LiteFS was killed 4 were lost; of those that this check confirmed, none.
         """
         self.node_file.wait_until_confirmed()
-        role = self.refresh_role()
+        generation, role = self.generation, self.refresh_role()
+        if role is Role.GONE:
+            self.writes_file.record_failure(generation)
         if role is not Role.PRIMARY:
             what = "this node lost the primary role" if role is Role.REPLICA else "LiteFS stopped"
             raise self._as_unknown_outcome(f"SQLite acknowledged it, but {what} at that moment")
         self._confirmed_at = boottime_ns()
+        changes, self._committed_changes = self._committed_changes, self.total_changes
+        self.writes_file.record_transaction(has_changed_rows=changes != self._committed_changes)
         if self._grant:
             try:
                 self._unreceived = self.database_file.last_txid()
@@ -233,19 +262,14 @@ class LockingConnection(CancelableConnection):
         txid, self._unreceived = self._unreceived, 0
         if not txid:
             return
-        received, name = self._received_file, self.database_file.path.name
-        pause, warn_at = _SHORTEST_PAUSE, time.monotonic() + _SLOW_STANDBY
-        # In a later grant, the TXID can belong to another transaction.
-        while not received.has_received(name, txid) or received.grant() != self._grant:
-            if received.grant() != self._grant or not self.node_file.has_valid_lease():
-                raise self._as_unknown_outcome(_NOT_RECEIVED)
-            if received.state() is State.REFUSING:
-                raise self._as_unknown_outcome("no other node has received it, and none is connected")
-            if time.monotonic() > warn_at:
-                warn_at = math.inf
-                logger.warning("A commit to %s is still waiting for the standby after %g s.", name, _SLOW_STANDBY)
-            time.sleep(pause)
-            pause = min(1.5 * pause, _LONGEST_PAUSE)
+        file = self.database_file
+        try:
+            standby.wait(file, partial(standby.is_received, file, self._received_file, self._grant, txid))
+        except (standby.NotReceived, LiteFSUnavailable) as error:
+            why = str(error) if isinstance(error, standby.NotReceived) else "the state of the standby is unreadable"
+            raise self._as_unknown_outcome(why) from None
+        if request := current_request.get():
+            request.reads.pop(file.alias, None)  # they were before this commit
 
     @contextmanager
     def waiting_once(self) -> Iterator[None]:
@@ -259,10 +283,7 @@ class LockingConnection(CancelableConnection):
 
     @property
     def _received_file(self) -> ReceivedFile:
-        try:
-            return open_received_file(self.database_file.settings.run_path, self.generation)
-        except OSError as error:
-            raise LiteFSUnavailable(f"Nothing was written: cannot read the state of the standby: {error}") from error
+        return self.database_file.received_file(self.generation)
 
     # Locks and checks.
 
@@ -280,10 +301,22 @@ class LockingConnection(CancelableConnection):
             if not (may_skip_check and self._has_just_committed()):
                 self.require_primary()
             close_with_thread(self)
+            waited = self._repair_wal_index(waited)
         except BaseException:
             self.locks.release_writer_lock()
             raise
         return waited
+
+    def _repair_wal_index(self, waited: float) -> float:
+        """Return the seconds waited in all, as `_take_writer_lock` does."""
+        began, timeout = time.monotonic(), self.locks.timeout
+        try:
+            self._execute(lambda: self.wal_index.repair(max(0.0, timeout - waited)))
+        except OSError as error:
+            self.require_primary()
+            raise self.as_unavailable(f"cannot read the WAL ({error})") from error
+        waited += time.monotonic() - began
+        return waited if waited > timeout / 10 else 0.0
 
     def _has_just_committed(self) -> bool:
         return (
@@ -340,7 +373,7 @@ class LockingConnection(CancelableConnection):
         if is_commit:
             grant = self._received_file.grant()
             if self._unreceived and grant != self._grant:  # in `waiting_once`
-                raise self._as_unknown_outcome(_NOT_RECEIVED)
+                raise self._as_unknown_outcome(standby.ROLE_LOST)
             self._grant = grant
         try:
             return run_with_remaining_timeout(waited, self, statement)
@@ -355,13 +388,14 @@ class LockingConnection(CancelableConnection):
         if self.is_interrupted(error):
             return self.as_canceled()
         code = getattr(error, "sqlite_errorcode", 0)
-        if code & 0xFF not in _FROM_LITEFS:
+        if code & 0xFF not in _FROM_LITEFS and not is_storage_error(error):
             return error
-        role = self.refresh_role()
+        generation, role = self.generation, self.refresh_role()
         if role is Role.REPLICA:
             return self.database_file.as_not_primary_error("The node has just lost the primary role.")
         if role is Role.GONE:
             if is_commit:
+                self.writes_file.record_failure(generation)
                 return self._as_unknown_outcome(f"SQLite reported {str(error)!r}, and LiteFS has stopped")
             return self.as_unavailable(f"has stopped (SQLite: {error})")
         if self.database_file.is_disk_full():
@@ -369,6 +403,11 @@ class LockingConnection(CancelableConnection):
             if is_commit and code & 0xFF == sqlite3.SQLITE_IOERR and code != sqlite3.SQLITE_IOERR_WRITE:
                 return self._as_unknown_outcome(f"SQLite reported {str(error)!r}, and the disk is full")
             return self.database_file.as_disk_full_error()
+        with suppress(OSError):
+            if code == sqlite3.SQLITE_IOERR_WRITE and self.wal_index.lacks_commit():
+                return WriteRejected("Another program died in its commit. Nothing was written: try again.")
+        if is_storage_error(error):
+            self.writes_file.record_failure(generation)
         return error
 
     def _as_unknown_outcome(self, why: str) -> CommitOutcomeUnknown:

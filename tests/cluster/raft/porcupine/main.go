@@ -75,8 +75,8 @@ func main() {
 
 // selectJudged returns the operations that must fit together.
 //
-// A write whose outcome is unknown may take effect at any later time, or never. If no acknowledged write has found its
-// value, it may have been lost. Then a read may have seen it before that, so such reads are left out.
+// A write whose outcome is unknown may take effect at any later time, or never. If no transaction has found its
+// value, it is left out.
 func selectJudged(operations []operation) []porcupine.Operation {
 	isUncertain := map[int]bool{} // by value
 	for _, done := range operations {
@@ -85,7 +85,7 @@ func selectJudged(operations []operation) []porcupine.Operation {
 		}
 	}
 	for _, done := range operations {
-		if done.Write != nil && done.Outcome == "ok" {
+		if done.Outcome == "ok" {
 			delete(isUncertain, done.Read)
 		}
 	}

@@ -1,0 +1,82 @@
+"""Tells slow work from work that hangs, by the kernel's counters (proc(5)). Reading them never touches a disk."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from litefs_django._litefs.raft.timing import StallDetector
+
+TIMEOUT = 6.0  # seconds without progress after which work hangs
+INTERVAL = 0.25  # seconds between two calls of `is_hanging`
+
+_PROGRESS = 512 << 10  # bytes; logs and the checks themselves write less within TIMEOUT
+_SECTOR = 512
+
+
+class HangDetector:
+    """Detects work that has neither ended nor progressed for TIMEOUT. `count_bytes` returns a growing number."""
+
+    def __init__(self, count_bytes: Callable[[], int] = lambda: 0) -> None:
+        self._count_bytes = count_bytes
+        self._stall_detector = StallDetector(TIMEOUT)
+        self._work: object = None
+        self._bytes: int | None = None
+        self._steps = 0
+
+    def is_hanging(self, work: object) -> bool:
+        """Return True if the work hangs. `work` identifies it, and is None while there is none."""
+        if work is None or work != self._work:
+            self._work, self._bytes = work, None
+            self._steps += 1
+        elif self._bytes is None:
+            self._bytes = self._count_bytes()
+        elif abs((count := self._count_bytes()) - self._bytes) >= _PROGRESS:
+            self._bytes = count
+            self._steps += 1
+        return self._stall_detector.is_stalled(self._steps, time.monotonic())
+
+
+def bytes_written(device: int) -> int:
+    """Return the bytes that the disk with this st_dev has finished writing.
+
+    For a file system without a single device, such as Btrfs, ZFS or NFS, count those of the whole machine.
+    """
+    disks = {}
+    with suppress(FileNotFoundError):
+        for fields in map(str.split, Path("/proc/diskstats").read_text().splitlines()):
+            disks[os.makedev(int(fields[0]), int(fields[1]))] = int(fields[9]) * _SECTOR
+    if device in disks:
+        return disks[device]
+    pages = int(_read_fields("/proc/vmstat", " ").get("nr_written", 0))
+    return sum(disks.values()) + pages * os.sysconf("SC_PAGE_SIZE")
+
+
+def bytes_transferred(pid: int) -> int:
+    """Return the bytes that a process has read and written; 0 if that is unknown."""
+    fields = _read_fields(f"/proc/{pid}/io")
+    return int(fields.get("rchar", 0)) + int(fields.get("wchar", 0))
+
+
+def find_sleep(pid: int, thread: int) -> tuple[str, ...] | None:
+    """Return a value that changes when a thread of a process wakes up. None if it is running, or unknown."""
+    fields = _read_fields(f"/proc/{pid}/task/{thread}/status")
+    if fields.get("State", "R").startswith("R"):
+        return None
+    return fields["voluntary_ctxt_switches"], fields["nonvoluntary_ctxt_switches"]
+
+
+def is_stopped(pid: int) -> bool:
+    """True if the process was stopped by a signal, such as SIGSTOP."""
+    return _read_fields(f"/proc/{pid}/status").get("State", "").startswith("T")
+
+
+def _read_fields(path: str, separator: str = ":") -> dict[str, str]:
+    """Return nothing if the process has ended, or belongs to another user."""
+    with suppress(FileNotFoundError, ProcessLookupError, PermissionError):
+        lines = Path(path).read_text(errors="replace").splitlines()
+        return {name: value.strip() for name, _, value in (line.partition(separator) for line in lines)}
+    return {}

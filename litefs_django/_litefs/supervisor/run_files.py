@@ -1,0 +1,75 @@
+"""Restores the files of RUN_PATH, which a cleaner of old files or an admin can remove while the node runs."""
+
+from __future__ import annotations
+
+import logging
+import os
+import stat
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from litefs_django._litefs.backup import status
+
+logger = logging.getLogger(__name__)
+
+_MAX_SIZE = 1 << 20  # bytes; the node's own files are smaller
+
+
+class RunFiles:
+    """Keeps a copy of the files that RUN_PATH contains now.
+
+    Sockets and shared memory cannot be copied. `in_use` has a function for each of them, by name, that creates it again
+    and restarts the processes that use it.
+    """
+
+    def __init__(self, run_path: Path, in_use: Mapping[str, Callable[[], None]]) -> None:
+        self._in_use = {run_path / name: create for name, create in in_use.items()}
+        self._inodes = {path: _inode(path) for path in self._in_use}
+        self._copies: dict[Path, tuple[os.stat_result, bytes | None]] = {}
+        for path in (run_path, *run_path.glob("[!.]*"), *run_path.glob("bin/*")):
+            with suppress(FileNotFoundError, PermissionError):  # not the node's own
+                found = path.stat()
+                if stat.S_ISDIR(found.st_mode):
+                    self._copies[path] = found, None
+                elif stat.S_ISREG(found.st_mode) and found.st_size < _MAX_SIZE and path not in self._in_use:
+                    self._copies[path] = found, path.read_bytes()
+        self._copies.pop(run_path / status.NAME, None)  # the backup process writes it again
+
+    def restore(self) -> None:
+        """Create what is missing. Raise OSError."""
+        for path, (found, content) in self._copies.items():
+            if not os.path.lexists(path):
+                _log(path)
+                with suppress(FileExistsError):  # a writer has created its lock again
+                    _create(path, found, content)
+        for path, create in self._in_use.items():
+            if _inode(path) != self._inodes[path]:
+                _log(path)
+                create()
+                self._inodes[path] = _inode(path)
+
+
+def _inode(path: Path) -> int | None:
+    with suppress(FileNotFoundError):
+        return path.stat().st_ino
+    return None
+
+
+def _create(path: Path, like: os.stat_result, content: bytes | None) -> None:
+    if content is None:
+        path.mkdir(0o700, parents=True)
+        with suppress(PermissionError):
+            os.chown(path, -1, like.st_gid)
+    else:
+        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb", buffering=0) as file:
+            try:
+                file.write(content)
+            except OSError:
+                path.unlink()
+                raise
+    path.chmod(stat.S_IMODE(like.st_mode))
+
+
+def _log(path: Path) -> None:
+    logger.warning("%s was removed, creating it again. Keep cleaners of old files out of RUN_PATH", path)

@@ -1,0 +1,128 @@
+"""Judges the primary by its writes, whatever keeps them from succeeding (../DESIGN.md, "A node that cannot write")."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
+
+from litefs_django._litefs import writes_file
+from litefs_django._litefs.errors import LiteFSApiError
+from litefs_django._litefs.file_lock import FileLock, find_holder, writer_lock_path
+from litefs_django._litefs.supervisor import activity
+from litefs_django._litefs.supervisor.activity import HangDetector
+from litefs_django._litefs.supervisor.disk_watch import DiskWatch
+from litefs_django._litefs.supervisor.litefs_process import LiteFSProcess
+from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django._litefs.threads import Loop
+from litefs_django._litefs.writes_file import Writes
+
+logger = logging.getLogger(__name__)
+
+_API_INTERVAL = 1.0  # seconds between two requests to LiteFS, and their timeout
+_LITEFS_SHARE = 16  # LiteFS also answers readers, so only this many of its bytes count as one of progress
+
+
+class WriteWatch:
+    """Watches the writes to one database, in a thread. Calls `give_up` if they hang or fail."""
+
+    def __init__(
+        self,
+        config: SupervisorConfig,
+        database: str,
+        litefs: LiteFSProcess,
+        disk: DiskWatch,
+        give_up: Callable[[], None],
+    ) -> None:
+        self._database = database
+        self._litefs = litefs
+        self._disk = disk
+        self._give_up = give_up
+        self._client = config.peers.client(config.name, _API_INTERVAL)
+        self._path = writes_file.writes_path(config.run_path, database)
+        self._writer_lock = writer_lock_path(config.run_path, database)
+        self._writes = Writes()
+        self._holder: int | None = None  # of the writer lock, while it has one transaction open
+        self._foreign: int | None = None  # the TXID at which a program without that lock has a transaction open
+        self._next_request = 0.0
+        self._is_blocked = False
+        self._blocking, self._stopped, self._failing = HangDetector(), HangDetector(), HangDetector()
+        self._hanging = HangDetector(self._count_bytes)
+
+    def start(self) -> None:
+        Loop("write-watch", self.check, activity.INTERVAL).start()
+
+    def problems(self) -> list[tuple[str, str]]:
+        """Return why the database cannot be written, each with its fix, for the status."""
+        found, writes = [], self._writes
+        # A single failure in an earlier generation is a commit during which LiteFS has ended.
+        if writes.failures > 1 or self._has_failed(writes):
+            found.append(
+                (
+                    f"The last {'write' if writes.failures == 1 else f'{writes.failures} writes'} to {self._database} "
+                    "failed because of LiteFS or the disk.",
+                    "The logs of litefs_run and of the application contain the reason.",
+                )
+            )
+        if self._is_blocked:
+            who = f"process {holder}" if (holder := self._holder) else "a program such as dbshell"
+            found.append(
+                (
+                    f"Writes to {self._database} have to wait: {who} has had a transaction open for more than "
+                    f"{activity.TIMEOUT:g} s.",
+                    "Wait until it has finished, or end it.",
+                )
+            )
+        return found
+
+    def check(self) -> None:
+        previous, report = self._writes, self._litefs.mount_report
+        self._writes = writes = writes_file.read(self._path)
+        if report.is_up and not report.is_primary and report.has_primary and writes.failures:
+            writes_file.reset(self._path)
+        is_quiet = report.is_primary and writes.transactions == previous.transactions
+        self._holder = self._find_holder() if is_quiet else None
+        self._foreign = self._find_foreign() if is_quiet else None
+        is_open = self._holder is not None or self._foreign is not None
+        self._is_blocked = self._blocking.is_hanging(self._foreign or "own" if is_open else None)
+        if reason := self._find_reason(writes, is_primary=report.is_primary):
+            self._give_up()
+            logger.error("%s, restarting LiteFS", reason)
+
+    def _find_reason(self, writes: Writes, *, is_primary: bool) -> str:
+        """Return why this node has to give up its role; "" if it need not. Call this regularly."""
+        holder, name = self._holder, self._database
+        sleep = activity.find_sleep(holder, writes.thread) if holder and writes.thread else None
+        is_hanging = self._hanging.is_hanging(sleep and (writes.statements, sleep))
+        is_stopped = self._stopped.is_hanging(holder if holder and activity.is_stopped(holder) else None)
+        is_failing = self._failing.is_hanging(writes.generation if is_primary and self._has_failed(writes) else None)
+        if is_stopped:
+            return f"process {holder} is stopped in the middle of a write to {name}"
+        if self._disk.is_waiting:
+            return ""  # the DiskWatch decides: a restart does not help with a disk that hangs
+        if is_hanging:
+            return f"a write to {name} has made no progress for {activity.TIMEOUT:g} s"
+        return f"writes to {name} have been failing for {activity.TIMEOUT:g} s" if is_failing else ""
+
+    def _has_failed(self, writes: Writes) -> bool:
+        return bool(writes.failures) and writes.generation == self._litefs.generation
+
+    def _count_bytes(self) -> int:
+        return self._disk.bytes_written() + activity.bytes_transferred(self._litefs.pid) // _LITEFS_SHARE
+
+    def _find_holder(self) -> int | None:
+        """Return the process that holds the writer lock; 0 if it is unknown, None if the lock is free."""
+        with closing(FileLock(self._writer_lock)) as lock:
+            if lock.acquire(0):
+                return None
+        return find_holder(self._writer_lock) or 0  # takes much longer
+
+    def _find_foreign(self) -> int | None:
+        """Return the next TXID while any process has SQLite's write lock, otherwise None."""
+        if time.monotonic() < self._next_request:
+            return self._foreign
+        self._next_request = time.monotonic() + _API_INTERVAL
+        with suppress(LiteFSApiError):
+            return self._client.open_transactions().get(self._database)
+        return None

@@ -1,0 +1,46 @@
+"""The TXID that a commit waits for is found in LiteFS's files only if they prove it."""
+
+from __future__ import annotations
+
+import pytest
+
+from litefs_django._litefs.ltx import find_last_txid, ltx_files
+from tests.cluster.connections import DjangoConnections
+from tests.cluster.library import raw
+from tests.cluster.nodes import DATABASE, StaticCluster
+
+pytestmark = pytest.mark.cluster
+
+
+@pytest.mark.parametrize("between", ["", "PRAGMA wal_checkpoint(PASSIVE)", "PRAGMA wal_checkpoint(TRUNCATE)"])
+def test_a_gap_is_not_the_end(
+    static_cluster: StaticCluster, django_connection: DjangoConnections, between: str
+) -> None:
+    """After the clock was set back, LiteFS deletes newer files before older ones."""
+    node = static_cluster.primary
+    connection = django_connection(node)
+    raw(connection).execute("CREATE TABLE t (x)")
+    first = connection.database_file.last_txid()
+    assert find_last_txid(node.data, DATABASE, first) == first
+    raw(connection).executescript(f"{between}; {'INSERT INTO t VALUES (1);' * 3}")
+    assert find_last_txid(node.data, DATABASE, first) == first + 3
+    static_cluster.wait_equal()
+    following = ltx_files(node.data, DATABASE).ending(first + 1)
+    assert following is not None
+    following.unlink()
+    assert find_last_txid(node.data, DATABASE, first) is None
+    assert connection.database_file.last_txid() == first + 3
+    assert find_last_txid(node.data, DATABASE, first + 4) is None, "a TXID of another history"
+
+
+def test_frames_that_were_rolled_back_are_no_commit(
+    static_cluster: StaticCluster, django_connection: DjangoConnections
+) -> None:
+    node = static_cluster.primary
+    connection = django_connection(node)
+    raw(connection).executescript("CREATE TABLE t (x); PRAGMA cache_size = 10; PRAGMA cache_spill = 10")
+    txid = connection.database_file.last_txid()
+    raw(connection).executescript("BEGIN; INSERT INTO t VALUES (zeroblob(1000000)); ROLLBACK")
+    assert (node.data / "dbs" / DATABASE / "wal").stat().st_size > 500_000
+    assert find_last_txid(node.data, DATABASE, txid) == txid
+    assert not connection.connection.wal_index.lacks_commit()

@@ -1,0 +1,20 @@
+"""Skips tests for which this machine lacks something. LITEFS_TEST_NO_SKIPS=1 makes that a failure."""
+
+from __future__ import annotations
+
+import os
+import shutil
+
+import pytest
+
+
+def require(problem: str | None) -> None:
+    """Skip the test if there is a problem."""
+    if problem and os.environ.get("LITEFS_TEST_NO_SKIPS") == "1":
+        pytest.fail(f"LITEFS_TEST_NO_SKIPS=1, and {problem}", pytrace=False)
+    if problem:
+        pytest.skip(problem)
+
+
+def require_program(name: str) -> None:
+    require(None if shutil.which(name) else f"the program {name} is not installed")
