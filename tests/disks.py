@@ -6,7 +6,7 @@ import os
 import shutil
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 
@@ -21,19 +21,27 @@ def disk_problem() -> str | None:
 
 
 @contextmanager
-def loop_disk(path: Path, megabytes: int = 32) -> Iterator[None]:
-    """Mount an empty disk on this directory, which is created."""
+def loop_disk(path: Path, megabytes: int = 32, inodes: int = 0) -> Iterator[None]:
+    """Mount an empty disk on this directory, which is created. Without `inodes`, it has one for each block."""
     path.mkdir(parents=True)
     image = path.with_name(f"{path.name}.img")
     with image.open("wb") as file:
         file.truncate(megabytes << 20)
-    subprocess.run(["mkfs.ext4", "-q", "-m0", "-b4096", "-Elazy_itable_init=0", image], check=True)
+    subprocess.run(
+        ["mkfs.ext4", "-q", "-m0", "-b4096", f"-N{inodes or megabytes << 8}", "-Elazy_itable_init=0", image], check=True
+    )
     subprocess.run(["mount", "-o", "loop", image, path], check=True)
     image.unlink()
     try:
+        (path / "lost+found").rmdir()
         yield
     finally:
         subprocess.run(["umount", "--lazy", path], check=True)
+
+
+def disk_with_few_inodes(path: Path, megabytes: int = 16) -> AbstractContextManager[None]:
+    """Mount a disk on which `machine.exhaust_disk` uses all inodes."""
+    return loop_disk(path, megabytes, inodes=512)
 
 
 @contextmanager

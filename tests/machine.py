@@ -71,21 +71,6 @@ def small_disk(path: Path, megabytes: int = 8) -> Iterator[None]:
         subprocess.run(["umount", "-l", path], check=True)
 
 
-@contextmanager
-def ext4_disk(path: Path, megabytes: int = 16) -> Iterator[None]:
-    """As `small_disk`, with ext4 on a loop device. Its image is beside the path."""
-    path.mkdir(parents=True)
-    image = path.with_name(f"{path.name}.ext4")
-    subprocess.run(["mkfs.ext4", "-q", "-N", "512", image, f"{megabytes}M"], check=True, capture_output=True)
-    subprocess.run(["mount", "-o", "loop", image, path], check=True)
-    try:
-        (path / "lost+found").rmdir()
-        yield
-    finally:
-        subprocess.run(["umount", "-l", path], check=True)
-        image.unlink()
-
-
 def exhaust_disk(path: Path) -> Path:
     """Use all blocks of this directory's disk, also root's, and on ext4 all inodes. Returns the directory to remove."""
     fillers = path / "fillers"

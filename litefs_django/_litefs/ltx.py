@@ -154,14 +154,24 @@ def checksum_before(path: Path) -> str:
         return file.read(_CHECKSUM_SIZE).hex()
 
 
-def read_pages(path: Path) -> tuple[int, int, Iterator[tuple[int, bytes]]]:
-    """Return the page size, the size of the database in pages, and number and content of each page in the file."""
-    content = path.read_bytes()
-    _, flags, page_size, size = _HEADER.unpack_from(content)
-    body = content[_HEADER_SIZE:-_TRAILER_SIZE]
-    if flags & _IS_COMPRESSED:
-        body = lz4.decompress(body)
-    step = 4 + page_size
-    # Page number 0 ends the list.
-    pages = ((int.from_bytes(body[at : at + 4]), body[at + 4 : at + step]) for at in range(0, len(body) - 4, step))
-    return page_size, size, pages
+def read_sizes(path: Path) -> tuple[int, int]:
+    """Return the page size, and the size of the database in pages after the transaction. Raise OSError."""
+    with path.open("rb") as file:
+        _, _, page_size, size = _HEADER.unpack(file.read(_HEADER.size))
+    return page_size, size
+
+
+def stream_pages(path: Path) -> Iterator[tuple[int, bytes]]:
+    """Yield number and content of each page in a file of any size. Raise OSError, or ValueError if it is damaged."""
+    with path.open("rb") as file:
+        _, flags, page_size, _ = _HEADER.unpack_from(file.read(_HEADER_SIZE).ljust(_HEADER_SIZE))
+        blocks = lz4.decompress_blocks(file) if flags & _IS_COMPRESSED else iter(lambda: file.read(1 << 16), b"")
+        rest, step = b"", 4 + page_size
+        for block in blocks:
+            content, at = rest + block, 0
+            while content[at : at + 4] != bytes(4) and at + step <= len(content):
+                yield int.from_bytes(content[at : at + 4]), content[at + 4 : at + step]
+                at += step
+            if (rest := content[at:]).startswith(bytes(4)):  # page number 0 ends the list
+                return
+    raise ValueError(f"{path} is incomplete.")

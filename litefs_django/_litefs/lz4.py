@@ -6,29 +6,14 @@ Format: https://github.com/lz4/lz4/blob/dev/doc/lz4_Frame_format.md and lz4_Bloc
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterator
+from typing import BinaryIO
 
 _MAGIC = 0x184D2204
 _HAS_BLOCK_CHECKSUMS, _HAS_CONTENT_SIZE, _HAS_DICTIONARY = 0x10, 0x08, 0x01  # bits of the frame's flags
 _UNCOMPRESSED = 1 << 31  # bit of a block's size
+_MAX_BLOCK = 4 << 20
 _WORD = struct.Struct("<I")
-
-
-def decompress(frame: bytes) -> bytes:
-    """Return the content of a frame. Raise ValueError if `frame` is not an LZ4 frame."""
-    if _WORD.unpack_from(frame)[0] != _MAGIC:
-        raise ValueError("The data is not an LZ4 frame.")
-    flags = frame[4]
-    at = 7 + (8 if flags & _HAS_CONTENT_SIZE else 0) + (4 if flags & _HAS_DICTIONARY else 0)
-    content = bytearray()
-    while size := _WORD.unpack_from(frame, at)[0]:
-        at += _WORD.size
-        end = at + (size & ~_UNCOMPRESSED)
-        if size & _UNCOMPRESSED:
-            content += frame[at:end]
-        else:
-            _decompress_block(frame, at, end, content)
-        at = end + (4 if flags & _HAS_BLOCK_CHECKSUMS else 0)
-    return bytes(content)
 
 
 def _decompress_block(frame: bytes, at: int, end: int, content: bytearray) -> None:
@@ -54,3 +39,24 @@ def _length(frame: bytes, at: int, length: int) -> tuple[int, int]:
             length, at = length + 255, at + 1
         length, at = length + frame[at], at + 1
     return length, at
+
+
+def decompress_blocks(file: BinaryIO) -> Iterator[bytearray]:
+    """Yield the content of the frame at the file's position, block by block. LiteFS's blocks are independent.
+
+    Raise ValueError if the frame is damaged.
+    """
+    try:
+        start = file.read(7)
+        if _WORD.unpack_from(start)[0] != _MAGIC or start[4] & (_HAS_CONTENT_SIZE | _HAS_DICTIONARY):
+            raise ValueError("The data is not an LZ4 frame of LiteFS.")
+        while size := _WORD.unpack(file.read(_WORD.size))[0]:
+            block, content = file.read(min(size & ~_UNCOMPRESSED, _MAX_BLOCK)), bytearray()
+            if size & _UNCOMPRESSED:
+                content += block
+            else:
+                _decompress_block(block, 0, len(block), content)
+            file.read(4 if start[4] & _HAS_BLOCK_CHECKSUMS else 0)
+            yield content
+    except (struct.error, IndexError, ZeroDivisionError) as error:
+        raise ValueError("The LZ4 frame is damaged.") from error

@@ -20,7 +20,8 @@ _PATIENCE = 5.0  # seconds of errors after which `failing_loops` reports a loop
 
 # The loops whose last step has failed: since when, and the last error.
 _failing: dict[Loop, tuple[float, str]] = {}
-os.register_at_fork(after_in_child=_failing.clear)
+if hasattr(os, "register_at_fork"):  # Windows imports this module, too
+    os.register_at_fork(after_in_child=_failing.clear)
 
 
 class Loop:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from litefs_django._litefs.ltx import LtxFiles, checksum, checksum_before, read_pages, txids
+from litefs_django._litefs.ltx import LtxFiles, checksum, checksum_before, read_sizes, stream_pages, txids
 from litefs_django._litefs.positions import Position
 from litefs_django._litefs.sqlite_file import leave_wal_mode
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
@@ -67,8 +67,8 @@ def _apply(files: LtxFiles, path: Path, begin: Position, end: Position) -> Posit
             first, last = txids(file.name)
             if last > end.txid or Position(first - 1, checksum_before(file)) != reached:
                 break
-            page_size, size, pages = read_pages(file)
-            for number, page in pages:
+            page_size, size = read_sizes(file)
+            for number, page in stream_pages(file):
                 target.seek((number - 1) * page_size)
                 target.write(page)
             target.truncate(size * page_size)

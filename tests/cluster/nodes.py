@@ -28,6 +28,14 @@ from tests.machine import SESSION_VARIABLE, CleanedUp, free_ports, mount_points,
 DATABASE = "db.sqlite3"
 
 
+def search_path(directory: Path) -> str:
+    """Return a PATH with fusermount3. If the machine has none, put the bundled one into `directory`."""
+    if shutil.which("fusermount3"):
+        return os.environ["PATH"]
+    fusermount.install_helper(directory / "bin")
+    return f"{directory / 'bin'}:{os.environ['PATH']}"
+
+
 class LiteFSNode:
     """A LiteFS process with its own paths under `directory`."""
 
@@ -129,12 +137,7 @@ class LiteFSNode:
 
     def _environment(self) -> dict[str, str]:
         """Return LiteFS's environment, without CONSUL_*, FLY_* and LITEFS_*, which it would read."""
-        path = os.environ["PATH"]
-        if shutil.which("fusermount3") is None:
-            helper = self.run_path / "bin"
-            fusermount.install_helper(helper)
-            path = f"{helper}:{path}"
-        return {"PATH": path, SESSION_VARIABLE: os.environ.get(SESSION_VARIABLE, "")}
+        return {"PATH": search_path(self.run_path), SESSION_VARIABLE: os.environ.get(SESSION_VARIABLE, "")}
 
     def is_serving(self) -> bool:
         """True if LiteFS answers on the mount. Fails if it has ended."""

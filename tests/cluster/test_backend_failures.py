@@ -611,7 +611,8 @@ def test_another_user_reads_and_writes(
         make_library(connection)
         assert run_python(node, NOBODY_WRITES) == f"{AUTHORS + 2}\n"
         for lock in node.settings.run_path.glob("*"):
-            lock.unlink()
+            if lock.is_file():
+                lock.unlink()
         message = run_python(node, NOBODY_IS_REFUSED)
         assert "Cannot write: the lock file" in message
         assert "Permission denied" in message

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import sqlite3
 from collections.abc import Callable, Iterator
@@ -15,7 +14,7 @@ from django.db.backends.signals import connection_created
 
 from litefs_django.db.backends.sqlite3 import read_lock, reuse
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
-from tests.cluster.connections import DjangoConnections
+from tests.cluster.connections import DjangoConnections, run_python
 from tests.cluster.library import authors, make_library, raw
 from tests.cluster.nodes import StaticCluster
 from tests.cluster.run.connections import connection_to
@@ -175,18 +174,30 @@ def test_receivers_of_connection_created(connection: DatabaseWrapper, sql: str, 
         connection_created.disconnect(customize)
 
 
-def test_child_process_opens_a_connection_of_its_own(connection: DatabaseWrapper) -> None:
-    """uWSGI and `gunicorn --preload` fork after importing the project, which may have opened one."""
-    connection.settings_dict["CONN_MAX_AGE"] = None
-    connection.close()
-    first = raw(connection)
-    child = ctypes.PyDLL(None).fork()
-    if child == 0:
-        read_lock._serving.add(os.getpid())
-        connection.close_if_unusable_or_obsolete()
-        os._exit(raw(connection) is first)
-    assert os.waitpid(child, 0) == (child, 0)
-    authors(connection).create(name="new")
+FORKS = """
+import ctypes, os
+from django.db import connection
+from litefs_django.db.backends.sqlite3 import read_lock
+connection.settings_dict["CONN_MAX_AGE"] = None
+connection.ensure_connection()
+first = connection.connection
+child = ctypes.PyDLL(None).fork()
+if child == 0:
+    read_lock._serving.add(os.getpid())
+    connection.close_if_unusable_or_obsolete()
+    connection.ensure_connection()
+    os._exit(connection.connection is first)
+print(os.waitpid(child, 0)[1])
+connection.cursor().execute("CREATE TABLE after_the_fork (a)")
+"""
+
+
+def test_child_process_opens_a_connection_of_its_own(supervisor: tuple[StaticCluster, Supervisor]) -> None:
+    """uWSGI and `gunicorn --preload` fork after importing the project, which may have opened one.
+
+    This runs in a new process: such a fork hangs if one of pytest's threads is waiting for the GIL.
+    """
+    assert run_python(supervisor[0].primary, FORKS) == "0\n"
 
 
 def test_close_in_atomic_block(connection: DatabaseWrapper) -> None:

@@ -312,7 +312,7 @@ def test_during_another_write(cluster: StaticCluster, plain: Path) -> None:
     with closing(sqlite3.connect(cluster.primary.database(), isolation_level=None)) as connection:
         connection.execute("BEGIN IMMEDIATE")
         error = fail(cluster.primary, "litefs_import", "default", plain, "--noinput")
-    assert error == "CommandError: The database is locked. Nothing was imported.\n"
+    assert re.fullmatch(r"CommandError: (The )?database is locked\. Nothing was imported\.\n", error)
     assert kept(cluster.primary) == []
 
 

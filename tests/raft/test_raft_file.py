@@ -18,7 +18,8 @@ from litefs_django._litefs import part_file
 from litefs_django._litefs.errors import LeaseError
 from litefs_django._litefs.raft.member_list import MemberList
 from litefs_django._litefs.raft.raft_file import NAME, PersistentState, RaftFile
-from tests.machine import exhaust_disk, ext4_disk, fill_disk, small_disk
+from tests.disks import disk_with_few_inodes
+from tests.machine import exhaust_disk, fill_disk, small_disk
 
 MEMBERS = MemberList(names=("web1", "web2"), term=7, version=2)
 RECORD = PersistentState(
@@ -81,7 +82,7 @@ def test_unreadable_file_is_an_error(tmp_path: Path) -> None:
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("make_disk", [small_disk, pytest.param(ext4_disk, marks=pytest.mark.raft)])
+@pytest.mark.parametrize("make_disk", [small_disk, pytest.param(disk_with_few_inodes, marks=pytest.mark.raft)])
 def test_votes_on_a_full_disk(tmp_path: Path, make_disk: Callable[[Path], AbstractContextManager[None]]) -> None:
     disk = tmp_path / "disk"
     with make_disk(disk):

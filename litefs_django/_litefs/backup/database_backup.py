@@ -23,6 +23,7 @@ from dataclasses import dataclass, replace
 from itertools import islice, pairwise
 from pathlib import Path
 
+from litefs_django._litefs.backup.chain_check import ChainCheck
 from litefs_django._litefs.backup.store import (
     IS_MOUNTED,
     MAX_TRANSACTIONS,
@@ -150,6 +151,8 @@ class DatabaseBackup:
         self.needs_snapshot = True  # the last stored transactions cannot be restored yet
         self._store = store
         self._ltx = ltx
+        self._chain = ChainCheck(ltx)
+        self._skipped = 0  # the last TXID that was left out, because only a snapshot can contain it
         self._keep = keep
         self._take_snapshot = take_snapshot
         self._mark: Mark | None = None
@@ -301,15 +304,18 @@ class DatabaseBackup:
             header = read_litefs_header(file)
             if header.before != last.after or header.time // _SECOND == current:
                 break
-            is_new_database = header.page_size != last.page_size  # with the same name
+            # Another page size means a new database with the same name.
+            if header.page_size != last.page_size or self._is_broken(header):
+                self._skipped = header.last
+            is_skipped = header.last == self._skipped
             if first and (
-                is_new_database
+                is_skipped
                 or header.time // _SECOND != first.time // _SECOND
                 or header.last - first.first >= MAX_TRANSACTIONS
             ):
                 is_complete = False
                 break
-            if is_new_database:
+            if is_skipped:
                 self.last, self.needs_snapshot = header, True
                 return False, None, ()
             limit = _MAX_SIZE // header.page_size
@@ -328,6 +334,16 @@ class DatabaseBackup:
         header = replace(last, first=first.first, before=first.before, time=self._time_of(last))
         return is_complete, header, sorted(pages.items())
 
+    def _is_broken(self, header: Header) -> bool:
+        is_broken = self._chain.is_broken(header.last)
+        if is_broken:
+            logger.warning(
+                "%s: transaction %x does not give LiteFS's checksum, storing a snapshot instead",
+                self._store.url,
+                header.last,
+            )
+        return is_broken
+
     def _time_of(self, header: Header) -> int:
         """Return the time of the last commit. It never goes back, also if the clocks of two nodes differ."""
         return max(self._time, min(header.time, int(time.time() * 1000)))
@@ -341,6 +357,7 @@ class DatabaseBackup:
         """Store a snapshot each day, merge files, and delete old ones. Call this every few seconds."""
         if self.last is None:
             return
+        self._chain.prepare()
         now = time.monotonic()
         if now > self._taken_over_at + _INTERVALS[3] and self._time > (time.time() + _MAX_AHEAD) * 1000:
             # The clock was ahead. After an hour, use the present time again, beginning with a snapshot.
@@ -361,7 +378,7 @@ class DatabaseBackup:
         with self._take_snapshot() as (header, pages):
             header = replace(header, time=self._time_of(header))
             self._store.write(SNAPSHOTS, header, self._guarded(pages))
-        self._snapshot_last, self.needs_snapshot = header.last, False
+        self._snapshot_last, self.needs_snapshot = header.last, header.last < self._skipped
 
     def _guarded(self, pages: Iterator[Page]) -> Iterator[Page]:
         """Yield the pages. Raise Conflict if another node takes over before the last one: uploads can take hours."""

@@ -72,11 +72,16 @@ def is_full(space: int | None) -> bool:
 
 
 def free_space(path: Path) -> int | None:
-    """Return the bytes left on this directory's file system, None if it is not accessible or does not report them."""
+    """Return the bytes left on this directory's file system, None if it is not accessible or does not report them.
+
+    Return 0 if no file can be created there: LiteFS needs one for each transaction.
+    """
     try:
         room = os.statvfs(path)
     except OSError:
         return None
+    if room.f_files and not room.f_favail:
+        return 0
     return room.f_bavail * room.f_frsize if room.f_blocks else None
 
 

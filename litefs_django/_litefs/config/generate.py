@@ -62,6 +62,10 @@ class ConfigGenerator:
         """Write litefs.yml atomically, readable only by its owner. Raise OSError if this fails."""
         write_atomically(path, self.render())
 
+    def write_for_replica(self, path: Path) -> None:
+        """Do the same as `write` for a LiteFS that never becomes the primary."""
+        write_atomically(path, render(_merged(self.config, {"lease": {"candidate": False, "promote": False}})))
+
     @property
     def _is_raft(self) -> bool:
         return self.settings.leader_election == "raft"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Mapping
@@ -149,7 +148,7 @@ class InSyncKeeper:
 
     def _check_disk(self) -> None:
         """Note whether the disk is full. Reserve space that is missing: it may have been full before. Blocks."""
-        self._member.is_disk_full = is_disk_full(self._data_path) or _lacks_inodes(self._data_path)
+        self._member.is_disk_full = is_disk_full(self._data_path)
         for path in self._reserved:
             reserve_space(path)
 
@@ -246,10 +245,3 @@ class InSyncKeeper:
             # A node that is away remains in sync until the first write without it.
             return watch.lag(name) <= (MAX_LAG if name in self._member.peers else 0.0)
         return watch.is_current(name)
-
-
-def _lacks_inodes(path: Path) -> bool:
-    with suppress(OSError):
-        room = os.statvfs(path)
-        return room.f_files > 0 and room.f_favail == 0
-    return False

@@ -38,6 +38,7 @@ from litefs_django._litefs.supervisor.supervisor_config import Command, LeasePro
 from litefs_django._litefs.synchronous import received_file
 
 LITEFS_CONFIG = "litefs.yml"
+_REPLICA_CONFIG = "replica.yml"
 LEASE_CONFIG = "lease.json"
 LEASE_SOCKET = "lease"
 RAFT_DIRECTORY = "raft"
@@ -77,6 +78,7 @@ def prepare(
         litefs_config = ConfigGenerator(settings, loopback.choose_address())
         lease = _prepare_lease(settings, litefs_config.local_url, is_bootstrap=is_bootstrap)
     litefs_config.write(settings.run_path / LITEFS_CONFIG)
+    litefs_config.write_for_replica(settings.run_path / _REPLICA_CONFIG)
     if lease is None:
         (settings.run_path / received_file.NAME).unlink(missing_ok=True)  # left by a start with Raft
     _create_signals_file(settings.run_path)
@@ -100,6 +102,7 @@ def prepare(
         applications={node.name: node.url for node in settings.cluster.data_nodes if node.url},
         databases=tuple(database.name for database in settings.databases),
         litefs=(str(litefs), "mount", "-config", str(settings.run_path / LITEFS_CONFIG), "-no-expand-env"),
+        litefs_as_replica=(str(litefs), "mount", "-config", str(settings.run_path / _REPLICA_CONFIG), "-no-expand-env"),
         search_path=search_path,
         application=application,
         backup=_prepare_backup(settings, litefs_config.local_url),

@@ -84,7 +84,8 @@ class ControlRequests:
             "application": application.pid if application is not None and application.is_running else None,
             "orphans_lock": str(self.primary_commands.orphans_lock or ""),
             "free_space": None if has_no_disk else free_space(config.data_path),
-            "problems": self._problems(),
+            "problems": self.health.problems(),
+            "damaged": self.litefs.healer.is_damaged,
             "stopping": self.switchovers.is_stopping,
             "uptime": time.monotonic() - self.start_time,
             "restarts": self.litefs.restarts,
@@ -94,10 +95,6 @@ class ControlRequests:
             "backup": read_json(config.run_path),
             "events": list(self.output.events),
         }
-
-    def _problems(self) -> list[tuple[str, str]]:
-        """Return what is wrong with this node, each with its fix."""
-        return self.health.problems()
 
     def _promote(self, request: Mapping[str, Any], report: ProgressCallback) -> str:
         def log_and_report(text: str) -> None:

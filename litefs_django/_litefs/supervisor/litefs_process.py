@@ -15,6 +15,7 @@ from litefs_django._litefs.mount_table import abort_command, is_mounted, unmount
 from litefs_django._litefs.node_file import NodeFileWriter
 from litefs_django._litefs.supervisor.children import Backoff, ChildProcess, ProcessManager
 from litefs_django._litefs.supervisor.commit_locks import CommitLocks
+from litefs_django._litefs.supervisor.healing import Healer
 from litefs_django._litefs.supervisor.lease_process import LeaseProcess
 from litefs_django._litefs.supervisor.observer import MountObserver, MountReport
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
@@ -23,13 +24,14 @@ logger = logging.getLogger(__name__)
 
 _GRACE = 1.0  # seconds; LiteFS stops within a few ms unless its lease service hangs
 _UNMOUNT_INTERVAL = 1.0  # seconds between two attempts
+_LOG_DELAY = 0.5  # seconds after LiteFS's exit in which its last lines arrive
+_FATAL = 99  # LiteFS's exit code if it fails in a transaction
 
-# LiteFS logs these errors and continues (store.go, monitorLease), or exits each time it starts (db.go, ApplyLTXNoLock).
+# LiteFS logs these errors and continues (store.go, monitorLease).
 _NOT_RECOVERED = b"state change recovery error"
 _STOPS = b"store closed"
 _UNMOUNTED = b"invalid argument"
 _FAILED_COMMIT = b"panic in handler"
-_DAMAGED = b"does not match LTX post-apply checksum"
 
 
 class LiteFSProcess:
@@ -62,8 +64,9 @@ class LiteFSProcess:
         self._is_up = False
         self._was_ever_up = False
         self._was_synced = False
-        self._is_damaged = False
+        self._failed_at: float | None = None  # the end of a first start
         self.restarts = 0
+        self.healer = Healer(config, self._observed, self._restart, wake)
 
     @property
     def mount_report(self) -> MountReport:
@@ -81,15 +84,17 @@ class LiteFSProcess:
         litefs = self._litefs
         return litefs.pid if litefs else 0
 
+    def _observed(self) -> MountReport:
+        """Return the state of the mount, also while it is not up for the application. Thread-safe."""
+        observer = self._observer
+        return observer.report if observer else MountReport()
+
     def ensure_running(self) -> None:
         """Start or restart LiteFS if necessary. Raise SupervisorError if it refuses to start."""
-        returncode = self._handle_exit()
-        if not self._was_ever_up and returncode is not None and returncode > 0:
-            raise SupervisorError('LiteFS cannot start. See the lines "litefs | ..." above.')
+        if self._has_failed_to_start(self._handle_exit()):
+            return
         if self._litefs is None:
-            may_start = time.monotonic() >= self._suspended_until
-            may_start = may_start and (self._lease is None or self._lease.can_start_litefs)
-            if may_start and self._backoff.may_start and self._unmount() and self._commit_locks.renew():
+            if self._may_start and self._unmount() and self.healer.prepare_start() and self._commit_locks.renew():
                 self._start()
         elif self._was_killed:  # with a disk that hangs, it cannot exit
             self._is_up = False
@@ -101,12 +106,27 @@ class LiteFSProcess:
             if not self._litefs.is_stopping:
                 logger.error("%s was unmounted by another process, restarting LiteFS", self._config.mount_path)
             self._litefs.stop(_GRACE)
-        elif self._observer.report.is_up:
+        elif self._observer.report.is_up and not self.healer.is_copying:
             self._was_synced = self._was_synced or self._observer.report.is_synced
             if not self._is_up:
                 self._is_up = self._was_ever_up = True
                 self._node_file.mark_mount_up()
                 logger.info("LiteFS mounted on %s", self._config.mount_path)
+
+    @property
+    def _may_start(self) -> bool:
+        is_lease_returned = self._lease is None or self._lease.can_start_litefs
+        return is_lease_returned and self._backoff.may_start and time.monotonic() >= self._suspended_until
+
+    def _has_failed_to_start(self, returncode: int | None) -> bool:
+        """Return True until the reason for a failed first start is known. Raise SupervisorError if it is no damage."""
+        if not self._was_ever_up and returncode is not None and returncode > 0 and returncode != _FATAL:
+            self._failed_at = time.monotonic()
+        if self.healer.has_refused:
+            self._failed_at = None
+        if self._failed_at is not None and time.monotonic() > self._failed_at + _LOG_DELAY:
+            raise SupervisorError('LiteFS cannot start. See the lines "litefs | ..." above.')
+        return self._failed_at is not None
 
     def is_surely_replica(self) -> bool:
         """Return True if LiteFS does not run or its mount says that it is a replica. Blocks while the mount hangs."""
@@ -123,6 +143,10 @@ class LiteFSProcess:
         self._was_killed = True
         with suppress(OSError):  # already exited
             system_calls.send_signal(self._pidfd, signal.SIGKILL)
+
+    def _restart(self) -> None:
+        self._backoff = Backoff()
+        self.kill()
 
     def suspend(self, seconds: float) -> None:
         """Send SIGKILL, and do not start LiteFS again for this long. Thread-safe."""
@@ -154,7 +178,7 @@ class LiteFSProcess:
     def _start(self) -> None:
         self._was_killed = False  # `kill` may have been called without a process
         environment = {"PATH": self._config.search_path}
-        descriptors = []
+        command, descriptors = self.healer.take_command(), []
         try:
             for file in self._config.data_path.glob("dbs/*/ltx/*.tmp"):
                 file.unlink()  # LiteFS was killed while it wrote a transaction, and never deletes it
@@ -166,7 +190,7 @@ class LiteFSProcess:
                     descriptors.append(directory)
                 self._litefs = self._children.start(
                     "litefs",
-                    self._config.litefs,
+                    command,
                     parent_death_signal=signal.SIGKILL,
                     environment=environment,
                     descriptors=descriptors,
@@ -189,6 +213,7 @@ class LiteFSProcess:
 
     def _check_line(self, line: bytes) -> None:
         """React to an error that LiteFS has logged. Called in the thread of the output."""
+        self.healer.on_line(line)
         litefs = self._litefs
         # A LiteFS that stops unmounts first. Then it cannot clear the kernel's cache, and recovers at its next start.
         is_stopping = _STOPS in line or (_UNMOUNTED in line and (litefs is None or litefs.is_stopping))
@@ -204,13 +229,6 @@ class LiteFSProcess:
                 "LiteFS failed in a commit, restarting it. Do not run VACUUM: LiteFS fails if a database shrinks"
             )
             self.kill()
-        elif _DAMAGED in line and not self._is_damaged:
-            self._is_damaged = True
-            logger.error(
-                "A database in %s is damaged, so LiteFS cannot start. If another node is the primary, stop this node, "
-                "move that directory away and start it again: it then copies the databases from the primary.",
-                self._config.data_path,
-            )
 
     def _handle_exit(self) -> int | None:
         """Return LiteFS's exit code, negative for a signal, if it has exited since the last call."""

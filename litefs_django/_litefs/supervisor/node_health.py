@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from litefs_django._litefs.supervisor.damage_watch import DamageWatch
 from litefs_django._litefs.supervisor.disk_watch import DiskWatch
 from litefs_django._litefs.supervisor.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
@@ -14,7 +15,7 @@ _PAUSE = 2.0
 
 
 class NodeHealth:
-    """Watches the disk and the writes. It only kills LiteFS, which needs neither the disk nor LiteFS's cooperation.
+    """Watches the disk, the writes and the files. To give up, it kills LiteFS, which needs no disk and no cooperation.
 
     `received` is None without Raft.
     """
@@ -24,9 +25,12 @@ class NodeHealth:
         self._litefs = litefs
         self._received = received
         self.disk = DiskWatch(config.data_path, self._leave_disk)
+        self._damage = DamageWatch(config, litefs.healer, lambda: litefs.mount_report.is_up)
         self._writes = [WriteWatch(config, name, litefs, self.disk, self._give_up) for name in config.databases]
 
     def start(self) -> None:
+        self._litefs.healer.start()
+        self._damage.start()
         self.disk.start()
         for watch in self._writes:
             watch.start()
@@ -40,6 +44,7 @@ class NodeHealth:
         """Return what is wrong with this node, each with its fix."""
         return [
             *self.disk.problems(),
+            *self._litefs.healer.problems(),
             *(problem for watch in self._writes for problem in watch.problems()),
             *((text, "Its log has the details. Restart litefs_run.") for text in failing_loops()),
         ]
@@ -53,5 +58,12 @@ class NodeHealth:
         if self._has_successor or not self._litefs.mount_report.is_primary:
             self._litefs.suspend(_PAUSE)
 
-    def _give_up(self) -> None:
-        self._litefs.suspend(_PAUSE if self._has_successor else 0.0)
+    def _give_up(self, database: str) -> bool:
+        """Restart LiteFS. Return False instead if it would not start again, and no other node can take over."""
+        has_successor, healer = self._has_successor, self._litefs.healer
+        if not has_successor and not healer.is_damaged:
+            self._damage.check(database)
+        if not has_successor and healer.is_damaged:
+            return False
+        self._litefs.suspend(_PAUSE if has_successor else 0.0)
+        return True

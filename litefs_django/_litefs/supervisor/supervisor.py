@@ -24,6 +24,7 @@ from litefs_django._litefs.supervisor.clean_stop import LITEFS_TIME, CleanStop
 from litefs_django._litefs.supervisor.commit_locks import CommitLocks
 from litefs_django._litefs.supervisor.consul_lease import ConsulLease
 from litefs_django._litefs.supervisor.control_requests import ControlRequests
+from litefs_django._litefs.supervisor.damage_watch import DamagedPrimaryWatch
 from litefs_django._litefs.supervisor.fence import Fence
 from litefs_django._litefs.supervisor.foreground import Foreground
 from litefs_django._litefs.supervisor.full_disk import FullDiskWatch
@@ -104,6 +105,7 @@ class Supervisor:
         )
         if config.is_elected and config.others:
             FullDiskWatch(config, self._switchovers, self._is_primary).start()
+            DamagedPrimaryWatch(config, self._switchovers, self._is_primary, self._litefs.healer).start()
             if config.name in config.applications:
                 self._application_watch.start()
 

@@ -55,6 +55,7 @@ class SupervisorConfig:
     applications: Mapping[str, str] = field(default_factory=dict)
     databases: tuple[str, ...] = ()
     litefs: Command = ()
+    litefs_as_replica: Command = ()  # a LiteFS that never becomes the primary
     search_path: str = ""  # PATH with fusermount3
     application: Command = ()
     on_primary: tuple[Command, ...] = ()

@@ -25,7 +25,10 @@ _LITEFS_SHARE = 16  # LiteFS also answers readers, so only this many of its byte
 
 
 class WriteWatch:
-    """Watches the writes to one database, in a thread. Calls `give_up` if they hang or fail."""
+    """Watches the writes to one database, in a thread.
+
+    If they hang or fail, it calls `give_up` with the database's name, which returns True if it restarts LiteFS.
+    """
 
     def __init__(
         self,
@@ -33,7 +36,7 @@ class WriteWatch:
         database: str,
         litefs: LiteFSProcess,
         disk: DiskWatch,
-        give_up: Callable[[], None],
+        give_up: Callable[[str], bool],
     ) -> None:
         self._database = database
         self._litefs = litefs
@@ -86,8 +89,7 @@ class WriteWatch:
         self._foreign = self._find_foreign() if is_quiet else None
         is_open = self._holder is not None or self._foreign is not None
         self._is_blocked = self._blocking.is_hanging(self._foreign or "own" if is_open else None)
-        if reason := self._find_reason(writes, is_primary=report.is_primary):
-            self._give_up()
+        if (reason := self._find_reason(writes, is_primary=report.is_primary)) and self._give_up(self._database):
             logger.error("%s, restarting LiteFS", reason)
 
     def _find_reason(self, writes: Writes, *, is_primary: bool) -> str:

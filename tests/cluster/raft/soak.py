@@ -141,8 +141,8 @@ class Soak:
                     self._faults.begin(kind, node, repairs)
                 time.sleep(length)
             healed = now()
-            if "pause: machine" in faults:
-                # Its clock has just jumped forward. Until the next renewal, it may expire the primary's lease.
+            if faults.get("pause: machine") is primary:
+                # Its clock has just jumped forward. If it is still the primary, that can end its lease.
                 time.sleep(self._cluster.ttl / 2)
             ended = [node for kind, node in faults.items() if kind in ENDING]
             # Without the primary and its standby, the others wait for one of them.

@@ -66,6 +66,7 @@ def test_status(start_nodes: StartNodes) -> None:
         "application": first.application_process().pid,
         "orphans_lock": "",
         "problems": [],
+        "damaged": False,
         "stopping": False,
         "restarts": 0,
         "primary_changes": 0,

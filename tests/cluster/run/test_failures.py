@@ -17,6 +17,7 @@ import psutil
 import pytest
 
 from litefs_django._litefs.file_lock import FileLock, commit_lock_path, writer_lock_path
+from tests.cluster.nodes import search_path
 from tests.cluster.run.applications import IDLE, READER, WRITERS, WRITTEN, python
 from tests.cluster.run.conftest import StartNodes
 from tests.cluster.run.nodes import DATABASE, SupervisedNode
@@ -150,6 +151,7 @@ def test_stacked_dead_mounts(node: SupervisedNode) -> None:
     (node.directory / "second.yml").write_text(config)
     with subprocess.Popen(
         [node.binary, "mount", "-config", node.directory / "second.yml", "-skip-unmount"],
+        env={"PATH": search_path(node.directory)},
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
     ) as litefs:

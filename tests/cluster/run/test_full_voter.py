@@ -15,7 +15,8 @@ from litefs_django._litefs.raft.raft_file import RaftFile
 from tests.cluster.run.nodes import SupervisedNode, primary_of, raft_nodes, wait_equal
 from tests.cluster.run.test_full_disk import create
 from tests.cluster.run.test_raft import others
-from tests.machine import exhaust_disk, ext4_disk, small_disk
+from tests.disks import disk_with_few_inodes
+from tests.machine import exhaust_disk, small_disk
 
 pytestmark = [
     pytest.mark.cluster,
@@ -76,7 +77,7 @@ def standby_first(primary: SupervisedNode, replicas: list[SupervisedNode]) -> li
     return sorted(replicas, key=lambda node: node.name != standby)
 
 
-@pytest.mark.parametrize("disk", [small_disk, pytest.param(ext4_disk, marks=SLOW)])
+@pytest.mark.parametrize("disk", [small_disk, pytest.param(disk_with_few_inodes, marks=SLOW)])
 def test_full_standby_is_replaced_and_votes(start: Start, disk: Disk) -> None:
     primary, *replicas = start(disk)
     full, free = standby_first(primary, replicas)
@@ -101,7 +102,7 @@ def test_full_standby_passes_the_role_on(start: Start) -> None:
 
 @SLOW
 def test_full_witness_votes(start: Start) -> None:
-    primary, free, full = start(ext4_disk, witnesses=1)
+    primary, free, full = start(disk_with_few_inodes, witnesses=1)
     exhaust_disk(full.data)
     restart_lease_process(full)
     primary.kill_all()
@@ -111,7 +112,7 @@ def test_full_witness_votes(start: Start) -> None:
 @SLOW
 def test_node_with_space_wins(start: Start) -> None:
     """Both replicas are in sync, and have the same data."""
-    primary, full, free = start(ext4_disk, SYNCHRONOUS_MODE=False)
+    primary, full, free = start(disk_with_few_inodes, SYNCHRONOUS_MODE=False)
     primary.wait_for(lambda: len(lease_status(primary)["in_sync"]["nodes"]) == 3, "all nodes are in sync")
     grants = lease_status(primary)["state"]["grants"]
     exhaust_disk(full.data)

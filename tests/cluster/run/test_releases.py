@@ -127,9 +127,10 @@ def released(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def under_test(tmp_path: Path) -> Path:
-    """An empty directory, for `Site.install`."""
-    directory = tmp_path / "under_test"
-    directory.mkdir()
+    """A directory without the package, for `Site.install`. An old litefs_run may run its fusermount3 from there."""
+    directory, helper = tmp_path / "under_test", Path("litefs_django/_litefs/install/fusermount.py")
+    (directory / helper).parent.mkdir(parents=True)
+    (directory / helper).symlink_to(ROOT / helper)
     return directory
 
 

@@ -113,11 +113,13 @@ def test_writers_outside_of_litefs_run(node: SupervisedNode) -> None:
     with writers:
         assert writers.stdout is not None
         lines = [writers.stdout.readline() for _ in range(20)]
+        directory = os.open(node.mount, os.O_RDONLY)  # the writers may close their files before the unmount
         code = node.stop()
+        os.close(directory)
         os.killpg(writers.pid, signal.SIGKILL)
         lines += writers.stdout.readlines()
     assert code == 0
-    assert node.found("LiteFS exited: exit code 1")
+    assert node.found("LiteFS exited: exit code 1"), node.output()
     assert node.found("another process has open files")
     node.assert_nothing_left()
     node.start(application=python(WRITTEN))

@@ -13,6 +13,7 @@ from django.core.management.utils import get_random_secret_key
 from tests.cluster.run.nodes import ROOT
 from tests.cluster.run.systemd import SystemdServer, systemd_problem
 from tests.machine import SECRET, wait_until
+from tests.requirements import require_program
 
 pytestmark = [
     pytest.mark.cluster,
@@ -73,6 +74,7 @@ COMMAND=$(touch /srv/executed) & touch /srv/executed
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory, litefs_binary: Path) -> Iterator[SystemdServer]:
     """A server with the site of the documentation. Its service has mounts of its own."""
+    require_program("fusermount3")  # the service does not run as root
     paths = [ROOT, Path(sys.prefix), Path(sys.base_prefix), litefs_binary]
     with SystemdServer(tmp_path_factory.mktemp("server"), paths) as server:
         server.run("useradd", "--system", "--home-dir=/var/lib/mysite", "mysite")

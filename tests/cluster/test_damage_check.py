@@ -1,0 +1,91 @@
+"""The check of a database's files while a real LiteFS changes them."""
+
+from __future__ import annotations
+
+import random
+import sqlite3
+import subprocess
+import sys
+from collections import Counter
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from litefs_django._litefs import page_checksums
+from litefs_django._litefs.backup import snapshot
+from litefs_django._litefs.supervisor import damage_check
+from litefs_django._litefs.supervisor.damage_check import Verdict, check
+from tests.cluster.nodes import DATABASE, LiteFSNode, StaticCluster
+from tests.cluster.run.damage import DAMAGE, TABLES, execute, flip
+from tests.machine import wait_until
+
+pytestmark = pytest.mark.cluster
+
+# Transactions of many sizes. Some spill into the files before they are rolled back, and the WAL is reset often.
+WRITE = """
+import random, sqlite3, sys
+connection = sqlite3.connect(sys.argv[1], isolation_level=None)
+connection.executescript("PRAGMA cache_size = 5; PRAGMA wal_autocheckpoint = 50")
+while True:
+    connection.execute("BEGIN IMMEDIATE")
+    size = random.choice([10, 10, 5000, 100_000])
+    connection.execute("REPLACE INTO t (rowid, value) VALUES (?, randomblob(?))", (random.randrange(100), size))
+    connection.execute(random.choice(["COMMIT", "COMMIT", "ROLLBACK"]))
+"""
+
+
+@pytest.fixture(autouse=True)
+def _no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(damage_check, "_PAUSE", 0.0)
+
+
+def files(node: LiteFSNode) -> Path:
+    return node.data / "dbs" / DATABASE
+
+
+def verdict(node: LiteFSNode) -> Verdict:
+    return check(files(node), node.position)
+
+
+@pytest.mark.parametrize("size", [512, 1024, 4096, 65536])
+def test_page_checksum(size: int) -> None:
+    for page in (bytes(size), b"\xff" * size, random.randbytes(size)):
+        assert page_checksums.page_checksum(70_000, page) == snapshot.page_checksum(70_000, page)
+
+
+def test_verdicts_while_the_database_changes(static_cluster: StaticCluster) -> None:
+    execute(static_cluster.primary.mount / DATABASE, *TABLES)
+    nodes = [static_cluster.primary, static_cluster.replicas[0]]
+    wait_until(lambda: nodes[0].position() == nodes[1].position(), "the replica has the tables")
+    with subprocess.Popen([sys.executable, "-c", WRITE, static_cluster.primary.mount / DATABASE]) as writer:
+        try:
+            wait_until(lambda: (position := nodes[1].position()) and position.txid > 100, "the writer has begun")
+            for node in nodes:
+                assert Counter(verdict(node) for _ in range(50)) == {Verdict.WHOLE: 50}
+                DAMAGE["flipped byte"](files(node))
+                assert verdict(node) is Verdict.DAMAGED
+                DAMAGE["flipped byte"](files(node))
+            assert writer.poll() is None
+        finally:
+            writer.kill()
+
+
+@pytest.mark.parametrize("kind", [*DAMAGE, "WAL"])
+def test_each_kind_of_damage(static_cluster: StaticCluster, kind: str) -> None:
+    primary = static_cluster.primary
+    execute(primary.mount / DATABASE, *TABLES)
+    with closing(sqlite3.connect(primary.mount / DATABASE, isolation_level=None)) as connection:
+        connection.execute("INSERT INTO t VALUES (1)")
+        assert verdict(primary) is Verdict.WHOLE
+        DAMAGE.get(kind, lambda directory: flip(directory / "wal", 1000))(files(primary))
+        assert verdict(primary) is Verdict.DAMAGED
+
+
+def test_uncommitted_pages_with_a_rollback_journal(static_cluster: StaticCluster) -> None:
+    with closing(sqlite3.connect(static_cluster.primary.mount / DATABASE, isolation_level=None)) as connection:
+        connection.executescript("CREATE TABLE t (value); INSERT INTO t VALUES (randomblob(1000000))")
+        connection.executescript("PRAGMA cache_size = 5; BEGIN; UPDATE t SET value = randomblob(1000000)")
+        assert verdict(static_cluster.primary) is Verdict.UNKNOWN
+        connection.execute("COMMIT")
+        assert verdict(static_cluster.primary) is Verdict.WHOLE
