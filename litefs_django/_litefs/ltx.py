@@ -102,7 +102,7 @@ def is_end_of_wal(data_path: Path, database: str, txid: int) -> bool:
         ):
             page_size, offset, size, salt = _WAL_PLACE.unpack(file.read(_WAL_PLACE.size))
             frames = wal.count_frames(offset + size, page_size)
-            # In this order, because SQLite may begin to overwrite the WAL meanwhile.
+            # Read the salt last: SQLite may begin to overwrite the WAL during this check.
             return size > 0 and not wal.has_commit_after(log.fileno(), frames) and wal.read_salt(log.fileno()) == salt
     except (OSError, struct.error):
         return False

@@ -78,11 +78,11 @@ class PartFile:
 def write_atomically(path: Path, text: str) -> None:
     """Replace the file, with mode 0600, and sync it to disk. Raise OSError if this fails.
 
-    After `reserve_space` the text is padded with spaces, and a full disk is no obstacle.
+    After `reserve_space`, the text is padded with spaces, and the write also works on a full disk.
     """
     data, has_spare = text.encode(), _spare_of(path).exists()
     try:
-        # On a full disk, this file becomes the spare.
+        # Padded, because this file becomes the spare at the next write on a full disk.
         _replace(path, data.ljust(RESERVED_SIZE) if has_spare else data)
     except OSError as error:
         if not has_spare or error.errno not in (errno.ENOSPC, errno.EDQUOT):

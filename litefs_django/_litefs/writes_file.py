@@ -1,4 +1,4 @@
-"""Shared memory in which the writers of a database report how their writes go. The supervisor judges them by it.
+"""Shared memory in which the writers of a database report their progress and failures to the supervisor.
 
 The file is in RUN_PATH. The holder of the writer lock writes it. It consists of aligned 64-bit words, in the order of
 the fields of `Writes`.

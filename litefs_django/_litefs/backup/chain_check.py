@@ -1,7 +1,7 @@
-"""Checks that each transaction gives the checksum that LiteFS has recorded for it.
+"""Checks that the database matches the checksum that LiteFS has recorded for each transaction.
 
-One that does not would make all later moments impossible to restore. LiteFS writes such a transaction if a program
-without our backend is killed in its commit, and another one overwrites that commit in the WAL.
+A wrong checksum would make all later moments impossible to restore. LiteFS records one if a program without this
+backend is killed in its commit, and another one overwrites that commit in the WAL.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from litefs_django._litefs.backup.transaction_file import read_litefs_pages
 from litefs_django._litefs.ltx import LtxFiles
 from litefs_django._litefs.page_checksums import PageChecksums, read_transaction
 
-_PAUSE_FACTOR = 100  # after an attempt to read the database has failed, times its duration
+_PAUSE_FACTOR = 100  # the pause after a failed read of the database, as a multiple of its duration
 
 
 class ChainCheck:
@@ -41,7 +41,7 @@ class ChainCheck:
         self._next_attempt = began + _PAUSE_FACTOR * (time.monotonic() - began)
 
     def is_broken(self, txid: int) -> bool:
-        """Return True, once, if the transactions up to this one do not give its checksum."""
+        """Return True, once, if the transactions up to this one do not match its checksum."""
         if (pages := self._pages) is None:
             return False
         try:

@@ -338,7 +338,7 @@ class DatabaseBackup:
         is_broken = self._chain.is_broken(header.last)
         if is_broken:
             logger.warning(
-                "%s: transaction %x does not give LiteFS's checksum, storing a snapshot instead",
+                "%s: transaction %x does not match LiteFS's checksum, storing a snapshot instead",
                 self._store.url,
                 header.last,
             )

@@ -47,7 +47,7 @@ def cluster_problems(
 def replication_problems(
     settings: LiteFSSettings, reports: Sequence[NodeReport], lease: Lease | None
 ) -> Iterator[Problem]:
-    """Yield `cluster_problems` without the one for each node that does not answer."""
+    """Yield the same as `cluster_problems`, but do not report the nodes that do not answer."""
     cluster_ids = sorted({report.info.cluster_id for report in reports if report.info and report.info.cluster_id})
     if len(cluster_ids) > 1:
         yield Problem(
@@ -77,7 +77,7 @@ def replication_problems(
 
 
 def _missing_primary(settings: LiteFSSettings, reports: Sequence[NodeReport], lease: Lease | None) -> Problem:
-    """Return the problem if no node that answers is the primary. One that does not answer may be."""
+    """Return the problem if no node that answers is the primary. A silent node may be the primary."""
     unknown = {report.name: report for report in reports if report.info is None and not report.is_down}
     named, is_certain = _named_primaries(settings, reports, lease)
     if name := next((name for name in unknown if name in named), None):

@@ -21,7 +21,7 @@ logger = logging.getLogger(__name__)
 
 # Seconds that an acquire waits for a better candidate, at most.
 MAX_WAIT = 0.2
-# Seconds for which a node with a full disk leaves the free lease to the others.
+# Seconds that a node with a full disk waits before it takes the free lease.
 FULL_DISK_WAIT = 2.0
 
 _INCOMPLETE = (
@@ -113,7 +113,7 @@ class Candidacy:
     def gives_way(self) -> bool:
         """Return True while this node leaves the free lease to one with space on its disk.
 
-        That node may be unable to get it. Then this one does, and its supervisor switches over.
+        If no such node takes the lease in time, this node takes it, and its supervisor switches over.
         """
         grants = self._member.state.grants
         if self._first_request[0] != grants:

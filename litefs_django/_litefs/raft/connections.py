@@ -22,7 +22,7 @@ _MAX_UNSENT = 1 << 20
 _MAX_UNREAD = 200
 
 _LENGTH = 4
-# SILENCE is counted in so many timeouts: a jump of the clock ends only one of them.
+# SILENCE is split into this many timeouts: a jump of the clock ends only one of them.
 _SILENCE_STEPS = 5
 
 # The connection is lost, the node is silent, or its data is invalid.

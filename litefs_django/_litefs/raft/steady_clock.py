@@ -14,7 +14,7 @@ MAX_STEP = 0.2
 class SteadyClock:
     """Follows the seconds of `source` in steps of at most MAX_STEP. Thread-safe.
 
-    It loses time unless it is read more often than that. Raft's thread and the event loop both do.
+    The clock loses time unless it is read more often than that. Raft's thread and the event loop both read it.
     """
 
     def __init__(self, source: Callable[[], float]) -> None:
@@ -30,5 +30,5 @@ class SteadyClock:
             return self._time
 
 
-# One for the process, as PySyncObj has.
+# One clock per process, because PySyncObj's clock is global, too.
 steady_time = SteadyClock(lambda: boottime_ns() / 1e9).read

@@ -30,7 +30,7 @@ from litefs_django._litefs.raft.transport import APPLIED_STATE_LOST, Entry, Leas
 
 # PySyncObj replaces this function by one for Windows, on every system.
 socket.inet_ntop = _socket.inet_ntop
-# After a jump of its clock, a leader would step down because no node has answered for so long.
+# With PySyncObj's own clock, a leader would take a clock jump for silence of the other nodes, and step down.
 syncobj.monotonicTime = steady_time
 
 # Seconds without a leader until a node campaigns: at least, and at most.

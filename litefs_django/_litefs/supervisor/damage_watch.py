@@ -16,7 +16,7 @@ from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.threads import Loop, call_for_each
 
 _MIN_PAUSE = 10.0  # seconds between two checks of a database
-# The pause is so many times the processor time of the last check: normally, and after LiteFS has failed to send it.
+# The pause as a multiple of the last check's processor time: normally, and after LiteFS has failed to send a snapshot.
 _PAUSE_FACTOR, _URGENT_PAUSE_FACTOR = 500, 10
 _ANSWER_TIMEOUT = 3.0
 

@@ -30,7 +30,7 @@ class DamagedCopies:
         return 0 if free is None else max(0, needed - free)
 
     def put_aside(self, name: str) -> None:
-        """Move a database here, in place of an earlier copy. LiteFS must not run."""
+        """Move a database here, in place of an earlier copy. LiteFS must not be running."""
         if not (self._databases / name).exists():
             return
         self.directory.mkdir(mode=0o700, exist_ok=True)

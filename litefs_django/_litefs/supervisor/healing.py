@@ -37,10 +37,7 @@ _NO_DAMAGE = re.compile(
 )
 _SNAPSHOT_FAILED = b"snapshot checksum mismatch"
 
-_RESTORE = (
-    "Get a whole copy with litefs_restore, or with litefs_export on a replica, and import it. See 'A database is "
-    "damaged' in the documentation."
-)
+_RESTORE = "Restore the database. 'A database is damaged' in the documentation has the steps."
 _CHANGE_PRIMARY = (
     'Set LITEFS["PRIMARY"] to a replica that is not behind: "manage.py litefs_promote NODE" lists the steps. This node '
     "then copies the database from there."
@@ -131,16 +128,17 @@ class Healer:
 
     @property
     def is_damaged(self) -> bool:
-        """True while this node does not have a whole copy of each database."""
+        """True while this node does not have an undamaged copy of each database."""
         return bool(self._damaged()) or self.is_copying
 
     def problems(self) -> list[Problem]:
         """Return what litefs_status shows. The fix is a part of the message, as in the log."""
         obstacle = " ".join(self._obstacle or ())
         if names := " and ".join(self._damaged()):
-            return [(f"Its copy of {names} is damaged. {obstacle or 'It is being replaced.'}", "")]
+            return [(f"Its copy of {names} is damaged. {obstacle or 'The node is replacing it.'}", "")]
         if self.is_copying:
-            return [(f"It has put a damaged database aside. {obstacle or 'It is copying it from the primary.'}", "")]
+            state = obstacle or "The node is copying the database from the primary."
+            return [(f"It has put a damaged database aside. {state}", "")]
         return []
 
     def _damaged(self) -> list[str]:
@@ -198,11 +196,11 @@ class Healer:
         return obstacle
 
     def _restart_replica(self, name: str, report: MountReport, starts: int) -> Problem | None:
-        """Restart LiteFS for a second opinion, if the database could then be replaced. Otherwise, it keeps serving."""
+        """Restart LiteFS so that it checks the database, but only if the database could then be replaced."""
         if report.is_primary:
             return self._as_only_primary() or (
                 "No other node has taken over the primary role.",
-                f"Start a node that has a whole copy. If there is none: {_RESTORE}",
+                f"Start a node that has an undamaged copy. If there is none: {_RESTORE}",
             )
         if obstacle := self._find_obstacle(name):
             return obstacle
@@ -230,14 +228,14 @@ class Healer:
             return obstacle
         if not any(call_for_each(config.others, partial(_is_whole_primary, config), 3 * _ANSWER_TIMEOUT).values()):
             return (
-                "There is no primary with a whole copy.",
+                "There is no primary with an undamaged copy.",
                 f"Start the other nodes, and run litefs_status there. If none can be the primary: {_RESTORE}",
             )
         if name is not None and (missing := self._copies.missing_space(name)):
             return "There is no space for a new copy.", f"Free {math.ceil(missing / 1e6):,} MB in {config.data_path}."
         if name is not None and time.monotonic() < self._attempts[0] + _PERIOD:
             return (
-                "It was damaged too often within an hour.",
+                "The database was damaged too often within an hour.",
                 "Check the disk and the memory, and which programs write to DATA_PATH. Then restart litefs_run.",
             )
         return None
@@ -246,7 +244,9 @@ class Healer:
         """Return the obstacle if no other node can ever be the primary."""
         if not self._config.others:
             return "No other node has a copy.", _RESTORE
-        return ("It is the fixed primary.", _CHANGE_PRIMARY) if self._config.primary == self._config.name else None
+        return (
+            ("This node is the fixed primary.", _CHANGE_PRIMARY) if self._config.primary == self._config.name else None
+        )
 
     def _set_obstacle(self, obstacle: Problem | None) -> None:
         if obstacle != self._obstacle:

@@ -64,7 +64,7 @@ class LiteFSProcess:
         self._is_up = False
         self._was_ever_up = False
         self._was_synced = False
-        self._failed_at: float | None = None  # the end of a first start
+        self._failed_at: float | None = None  # when LiteFS exited without ever having been up
         self.restarts = 0
         self.healer = Healer(config, self._observed, self._restart, wake)
 
@@ -119,7 +119,7 @@ class LiteFSProcess:
         return is_lease_returned and self._backoff.may_start and time.monotonic() >= self._suspended_until
 
     def _has_failed_to_start(self, returncode: int | None) -> bool:
-        """Return True until the reason for a failed first start is known. Raise SupervisorError if it is no damage."""
+        """Return True until the reason for a failed first start is known. Raise SupervisorError unless it is damage."""
         if not self._was_ever_up and returncode is not None and returncode > 0 and returncode != _FATAL:
             self._failed_at = time.monotonic()
         if self.healer.has_refused:

@@ -1,4 +1,4 @@
-"""Takes a node out of service while it cannot store writes, and tells the status why (../DESIGN.md)."""
+"""Takes a node out of service while it cannot store writes, and reports the reason (../DESIGN.md)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _PAUSE = 2.0
 
 
 class NodeHealth:
-    """Watches the disk, the writes and the files. To give up, it kills LiteFS, which needs no disk and no cooperation.
+    """Watches the disk, the writes and the files. Gives up the role by killing LiteFS, which needs no working disk.
 
     `received` is None without Raft.
     """
@@ -46,7 +46,7 @@ class NodeHealth:
             *self.disk.problems(),
             *self._litefs.healer.problems(),
             *(problem for watch in self._writes for problem in watch.problems()),
-            *((text, "Its log has the details. Restart litefs_run.") for text in failing_loops()),
+            *((text, "The log of litefs_run has the details. Restart it.") for text in failing_loops()),
         ]
 
     @property

@@ -81,7 +81,7 @@ class MountObserver:
                 is_primary = self._mount.is_primary(self._database)
         except (MountError, ValueError) as error:
             if isinstance(cause := error.__cause__, OSError) and cause.errno in (errno.EMFILE, errno.ENFILE):
-                raise cause from None  # this says nothing about LiteFS
+                raise cause from None  # this process is out of descriptors; LiteFS may be fine
             return MountReport()
         return MountReport(
             is_up=True,

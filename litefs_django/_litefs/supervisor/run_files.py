@@ -17,7 +17,7 @@ _MAX_SIZE = 1 << 20  # bytes; the node's own files are smaller
 
 
 class RunFiles:
-    """Keeps a copy of the files that RUN_PATH contains now.
+    """Keeps a copy of the files that RUN_PATH contains when this object is created.
 
     Sockets and shared memory cannot be copied. `in_use` has a function for each of them, by name, that creates it again
     and restarts the processes that use it.
@@ -72,4 +72,4 @@ def _create(path: Path, like: os.stat_result, content: bytes | None) -> None:
 
 
 def _log(path: Path) -> None:
-    logger.warning("%s was removed, creating it again. Keep cleaners of old files out of RUN_PATH", path)
+    logger.warning("%s was removed, creating it again. Exclude RUN_PATH from programs that delete files", path)

@@ -127,7 +127,7 @@ class Supervisor:
         )
 
     def _make_run_files(self) -> RunFiles:
-        """Connections map the shared files again only when LiteFS has restarted."""
+        """Return RunFiles that restart LiteFS after replacing a shared file: only then do connections map it again."""
 
         def restarting(create: Callable[[], None]) -> Callable[[], None]:
             def create_and_restart() -> None:

@@ -140,7 +140,7 @@ class Switchover:
     def _complete_grant(self) -> Iterator[None]:
         """Let the last commits return, and the responses that may have read them (SYNCHRONOUS_MODE).
 
-        Once the lease is gone, nothing else shows that another node has them.
+        Mark the grant as complete: once the lease is gone, only this mark shows that another node has the commits.
         """
         if self._config.lease is None or not self._wait_for_acknowledgements():
             yield

@@ -30,7 +30,7 @@ def wait_until_synced(
         while not (report := litefs.mount_report).is_synced:
             missing = progress.missing if report.is_up else f"LiteFS to mount {config.mount_path}"
             if litefs.healer.is_damaged:
-                missing = "a whole copy of the databases"
+                missing = "an undamaged copy of the databases"
             elapsed = format_elapsed(time.monotonic() - start)
             if elapsed != shown:  # each new status is a line of the log
                 shown, copied = elapsed, progress.copied

@@ -1,4 +1,4 @@
-"""Judges the primary by its writes, whatever keeps them from succeeding (../DESIGN.md, "A node that cannot write")."""
+"""Detects writes on the primary that hang or fail, whatever the cause (../DESIGN.md, "A node that cannot write")."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from litefs_django._litefs.writes_file import Writes
 logger = logging.getLogger(__name__)
 
 _API_INTERVAL = 1.0  # seconds between two requests to LiteFS, and their timeout
-_LITEFS_SHARE = 16  # LiteFS also answers readers, so only this many of its bytes count as one of progress
+_LITEFS_SHARE = 16  # divides LiteFS's bytes before they count as progress, because it also serves reads
 
 
 class WriteWatch:

@@ -154,7 +154,7 @@ def test_primary_is_not_replaced_by_an_older_copy(tmp_path: Path, litefs_binary:
         primary.litefs_process().kill()
         replica.start()
         replica.wait_for_line("This node cannot become the primary: it lacks transactions")
-        wait_for_problem(primary, "There is no primary with a whole copy.")
+        wait_for_problem(primary, "There is no primary with an undamaged copy.")
         assert not (primary.data / "damaged").exists()
 
         accepted = replica.run_command("litefs_promote", replica.name, "--accept-data-loss", "--noinput")
@@ -187,7 +187,7 @@ def test_each_kind_of_damage_on_a_replica(start_nodes: StartNodes) -> None:
     for name in (DATABASE, SECOND):
         DAMAGE["flipped byte"](files(replica, name))
     replica.start()
-    wait_for_problem(replica, "There is no primary with a whole copy.")
+    wait_for_problem(replica, "There is no primary with an undamaged copy.")
     assert (files(replica) / "database").exists()
     primary.start()
     wait_until_healed(replica)
@@ -201,14 +201,14 @@ def test_fixed_primary_keeps_its_data(start_nodes: StartNodes) -> None:
     primary, replica = nodes = start_nodes(2, DRAIN_TIME=0)
     start(nodes)
     DAMAGE["flipped byte"](files(primary))
-    wait_for_problem(primary, "It is the fixed primary.")
+    wait_for_problem(primary, "This node is the fixed primary.")
     execute(primary.mount / DATABASE, "INSERT INTO t VALUES (1)")
     wait_equal(nodes)
 
     primary.stop()
     DAMAGE["invalid header"](files(primary))
     primary.start()
-    wait_for_problem(primary, "It is the fixed primary.")
+    wait_for_problem(primary, "This node is the fixed primary.")
     assert (files(primary) / "database").exists()
 
     # The fix that litefs_status names.

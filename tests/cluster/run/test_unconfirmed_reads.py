@@ -121,7 +121,7 @@ def test_dbshell_waits_when_it_ends(nodes: list[SupervisedNode]) -> None:
     insert = "INSERT INTO cluster_tag (name) VALUES ('shell')"
     done = primary.run_command("dbshell", "--", insert)
     assert done.returncode == 0
-    assert "a commit in this shell returns before another node has received it" in done.stdout
+    assert "a commit in this shell returns before the standby has received it" in done.stdout
     with silent_standby(nodes, primary):
         done = primary.run_command("dbshell", "--", insert)
     assert done.returncode == 1

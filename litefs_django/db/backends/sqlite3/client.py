@@ -18,8 +18,8 @@ from litefs_django.exceptions import CommitOutcomeUnknown
 _NO_CHECKPOINTS = [".output /dev/null", "PRAGMA wal_autocheckpoint = 0", ".output stdout"]
 
 _WARNING = (
-    "Warning: a commit in this shell returns before another node has received it, and is lost if this node fails at "
-    "that moment. The shell waits for the other node when it ends. 'manage.py shell' waits in each commit.\n"
+    "Warning: a commit in this shell returns before the standby has received it, and is lost if this node fails at "
+    "that moment. The shell waits for the standby when it ends. 'manage.py shell' waits in each commit.\n"
 )
 
 
@@ -35,7 +35,7 @@ class DatabaseClient(client.DatabaseClient):
             return
         uri = f"file:{quote(str(database.database_file.path))}"
         # Without LiteFS the shell would create a plain file: this raises an error, or creates the database on LiteFS.
-        # While it is open, the shell does not delete the WAL, which it could do with the commit of a writer that died.
+        # The open connection keeps the shell from deleting the WAL, which may contain the commit of a writer that died.
         with closing(database.get_new_connection(database.get_connection_params())) as connection:
             if connection.is_writable:
                 self._run_on_primary(connection, f"{uri}?mode=rw", parameters)

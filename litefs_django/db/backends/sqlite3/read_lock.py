@@ -63,7 +63,7 @@ class ReadLock:
     def prepare_read(self) -> bool:
         """Take the lock, or pause for a waiting transaction. Call this before a read outside of a transaction.
 
-        Return True if the lock was due, which happens every 50 ms in a process that serves requests.
+        Return True if it was time to take the lock, which happens every 50 ms in a process that serves requests.
         """
         if self._node_file.waiting_since() > NOT_WAITING:
             self.pause()

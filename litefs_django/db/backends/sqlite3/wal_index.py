@@ -146,7 +146,7 @@ def _write_header(index: int, header: list[int]) -> None:
 
 def _invalidate(index: int, deadline: float) -> None:
     """Change the checksum of the header's first copy. Call this with SQLite's write lock."""
-    # While LiteFS sends a snapshot, SQLite cannot rebuild the index, and nobody could read.
+    # While LiteFS sends a snapshot, SQLite cannot rebuild the index: an invalid index would block all reads.
     while _is_locked(index, _RECOVERY_LOCK):
         if time.monotonic() > deadline:
             raise sqlite3.OperationalError("database is locked")

@@ -269,7 +269,7 @@ class LockingConnection(CancelableConnection):
             why = str(error) if isinstance(error, standby.NotReceived) else "the state of the standby is unreadable"
             raise self._as_unknown_outcome(why) from None
         if request := current_request.get():
-            request.reads.pop(file.alias, None)  # they were before this commit
+            request.reads.pop(file.alias, None)  # the standby has all that was read before this commit
 
     @contextmanager
     def waiting_once(self) -> Iterator[None]:
