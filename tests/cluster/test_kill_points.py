@@ -92,6 +92,7 @@ def agreed_content(cluster: StaticCluster) -> dict[str, object]:
 def test_kill_points(
     cluster: StaticCluster,
     django_connection: DjangoConnections,
+    caplog: pytest.LogCaptureFixture,
     work: str,
     before: str,
     holder_closes: bool,
@@ -116,6 +117,9 @@ def test_kill_points(
             raw(writer).execute(_NEXT_WRITE)
             found = agreed_content(cluster)
             assert found["next"] == done + 1, point
+            if work == "commit" and "is committed now" in caplog.text:
+                assert found["first"] in (point + 1, -point - 1), point
+            caplog.clear()
             if not is_killed:
                 break
     assert point > 15

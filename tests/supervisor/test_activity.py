@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import itertools
 import os
 import threading
 import time
@@ -77,6 +78,23 @@ def test_a_disk_that_fails(
     assert (seconds_until(check) is not None) is fails
     assert (os.strerror(number) in watch.problem) is fails
     assert not list(tmp_path.iterdir())
+
+
+def test_other_writes_excuse_a_disk_for_two_minutes(
+    seconds_until: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """On Btrfs or NFS, they may go to another disk."""
+    watch, written = DiskWatch(tmp_path), itertools.count(step=1 << 20)
+    monkeypatch.setattr(watch, "bytes_written", lambda: next(written))
+    watch.is_waiting = True
+
+    def check(now: float) -> list[tuple[str, str]]:
+        watch.check()
+        return watch.problems()
+
+    assert seconds_until(check) == pytest.approx(TIMEOUT, abs=1)
+    assert "is overloaded or hangs" in watch.problems()[0][0]
+    assert seconds_until(lambda now: check(now) and watch.problem) == pytest.approx(120 - TIMEOUT, abs=1)
 
 
 def test_the_bytes_of_one_disk(tmp_path: Path) -> None:

@@ -18,11 +18,11 @@ _SECTOR = 512
 
 
 class HangDetector:
-    """Detects work that has neither ended nor progressed for TIMEOUT. `count_bytes` returns a growing number."""
+    """Detects work that has neither ended nor progressed for `timeout` s. `count_bytes` returns a growing number."""
 
-    def __init__(self, count_bytes: Callable[[], int] = lambda: 0) -> None:
+    def __init__(self, count_bytes: Callable[[], int] = lambda: 0, timeout: float = TIMEOUT) -> None:
         self._count_bytes = count_bytes
-        self._stall_detector = StallDetector(TIMEOUT)
+        self._stall_detector = StallDetector(timeout)
         self._work: object = None
         self._bytes: int | None = None
         self._steps = 0

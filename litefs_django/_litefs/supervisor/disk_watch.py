@@ -16,6 +16,7 @@ from litefs_django._litefs.threads import Loop
 logger = logging.getLogger(__name__)
 
 _PROBE_INTERVAL = 2.0  # seconds
+_MAX_WAIT = 120.0  # seconds after which the probe hangs, although other writes progress
 # The disk is only full (full_disk.py), or this process is short of something.
 _HARMLESS = {errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE, errno.ENOMEM}
 
@@ -36,6 +37,8 @@ class DiskWatch:
         self._writes = 0
         self._error = ""
         self._detector = activity.HangDetector(lambda: 0 if self._error else self.bytes_written())
+        self._is_slow = False
+        self._slow, self._too_slow = activity.HangDetector(), activity.HangDetector(timeout=_MAX_WAIT)
 
     def start(self) -> None:
         Loop("disk-probe", self.probe, _PROBE_INTERVAL).start()
@@ -48,7 +51,8 @@ class DiskWatch:
     def problems(self) -> list[tuple[str, str]]:
         """Return `problem` with its fix, for the status."""
         hint = "Check the disk and the kernel's log (dmesg). The node continues by itself once the disk works."
-        return [(problem, hint)] if (problem := self.problem) else []
+        slow = f"The disk of {self._data_path} is overloaded or hangs." if self._is_slow else ""
+        return [(problem, hint)] if (problem := self.problem or slow) else []
 
     def probe(self) -> None:
         self.is_waiting = True
@@ -68,8 +72,9 @@ class DiskWatch:
         self.is_waiting, self._error = False, ""
 
     def check(self) -> None:
-        previous = self.problem
-        if self._detector.is_hanging(self._writes if self.is_waiting else None):
+        previous, write = self.problem, self._writes if self.is_waiting else None
+        self._is_slow = self._slow.is_hanging(write)
+        if any([self._detector.is_hanging(write), self._too_slow.is_hanging(write)]):
             what = f"fails ({self._error})" if self._error else "hangs"
             self.problem = f"The disk of {self._data_path} {what}."
             self._on_problem()

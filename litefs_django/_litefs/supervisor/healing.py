@@ -30,7 +30,8 @@ _PERIOD, _MAX_ATTEMPTS = 3600.0, 10  # restarts of LiteFS and new copies within 
 
 # LiteFS's log (store.go, openDatabases; db.go, Open and WriteSnapshotTo). A panic does not name the database.
 _OPENING = re.compile(rb'(?:wal-sync: [^"]*|open database\(\\?)"([^"\\/]+)\\?"')
-_REFUSED = re.compile(rb"open databases: open database\(|litefs\.\(\*DB\)\.Open\(")
+_REFUSED = b"open databases: open database("
+_PANIC, _IN_OPEN = b"panic: ", b"litefs.(*DB).Open("  # Go calls a lack of memory or threads a "fatal error"
 _NO_DAMAGE = re.compile(
     rb"no space left|quota exceeded|file too large|permission denied|not permitted|read-only file system|"
     rb"too many open files|cannot allocate memory"
@@ -72,6 +73,7 @@ class Healer:
         self._restarted = 0  # the value of `starts` at the last call of `restart`
         self._is_second_opinion_due = False
         self._opening = ""  # the database that LiteFS has named last
+        self._has_panicked = False
         self._refused = ""  # the database with which LiteFS does not start
         self._refused_at = 0.0
         self._found: dict[str, int] = {}  # damaged databases, each with the value of `starts` at its check
@@ -100,7 +102,7 @@ class Healer:
 
     def take_command(self) -> Command:
         """Return the command that starts LiteFS."""
-        self._is_start_wanted = False
+        self._is_start_wanted, self._opening, self._has_panicked = False, "", False
         command, self._command = self._command, None
         assert command is not None
         self.starts += 1
@@ -112,7 +114,12 @@ class Healer:
         """Process a line of LiteFS's log."""
         if found := _OPENING.search(line):
             self._opening = found[1].decode(errors="surrogateescape")
-        if _REFUSED.search(line) and self._opening and not _NO_DAMAGE.search(line):
+        self._has_panicked |= line.startswith(_PANIC)
+        if (
+            (_REFUSED in line or (self._has_panicked and _IN_OPEN in line))
+            and self._opening
+            and not _NO_DAMAGE.search(line)
+        ):
             self._refuse(self._opening, "LiteFS cannot open it")
         elif _SNAPSHOT_FAILED in line:
             self.snapshot_failed_at = time.monotonic()

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
+from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.supervisor.damage_watch import DamageWatch
 from litefs_django._litefs.supervisor.disk_watch import DiskWatch
 from litefs_django._litefs.supervisor.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.write_watch import WriteWatch
 from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter, State
-from litefs_django._litefs.threads import failing_loops
+from litefs_django._litefs.threads import call_for_each, failing_loops
 
 # Seconds without LiteFS, in which another node takes over. With Consul, the lease of a killed LiteFS has to expire.
 _PAUSE = 2.0
+_ANSWER_TIMEOUT = 1.0  # seconds
 
 
 class NodeHealth:
@@ -20,7 +24,14 @@ class NodeHealth:
     `received` is None without Raft.
     """
 
-    def __init__(self, config: SupervisorConfig, litefs: LiteFSProcess, received: ReceivedFileWriter | None) -> None:
+    def __init__(
+        self,
+        config: SupervisorConfig,
+        litefs: LiteFSProcess,
+        received: ReceivedFileWriter | None,
+        run_path_problems: Callable[[], list[tuple[str, str]]],
+    ) -> None:
+        self._run_path_problems = run_path_problems
         self._config = config
         self._litefs = litefs
         self._received = received
@@ -44,26 +55,40 @@ class NodeHealth:
         """Return what is wrong with this node, each with its fix."""
         return [
             *self.disk.problems(),
+            *self._run_path_problems(),
             *self._litefs.healer.problems(),
             *(problem for watch in self._writes for problem in watch.problems()),
             *((text, "The log of litefs_run has the details. Restart it.") for text in failing_loops()),
         ]
 
-    @property
     def _has_successor(self) -> bool:
-        return self._config.is_elected and bool(self._config.others) and self.standby_state is State.WAITING
+        """Return True if another node may take over. Without SYNCHRONOUS_MODE, the state is always WAITING."""
+        if not self._config.is_elected or self.standby_state is not State.WAITING:
+            return False
+        if self._received is not None and self._received.grant:
+            return True
+        return any(call_for_each(self._config.others, self._is_answering, _ANSWER_TIMEOUT).values())
+
+    def _is_answering(self, name: str) -> bool:
+        try:
+            self._config.peers.client(name, _ANSWER_TIMEOUT).info()
+        except LiteFSApiError:
+            return False
+        return True
 
     def _leave_disk(self) -> None:
         """Stop being the primary or the standby. A primary that no node can replace keeps serving reads."""
-        if self._has_successor or not self._litefs.mount_report.is_primary:
+        if not self._litefs.mount_report.is_primary or self._has_successor():
             self._litefs.suspend(_PAUSE)
 
-    def _give_up(self, database: str) -> bool:
+    def _give_up(self, database: str, has_recovered: Callable[[], bool]) -> bool:
         """Restart LiteFS. Return False instead if it would not start again, and no other node can take over."""
-        has_successor, healer = self._has_successor, self._litefs.healer
-        if not has_successor and not healer.is_damaged:
-            self._damage.check(database)
-        if not has_successor and healer.is_damaged:
+        if self._has_successor():
+            self._litefs.suspend(_PAUSE)
+            return True
+        if not self._litefs.healer.is_damaged:
+            self._damage.check(database)  # takes seconds for each GB
+        if self._litefs.healer.is_damaged or has_recovered():
             return False
-        self._litefs.suspend(_PAUSE if has_successor else 0.0)
+        self._litefs.suspend(0.0)
         return True

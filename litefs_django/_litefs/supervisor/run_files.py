@@ -10,6 +10,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from litefs_django._litefs.backup import status
+from litefs_django._litefs.config.directories import owner_problem
+from litefs_django._litefs.errors import SupervisorError
 
 logger = logging.getLogger(__name__)
 
@@ -24,6 +26,8 @@ class RunFiles:
     """
 
     def __init__(self, run_path: Path, in_use: Mapping[str, Callable[[], None]]) -> None:
+        self._run_path = run_path
+        self._error = ""
         self._in_use = {run_path / name: create for name, create in in_use.items()}
         self._inodes = {path: _inode(path) for path in self._in_use}
         self._copies: dict[Path, tuple[os.stat_result, bytes | None]] = {}
@@ -37,17 +41,40 @@ class RunFiles:
         self._copies.pop(run_path / status.NAME, None)  # the backup process writes it again
 
     def restore(self) -> None:
-        """Create what is missing. Raise OSError."""
+        """Create what is missing; the next call retries after an error. Raise SupervisorError if RUN_PATH is unsafe."""
+        previous = self._error
+        try:
+            self._restore()
+        except OSError as error:
+            self._error = f"Files in {self._run_path} are missing, and cannot be created ({error.strerror})."
+            if self._error != previous:
+                logger.error(self._error)
+        else:
+            self._error = ""
+
+    def problems(self) -> list[tuple[str, str]]:
+        """Return the error of `restore` with its fix, for the status."""
+        hint = "Create RUN_PATH for the user of litefs_run, or free some space there."
+        return [(error, hint)] if (error := self._error) else []
+
+    def _restore(self) -> None:
         for path, (found, content) in self._copies.items():
             if not os.path.lexists(path):
-                _log(path)
+                self._check_owner()
                 with suppress(FileExistsError):  # a writer has created its lock again
                     _create(path, found, content)
+                _log(path)
         for path, create in self._in_use.items():
             if _inode(path) != self._inodes[path]:
-                _log(path)
+                self._check_owner()
                 create()
+                _log(path)
                 self._inodes[path] = _inode(path)
+
+    def _check_owner(self) -> None:
+        """Refuse a directory that another user has created in place of the removed one: LiteFS would run its files."""
+        if problem := owner_problem(self._run_path):
+            raise SupervisorError(f'LITEFS["RUN_PATH"] {self._run_path} {problem}.')
 
 
 def _inode(path: Path) -> int | None:

@@ -81,8 +81,7 @@ class Supervisor:
         self._received = ReceivedFileWriter(config.run_path) if config.lease else None
         for database in config.databases:
             writes_file.reset(writes_file.writes_path(config.run_path, database))
-        health = NodeHealth(config, self._litefs, self._received)
-        health.start()
+        health = NodeHealth(config, self._litefs, self._received, lambda: self._run_files.problems())
         requests = ControlRequests(
             config=config,
             litefs=self._litefs,
@@ -97,6 +96,7 @@ class Supervisor:
         )
         self._control = ControlServer(config.run_path, requests.handlers())
         self._run_files = self._make_run_files()
+        health.start()
         self._run_primary_commands = False
         self._shortage = ""  # the error that `_tick` has logged last
         self._keep_litefs_running = self._keep_lease_running = True
@@ -143,7 +143,10 @@ class Supervisor:
             path = writes_file.writes_path(self._config.run_path, database)
             shared[path.name] = partial(writes_file.reset, path)
         if self._config.lease and self._lease and self._received:
-            shared |= {self._config.lease.path.name: self._lease.listen_again, RECEIVED_FILE: self._received.open}
+            shared |= {
+                self._config.lease.path.name: self._lease.listen_again,
+                RECEIVED_FILE: self._received.create_again,
+            }
         in_use = {name: restarting(create) for name, create in shared.items()}
         return RunFiles(self._config.run_path, in_use | {self._control.path.name: self._control.listen_again})
 

@@ -6,7 +6,6 @@ import logging
 import os
 import signal
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import Any
 
 from litefs_django._litefs.errors import SupervisorError
@@ -66,8 +65,7 @@ class Witness:
         try:
             while not STOP.intersection(self._signals.wait(HEARTBEAT)):
                 self._beat()
-                with suppress(OSError):  # out of descriptors or space: the next pass retries
-                    self._run_files.restore()
+                self._run_files.restore()
                 self._lease.ensure_running()
         except SupervisorError as error:
             logger.error(str(error))

@@ -6,10 +6,11 @@ import logging
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
+from pathlib import Path
 
 from litefs_django._litefs import writes_file
 from litefs_django._litefs.errors import LiteFSApiError
-from litefs_django._litefs.file_lock import FileLock, find_holder, writer_lock_path
+from litefs_django._litefs.file_lock import FileLock, commit_lock_path, find_holder, writer_lock_path
 from litefs_django._litefs.supervisor import activity
 from litefs_django._litefs.supervisor.activity import HangDetector
 from litefs_django._litefs.supervisor.disk_watch import DiskWatch
@@ -27,7 +28,7 @@ _LITEFS_SHARE = 16  # divides LiteFS's bytes before they count as progress, beca
 class WriteWatch:
     """Watches the writes to one database, in a thread.
 
-    If they hang or fail, it calls `give_up` with the database's name, which returns True if it restarts LiteFS.
+    If they hang or fail, it calls `give_up` (see `NodeHealth`), which returns True if it restarts LiteFS.
     """
 
     def __init__(
@@ -36,7 +37,7 @@ class WriteWatch:
         database: str,
         litefs: LiteFSProcess,
         disk: DiskWatch,
-        give_up: Callable[[str], bool],
+        give_up: Callable[[str, Callable[[], bool]], bool],
     ) -> None:
         self._database = database
         self._litefs = litefs
@@ -45,7 +46,9 @@ class WriteWatch:
         self._client = config.peers.client(config.name, _API_INTERVAL)
         self._path = writes_file.writes_path(config.run_path, database)
         self._writer_lock = writer_lock_path(config.run_path, database)
+        self._commit_lock = commit_lock_path(config.run_path, database)
         self._writes = Writes()
+        self._stopped_holder: int | None = None  # of either lock
         self._holder: int | None = None  # of the writer lock, while it has one transaction open
         self._foreign: int | None = None  # the TXID at which a program without that lock has a transaction open
         self._next_request = 0.0
@@ -85,22 +88,35 @@ class WriteWatch:
         if report.is_up and not report.is_primary and report.has_primary and writes.failures:
             writes_file.reset(self._path)
         is_quiet = report.is_primary and writes.transactions == previous.transactions
-        self._holder = self._find_holder() if is_quiet else None
+        self._holder = _find_holder(self._writer_lock) if is_quiet else None
+        if is_quiet or not report.is_primary:  # transactions still begin while the commit lock is taken
+            holders = (self._holder, _find_holder(self._commit_lock)) if is_quiet else ()
+            self._stopped_holder = next((pid for pid in holders if pid and activity.is_stopped(pid)), None)
         self._foreign = self._find_foreign() if is_quiet else None
         is_open = self._holder is not None or self._foreign is not None
         self._is_blocked = self._blocking.is_hanging(self._foreign or "own" if is_open else None)
-        if (reason := self._find_reason(writes, is_primary=report.is_primary)) and self._give_up(self._database):
+        reason, generation = self._find_reason(writes, is_primary=report.is_primary), self._litefs.generation
+        if reason and self._give_up(self._database, lambda: self._has_recovered(generation)):
             logger.error("%s, restarting LiteFS", reason)
+
+    def _has_recovered(self, generation: int) -> bool:
+        """Return True if LiteFS was restarted, or writes have continued, since the beginning of `check`."""
+        writes = writes_file.read(self._path)
+        has_continued = writes.transactions != self._writes.transactions and not writes.failures
+        return generation != self._litefs.generation or (has_continued and not self._is_still_stopped())
+
+    def _is_still_stopped(self) -> bool:
+        return self._stopped_holder is not None and activity.is_stopped(self._stopped_holder)
 
     def _find_reason(self, writes: Writes, *, is_primary: bool) -> str:
         """Return why this node has to give up its role; "" if it need not. Call this regularly."""
         holder, name = self._holder, self._database
         sleep = activity.find_sleep(holder, writes.thread) if holder and writes.thread else None
         is_hanging = self._hanging.is_hanging(sleep and (writes.statements, sleep))
-        is_stopped = self._stopped.is_hanging(holder if holder and activity.is_stopped(holder) else None)
+        is_stopped = self._stopped.is_hanging(self._stopped_holder if self._is_still_stopped() else None)
         is_failing = self._failing.is_hanging(writes.generation if is_primary and self._has_failed(writes) else None)
         if is_stopped:
-            return f"process {holder} is stopped in the middle of a write to {name}"
+            return f"process {self._stopped_holder} is stopped in the middle of a write to {name}"
         if self._disk.is_waiting:
             return ""  # the DiskWatch decides: a restart does not help with a disk that hangs
         if is_hanging:
@@ -113,13 +129,6 @@ class WriteWatch:
     def _count_bytes(self) -> int:
         return self._disk.bytes_written() + activity.bytes_transferred(self._litefs.pid) // _LITEFS_SHARE
 
-    def _find_holder(self) -> int | None:
-        """Return the process that holds the writer lock; 0 if it is unknown, None if the lock is free."""
-        with closing(FileLock(self._writer_lock)) as lock:
-            if lock.acquire(0):
-                return None
-        return find_holder(self._writer_lock) or 0  # takes much longer
-
     def _find_foreign(self) -> int | None:
         """Return the next TXID while any process has SQLite's write lock, otherwise None."""
         if time.monotonic() < self._next_request:
@@ -128,3 +137,11 @@ class WriteWatch:
         with suppress(LiteFSApiError):
             return self._client.open_transactions().get(self._database)
         return None
+
+
+def _find_holder(path: Path) -> int | None:
+    """Return the process that holds this lock; 0 if it is unknown, None if the lock is free."""
+    with closing(FileLock(path)) as lock:
+        if lock.acquire(0):
+            return None
+    return find_holder(path) or 0  # takes much longer

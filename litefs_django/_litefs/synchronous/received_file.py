@@ -50,10 +50,17 @@ class ReceivedFileWriter:
 
     def __init__(self, run_path: Path) -> None:
         self._run_path = run_path
-        self.open()
+        self._map()
+        self._words[_FORMAT] = FORMAT
 
-    def open(self) -> None:
-        """Map the file; a new one if it was removed."""
+    def create_again(self) -> None:
+        """Replace a file that was removed. It keeps the grant, so that commits still wait."""
+        grant = self.grant
+        self._map()
+        self.begin(grant)
+        self._words[_FORMAT] = FORMAT
+
+    def _map(self) -> None:
         descriptor = os.open(self._run_path / NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
             os.fchmod(descriptor, 0o644)
@@ -61,7 +68,11 @@ class ReceivedFileWriter:
             self._words = memoryview(mmap.mmap(descriptor, _SIZE)).cast("Q")
         finally:
             os.close(descriptor)
-        self._words[_FORMAT] = FORMAT
+
+    @property
+    def grant(self) -> int:
+        """The number of the last grant, or 0 if commits need not wait."""
+        return self._words[_GRANT]
 
     @property
     def state(self) -> State:

@@ -167,6 +167,24 @@ def test_a_process_is_stopped_in_its_commit(nodes: list[SupervisedNode]) -> None
         assert_all_have(nodes, "stopped-0", "after")
 
 
+_STOPPED_AFTER_COMMIT = """
+import os, signal
+from django.db import connection, transaction
+from tests.cluster.models import Tag
+with transaction.atomic():
+    Tag.objects.create(name="stopped")
+    connection.connection._confirm_commit = lambda: os.kill(os.getpid(), signal.SIGSTOP)
+"""
+
+
+def test_a_process_is_stopped_with_only_the_commit_lock(only_node: SupervisedNode) -> None:
+    with started(only_node, str(only_node.manage), "shell", "-c", _STOPPED_AFTER_COMMIT) as writer:
+        only_node.wait_for_line(f"process {writer.pid} is stopped in the middle of a write")
+        only_node.wait_for_line("LiteFS mounted on", 2)
+        assert write(only_node, "after")
+        assert_all_have([only_node], "stopped", "after")
+
+
 _OPEN_TRANSACTION = """
 import signal
 from django.db import transaction

@@ -12,8 +12,10 @@ from pathlib import Path
 
 import psutil
 import pytest
+from django.http import HttpRequest
 
 from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
+from litefs_django.current_request import track_request
 from litefs_django.db.backends.sqlite3.standby import NotReceived, Reads
 from tests.cluster.raft.cluster import query
 from tests.cluster.run.applications import web_server
@@ -115,6 +117,17 @@ def test_running_commits_and_changes_of_the_primary(nodes: list[SupervisedNode])
         reads.are_received()
 
 
+@pytest.mark.parametrize("is_write", [False, True])
+def test_reads_on_a_former_primary(nodes: list[SupervisedNode], is_write: bool) -> None:
+    """A GET request may have written to another database. Only a write request can have begun on the primary."""
+    (replica,) = others(nodes[:2], primary_of(nodes[:2]))
+    request = None if is_write else HttpRequest()
+    with closing(connection_to(replica)) as connection, track_request(request, skips_cache_writes=False) as state:
+        state.may_write = True
+        connection.cursor().execute("SELECT 1")
+        assert bool(state.reads) is is_write
+
+
 def test_dbshell_waits_when_it_ends(nodes: list[SupervisedNode]) -> None:
     require_program("sqlite3")
     primary = primary_of(nodes[:2])
@@ -123,6 +136,6 @@ def test_dbshell_waits_when_it_ends(nodes: list[SupervisedNode]) -> None:
     assert done.returncode == 0
     assert "a commit in this shell returns before the standby has received it" in done.stdout
     with silent_standby(nodes, primary):
-        done = primary.run_command("dbshell", "--", insert)
+        done = primary.run_command("dbshell", "--", insert, "a mistake")
     assert done.returncode == 1
     assert "may be lost: no other node has received it" in done.stdout

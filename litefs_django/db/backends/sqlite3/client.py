@@ -49,12 +49,14 @@ class DatabaseClient(client.DatabaseClient):
         reads = standby.Reads(file, file.received_file(connection.generation))
         if reads.must_wait and len(file.settings.cluster.data_nodes) > 1:
             sys.stderr.write(_WARNING)
-        self._run(uri, [*(word for line in _NO_CHECKPOINTS for word in ("-cmd", line)), *parameters])
         try:
-            standby.wait(file, reads.are_received)
-        except standby.NotReceived as error:
-            message = f"The shell's last commit to database {file.alias!r}, if there was one, may be lost: {error}."
-            raise CommitOutcomeUnknown(message, file.alias) from None
+            self._run(uri, [*(word for line in _NO_CHECKPOINTS for word in ("-cmd", line)), *parameters])
+        finally:  # the shell fails if any statement has failed, also after others were committed
+            try:
+                standby.wait(file, reads.are_received)
+            except standby.NotReceived as error:
+                message = f"The shell's last commit to database {file.alias!r}, if there was one, may be lost: {error}."
+                raise CommitOutcomeUnknown(message, file.alias) from None
 
     def _run(self, name: Any, parameters: Iterable[str]) -> None:
         shell = self.connection.copy()

@@ -71,7 +71,9 @@ def _connect(*args: Any, database_file: DatabaseFile, device: int, **kwargs: Any
         if database_file.role(device) is not Role.GONE:
             if database_file.is_disk_full():  # opening writes the -shm file
                 raise database_file.as_disk_full_error() from error
-            if kwargs["is_writable"] and is_storage_error(error):
+            # SQLite cannot build the WAL index while LiteFS exports the database for a backup. That is no failure.
+            is_exporting = getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_PROTOCOL
+            if kwargs["is_writable"] and is_storage_error(error) and not is_exporting:
                 database_file.writes_file(kwargs["generation"]).record_failure(kwargs["generation"])
             raise
         raise LiteFSUnavailable(f"LiteFS stopped while {database_file.path} was being opened.") from error

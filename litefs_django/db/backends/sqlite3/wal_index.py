@@ -37,6 +37,7 @@ class WalIndex:
         self._index: int | None = None  # SQLite's own descriptor
         self._wal: int | None = None
         self._is_closed = False
+        self._checked = (0, 0)  # the state in which `try_to_repair` has last run
 
     def close(self) -> None:
         """Call this before SQLite closes the connection."""
@@ -62,21 +63,28 @@ class WalIndex:
         with closing(self._connect(timeout)) as connection:
             connection.execute("BEGIN IMMEDIATE")
             if self.lacks_commit():
+                frames = _committed_frames(index)
                 _invalidate(index, deadline)
                 connection.execute("ROLLBACK")
                 connection.execute("PRAGMA schema_version")  # SQLite rebuilds the index from the WAL
-                logger.warning(
-                    "A process ended in the middle of a commit to database %r. Its transaction is committed now.",
-                    self._database_file.alias,
-                )
+                if _committed_frames(index) > frames:  # otherwise the commit lacks its last page
+                    logger.warning(
+                        "A process ended in the middle of a commit to database %r. Its transaction is committed now.",
+                        self._database_file.alias,
+                    )
 
     def try_to_repair(self) -> None:
         """Do the same as `repair`, unless that has to wait or fails. The next writer repeats it."""
         with suppress(sqlite3.Error, OSError):
-            if (files := self._open()) is not None and wal.has_frame_after(files[1], _committed_frames(files[0])):
+            if (files := self._open()) is None or not wal.has_frame_after(files[1], _committed_frames(files[0])):
+                return
+            # The frames of a transaction that has not committed remain until the next write.
+            state = _committed_frames(files[0]), os.fstat(files[1]).st_mtime_ns
+            if state != self._checked:
                 with closing(open_lock(self._database_file, writer_lock_path)) as writer_lock:
                     if writer_lock.acquire(0):
                         self.repair(0)
+                        self._checked = state
 
     def lacks_commit(self) -> bool:
         """Return True if the WAL has a commit that is not in the index. Raise OSError."""

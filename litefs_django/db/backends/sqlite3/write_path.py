@@ -103,7 +103,10 @@ class LockingConnection(CancelableConnection):
     def record_read(self) -> None:
         """Let the response to the current request wait until the standby has what the request reads."""
         request, file = current_request.get(), self.database_file
-        if request is not None and request.may_write and file.alias not in request.reads:
+        if request is None or not request.may_write or file.alias in request.reads:
+            return
+        # A request that was meant to write reads from a replica only if this node has just lost the primary role.
+        if self.is_writable or request.read_only_request is None:
             request.reads[file.alias] = standby.Reads(file, self._received_file)
 
     def _run_on_primary(self, kind: StatementKind, statement: Callable[[], T]) -> T:
