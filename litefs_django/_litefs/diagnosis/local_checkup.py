@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import json
 import os
+import shutil
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -143,7 +144,8 @@ def check_mount(settings: LiteFSSettings, state: LocalState) -> Iterator[Finding
             message, hint = f"{message}: process {pid} is stopped", f"Run: kill -CONT {pid}"
         yield Finding("error", "mount", f"{message}.", hint)
     elif state.mount == "stale":
-        hint = f"litefs_run unmounts it when it starts. To do it now, run: {' '.join(unmount_command(path))}"
+        command = unmount_command(path) if shutil.which("fusermount3") else ("umount", "--lazy", "--", str(path))
+        hint = f"litefs_run unmounts it when it starts. To do it now, run: {' '.join(command)}"
         yield Finding("error", "mount", f"LiteFS has exited and left {path} mounted.", hint)
     elif state.mount == "forbidden":
         yield Finding(

@@ -7,6 +7,7 @@ import os
 import signal
 import time
 from collections.abc import Mapping
+from concurrent.futures import wait
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -14,10 +15,10 @@ from typing import Any
 from litefs_django._litefs import __version__
 from litefs_django._litefs.backup.status import read_json
 from litefs_django._litefs.config.directories import free_space
-from litefs_django._litefs.errors import LiteFSApiError, LiteFSError
+from litefs_django._litefs.errors import LiteFSApiError, LiteFSError, SupervisorError
 from litefs_django._litefs.ltx import last_write_time
 from litefs_django._litefs.node_file import NodeFileWriter
-from litefs_django._litefs.peers.control import CATCH_UP_TIMEOUT, Handler, ProgressCallback
+from litefs_django._litefs.peers.control import CATCH_UP_TIMEOUT, Handler, ProgressCallback, ask_node
 from litefs_django._litefs.positions import Position
 from litefs_django._litefs.supervisor.foreground import Foreground
 from litefs_django._litefs.supervisor.lease_process import LeaseProcess
@@ -29,9 +30,11 @@ from litefs_django._litefs.supervisor.primary_command import PrimaryCommands
 from litefs_django._litefs.supervisor.primary_history import PrimaryHistory
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.synchronous.received_file import State
+from litefs_django._litefs.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
 
+_REPORT_INTERVAL = 2.0  # seconds
 _ANSWER_TIMEOUT = 1.0
 
 
@@ -56,6 +59,7 @@ class ControlRequests:
         handlers: dict[str, Handler] = {
             "status": self._status,
             "promote": self._promote,
+            "check": self._check,
             "stop": self._stop,
             "commands": lambda request, report: self.primary_commands.are_running,
         }
@@ -104,12 +108,31 @@ class ControlRequests:
         name, is_forwarded = str(request.get("node")), bool(request.get("forwarded"))
         try:
             catch_up = float(request.get("catch_up", CATCH_UP_TIMEOUT))
+            self._refuse_damaged(name, report)
             result = self.switchovers.promote(name, log_and_report, is_forwarded=is_forwarded, catch_up=catch_up)
         except LiteFSError as error:
             logger.error(str(error))
             raise
         logger.info(result)
         return result
+
+    def _refuse_damaged(self, name: str, report: ProgressCallback) -> None:
+        """On the primary, let this node check its databases: as the primary, it could replicate their damage."""
+        config, is_damaged = self.config, False
+        if config.identity is not None and name in config.others and self.litefs.mount_report.is_primary:
+            with suppress(SupervisorError):  # it has an older release, or the switchover finds that it is down
+                is_damaged = ask_node(config.peers, name, "check", report, timeout=2 * _REPORT_INTERVAL)
+        if is_damaged:
+            raise SupervisorError(
+                f"{name} has a damaged database. Try again when litefs_status shows that it is healthy."
+            )
+
+    def _check(self, request: Mapping[str, Any], report: ProgressCallback) -> bool:
+        """Check the databases now. Return True if one is damaged."""
+        checking = run_in_thread(self.health.check_databases)
+        while not wait([checking], _REPORT_INTERVAL).done and not self.health.disk.problem:
+            report(f"waiting for {self.config.name} to check its databases")
+        return self.litefs.healer.is_damaged
 
     def _stop(self, request: Mapping[str, Any], report: ProgressCallback) -> str:
         os.kill(os.getpid(), signal.SIGTERM)

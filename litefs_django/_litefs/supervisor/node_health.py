@@ -61,6 +61,11 @@ class NodeHealth:
             *((text, "The log of litefs_run has the details. Restart it.") for text in failing_loops()),
         ]
 
+    def check_databases(self) -> None:
+        """Look for damage now. Takes seconds for each GB."""
+        for name in self._config.databases:
+            self._damage.check(name)
+
     def _has_successor(self) -> bool:
         """Return True if another node may take over. Without SYNCHRONOUS_MODE, the state is always WAITING."""
         if not self._config.is_elected or self.standby_state is not State.WAITING:

@@ -77,7 +77,7 @@ class WriteWatch:
                 (
                     f"Writes to {self._database} have to wait: {who} has had a transaction open for more than "
                     f"{activity.TIMEOUT:g} s.",
-                    "Wait until it has finished, or end it.",
+                    "Wait until it has finished, or end it." + ("" if holder else ' "pgrep -a sqlite3" may find it.'),
                 )
             )
         return found

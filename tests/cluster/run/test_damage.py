@@ -14,6 +14,7 @@ import pytest
 
 from litefs_django._litefs.backup.proof import prove
 from litefs_django._litefs.backup.store import BackupError, BackupStore, database_url
+from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.peers.control import ask
 from tests.cluster.run.conftest import StartNodes
 from tests.cluster.run.damage import DAMAGE, TABLES, execute, flip
@@ -108,6 +109,18 @@ def test_raft_cluster(cluster: list[SupervisedNode], tmp_path: Path) -> None:
     assert execute(primary.mount / DATABASE, "SELECT value FROM last") == [1]
     wait_until_healthy(primary)
     wait_until_restorable(primary_of(cluster), store)
+
+
+def test_a_damaged_replica_is_not_promoted(cluster: list[SupervisedNode]) -> None:
+    primary = start(cluster)
+    execute(primary.mount / DATABASE, "INSERT INTO t VALUES (1)")
+    wait_equal(cluster)
+    replica, _ = others(cluster, primary)
+    DAMAGE["flipped byte"](files(replica))
+    with pytest.raises(SupervisorError, match=f"{replica.name} has a damaged database"):
+        ask(primary.run_path, "promote", node=replica.name, timeout=60)
+    assert primary.is_primary()
+    wait_until_healed(replica)
 
 
 _DYING_WRITER = """
