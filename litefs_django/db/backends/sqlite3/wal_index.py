@@ -21,6 +21,7 @@ logger = logging.getLogger("litefs_django.db")
 
 _HEADER = struct.Struct("=12I")  # the file has two copies; the last two words are a checksum
 _VERSION, _PAGES, _CHECKSUM = 0, 5, 10
+_SALT = slice(32, 40)  # bytes of the header
 _KNOWN_VERSION = 3007000  # since SQLite 3.7.0
 _FRAMES = struct.Struct("=16xI76xI")  # the frames that are committed, and those that are copied into the database
 _WRITE_LOCK, _RECOVERY_LOCK = 120, 122  # bytes of the file
@@ -64,10 +65,12 @@ class WalIndex:
             connection.execute("BEGIN IMMEDIATE")
             if self.lacks_commit():
                 frames = _committed_frames(index)
+                is_same_log = _read(index, _SALT.stop)[_SALT] == wal.read_salt(log)
                 _invalidate(index, deadline)
                 connection.execute("ROLLBACK")
                 connection.execute("PRAGMA schema_version")  # SQLite rebuilds the index from the WAL
-                if _committed_frames(index) > frames:  # otherwise the commit lacks its last page
+                # Otherwise the commit lacks its last page, or the writer died before it had begun to overwrite the log.
+                if is_same_log and _committed_frames(index) > frames:
                     logger.warning(
                         "A process ended in the middle of a commit to database %r. Its transaction is committed now.",
                         self._database_file.alias,
