@@ -39,7 +39,7 @@ def check(directory: Path, read_position: Callable[[], Position | None]) -> Verd
             verdict = Verdict.UNKNOWN if position is None else _compare(directory, position)
         except ValueError:
             verdict = Verdict.DAMAGED
-        except FileNotFoundError:  # LiteFS has deleted a transaction meanwhile
+        except FileNotFoundError:  # LiteFS has deleted a transaction during the check
             verdict = Verdict.UNKNOWN
         except OSError as error:
             if error.errno != errno.EIO:

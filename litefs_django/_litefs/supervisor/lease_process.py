@@ -111,7 +111,7 @@ class LeaseProcess:
     def _release(self) -> None:
         assert self._releasing is not None
         valid_until = boottime_ns() + int(_ANSWER_TIMEOUT * 1e9)
-        # The lease process ignores this request after `valid_until`, for instance if it was stopped meanwhile.
+        # The lease process ignores this request after `valid_until`, for instance if it was stopped for a while.
         self._releasing.interval = _ANSWER_TIMEOUT
         is_released = self._request("PUT", f"/litefs_django/left?until={valid_until}") is not None
         if is_released or boottime_ns() > self._node_file.deadline:
