@@ -121,7 +121,7 @@ def _promotion_problem(name: str) -> str:
     if settings.cluster.get(name) is None:
         names = ", ".join(sorted(each.name for each in settings.cluster.nodes))
         return f'{name!r} is not one of LITEFS["NODES"]: {names}.'
-    if settings.leader_election == "static":
+    if settings.has_fixed_primary:
         # Only on Linux.
         from litefs_django._litefs.supervisor.primary_change import HOW_TO_CHANGE_FIXED_PRIMARY
 

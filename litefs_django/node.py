@@ -53,7 +53,7 @@ def primary() -> Node | None:
         return None
     settings = conf.get_settings()
     cluster = settings.cluster
-    holder = _database_file(settings).node_file.holder() if settings.leader_election == "raft" else None
+    holder = _database_file(settings).node_file.holder() if settings.has_lease_process else None
     if holder and (other := next((node for node in cluster.others if name_digest(node.name) == holder), None)):
         return other
     if is_primary():
@@ -71,7 +71,7 @@ def primary() -> Node | None:
 def has_successor(name: str) -> bool:
     """True if a node other than `name` holds the Raft lease, as far as this node knows. Does not read the mount."""
     settings = conf.get_settings()
-    holder = _database_file(settings).node_file.holder() if settings.leader_election == "raft" else None
+    holder = _database_file(settings).node_file.holder() if settings.has_lease_process else None
     return bool(holder) and holder != name_digest(name)
 
 

@@ -41,7 +41,7 @@ def check_settings(app_configs: Sequence[AppConfig] | None, **kwargs: Any) -> li
 def check_voters(app_configs: Sequence[AppConfig] | None, **kwargs: Any) -> list[CheckMessage]:
     """Warn about an even number of Raft nodes (W040)."""
     configured = valid_settings()
-    if configured is None or configured.leader_election != "raft" or len(configured.cluster.nodes) % 2:
+    if configured is None or not configured.has_lease_process or len(configured.cluster.nodes) % 2:
         return []
     count = len(configured.cluster.nodes)
     return [

@@ -76,7 +76,7 @@ def _check_health(check: str, max_lag: float | None) -> HttpResponse:
         status, reason = found, found.error or _problem(check, found, max_lag)
         if node_file.is_stopping():
             reason = "This node is stopping."
-        elif check == "readiness" and settings.leader_election == "raft" and not node_file.is_voting():
+        elif check == "readiness" and settings.has_lease_process and not node_file.is_voting():
             # If another node stopped now, there could be no majority.
             reason = "This node has just started, and does not vote yet."
     content = {"node": status.name, "role": status.role, "primary": status.primary, "lag": status.lag, "reason": reason}

@@ -58,7 +58,7 @@ def _check_ports(settings: LiteFSSettings) -> Iterator[SettingProblem]:
     used: dict[tuple[str, int], str] = {}
     for node in settings.cluster.nodes:
         ports = [("HTTP_PORT", node.http_port)]
-        if settings.leader_election == "raft":
+        if settings.has_relay:
             ports = [("RELAY_PORT", node.relay_port)]
         if node.url is not None and endpoint(node.url)[0] == node.address.lower():
             ports.append(("URL", endpoint(node.url)[1]))
@@ -72,9 +72,9 @@ def _check_ports(settings: LiteFSSettings) -> Iterator[SettingProblem]:
 
 def _check_primary(settings: LiteFSSettings) -> Iterator[SettingProblem]:
     mode, primary = settings.leader_election, settings.cluster.primary
-    if mode == "static" and primary is None:
+    if settings.has_fixed_primary and primary is None:
         yield SettingProblem("E005", 'LITEFS["PRIMARY"]', "is missing.", 'Write the name of one of LITEFS["NODES"].')
-    elif mode != "static" and primary is not None:
+    elif not settings.has_fixed_primary and primary is not None:
         yield SettingProblem(
             "E006",
             'LITEFS["PRIMARY"]',
@@ -102,7 +102,7 @@ def _check_consul(settings: LiteFSSettings) -> Iterator[SettingProblem]:
 
 
 def _check_raft(settings: LiteFSSettings) -> Iterator[SettingProblem]:
-    if settings.leader_election == "raft" and not settings.secrets:
+    if settings.has_relay and not settings.secrets:
         yield SettingProblem(
             "E005",
             'LITEFS["SECRET"]',
@@ -113,7 +113,7 @@ def _check_raft(settings: LiteFSSettings) -> Iterator[SettingProblem]:
 
 def _check_witnesses(settings: LiteFSSettings) -> Iterator[SettingProblem]:
     witness = next((node for node in settings.cluster.nodes if node.is_witness), None)
-    if witness is not None and settings.leader_election != "raft":
+    if witness is not None and not settings.has_lease_process:
         yield SettingProblem(
             "E006",
             f'LITEFS["NODES"]["{witness.name}"]["WITNESS"]',
@@ -128,7 +128,7 @@ def _check_witnesses(settings: LiteFSSettings) -> Iterator[SettingProblem]:
 
 def _check_synchronous_mode(settings: LiteFSSettings) -> Iterator[SettingProblem]:
     mode, setting = settings.synchronous_mode, 'LITEFS["SYNCHRONOUS_MODE"]'
-    if mode and settings.leader_election != "raft":
+    if mode and not settings.supports_standby:
         yield SettingProblem(
             "E006",
             setting,

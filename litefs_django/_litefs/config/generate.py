@@ -68,6 +68,7 @@ class ConfigGenerator:
 
     @property
     def _is_raft(self) -> bool:
+        # Workers of earlier releases import this module late, and their settings lack `has_lease_process`.
         return self.settings.leader_election == "raft"
 
     @property

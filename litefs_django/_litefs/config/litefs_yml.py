@@ -50,7 +50,7 @@ def check_litefs_yml(settings: LiteFSSettings) -> Iterator[SettingProblem]:
 
 def check_static_candidate(settings: LiteFSSettings) -> Iterator[SettingProblem]:
     """Yield a problem if a static lease could have two primaries, or none."""
-    if settings.leader_election == "static" and "candidate" in settings.litefs_yml.get("lease", {}):
+    if settings.has_fixed_primary and "candidate" in settings.litefs_yml.get("lease", {}):
         yield _problem(("lease", "candidate"), "is set by litefs_django.", 'Set LITEFS["PRIMARY"] instead.')
 
 
@@ -58,7 +58,7 @@ def check_http_address(settings: LiteFSSettings) -> Iterator[SettingProblem]:
     """Yield a problem if LiteFS would listen on another port than the one that the other nodes connect to."""
     address = settings.litefs_yml.get("http", {}).get("addr")
     port = settings.cluster.this_node.http_port
-    if address is not None and settings.leader_election == "raft":
+    if address is not None and settings.has_relay:
         yield _problem(("http", "addr"), "is chosen by litefs_run at each start.", "Remove it.")
     elif address is not None and not str(address).endswith(f":{port}"):
         hint = f'Write ":{port}", or set "HTTP_PORT" of this node.'

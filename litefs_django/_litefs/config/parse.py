@@ -6,7 +6,7 @@ import difflib
 import hashlib
 import socket
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import fields
+from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -41,13 +41,9 @@ def parse_settings(raw: object, databases: Mapping[str, object]) -> LiteFSSettin
     consul = _read_section(litefs, "CONSUL", ConsulConfig, '{"URL": "http://10.0.0.9:8500", "KEY": "litefs/mysite"}')
     metrics = _read_section(litefs, "METRICS", MetricsConfig, '{"ADDRESSES": ["10.0.0.9"]}')
     litefs.reject_unknown_keys()
-    if cluster["primary"] is None and found["leader_election"] == "static" and len(nodes) == 1:
-        cluster["primary"] = nodes[0].name
     if found["run_path"] is None:
         digest = hashlib.sha256(str(found["mount_path"]).encode()).hexdigest()[:12]
         found["run_path"] = Path("/run/litefs_django") / digest
-    if found["synchronous_mode"] is None:
-        found["synchronous_mode"] = found["leader_election"] == "raft"
     settings = LiteFSSettings(
         cluster=ClusterConfig(nodes=nodes, **cluster),
         databases=_read_databases(databases, found["mount_path"], problems),
@@ -55,6 +51,10 @@ def parse_settings(raw: object, databases: Mapping[str, object]) -> LiteFSSettin
         metrics=metrics,
         **found,
     )
+    if settings.has_fixed_primary and cluster["primary"] is None and len(nodes) == 1:
+        settings = replace(settings, cluster=replace(settings.cluster, primary=nodes[0].name))
+    if found["synchronous_mode"] is None:
+        settings = replace(settings, synchronous_mode=settings.supports_standby)
     find_conflicts(settings, problems)
     if problems:
         raise SettingsError(problems)

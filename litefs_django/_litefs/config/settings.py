@@ -203,6 +203,26 @@ class LiteFSSettings:
     read_your_writes_timeout: float = setting(seconds(), 1.0, "seconds, like 1, or timedelta(seconds=1)")
 
     @property
+    def has_fixed_primary(self) -> bool:
+        """True if PRIMARY names the primary, False if it is elected."""
+        return self.leader_election == "static"
+
+    @property
+    def has_lease_process(self) -> bool:
+        """True if each node runs a lease process: members vote with Raft, and the node file contains the lease."""
+        return self.leader_election == "raft"
+
+    @property
+    def has_relay(self) -> bool:
+        """True if nodes connect to RELAY_PORT of each other, with certificates from SECRET, and not to HTTP_PORT."""
+        return self.has_lease_process
+
+    @property
+    def supports_standby(self) -> bool:
+        """True if a write can wait until another node has received it (SYNCHRONOUS_MODE)."""
+        return self.has_lease_process
+
+    @property
     def metrics_path(self) -> Path:
         """The directory that litefs_run provides for prometheus_client."""
         return self.run_path / "metrics"

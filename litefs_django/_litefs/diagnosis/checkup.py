@@ -57,7 +57,7 @@ def check_up(settings: LiteFSSettings) -> Iterator[Finding]:
         reports = [_without_foreign_litefs(report, settings, state) for report in answers.result()]
         joining_problem = "" if state.is_running else joining.result()
     supervisors = asked.result()
-    if settings.leader_election != "raft":  # with Raft, litefs_run chooses a free port
+    if not settings.has_relay:  # with Raft, litefs_run chooses a free port
         yield from check_http_port(settings, state)
     yield check_supervisor(settings, state)
     for problem in supervisor_problems(supervisors):

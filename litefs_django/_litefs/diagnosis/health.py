@@ -99,7 +99,7 @@ def _named_primaries(
     settings: LiteFSSettings, reports: Sequence[NodeReport], lease: Lease | None
 ) -> tuple[Collection[str | None], bool]:
     """Return the nodes that others consider the primary, and True if no other node can be."""
-    if settings.leader_election == "static":
+    if settings.has_fixed_primary:
         return [settings.cluster.primary], True
     if lease is not None and lease.leader is not None:
         return [lease.holder], True

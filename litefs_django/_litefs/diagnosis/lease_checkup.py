@@ -18,7 +18,7 @@ _RESTART_HINT = "Restart litefs_run on each node that you change."
 
 def check_lease(settings: LiteFSSettings, supervisors: Supervisors, *, is_supervised: bool) -> Iterator[Finding]:
     """Yield nothing without Raft. `is_supervised` is True if this node's supervisor is running."""
-    if settings.leader_election != "raft":
+    if not settings.has_lease_process:
         return
     this = settings.cluster.this_name
     own = supervisors[this] if is_supervised else {}

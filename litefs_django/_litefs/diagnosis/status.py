@@ -131,10 +131,10 @@ def cluster_status(settings: LiteFSSettings) -> ClusterStatus:
     reports = ask_all_nodes(peers, [node.name for node in cluster.data_nodes])
     supervisors = answers.result()
     own = supervisors[cluster.this_name]
-    lease = read_lease(own) if settings.leader_election == "raft" else None
+    lease = read_lease(own) if settings.has_lease_process else None
     saved = tuple(unreplicated.find(settings.data_path))
     problems = [*cluster_problems(settings, reports, lease), *_unreplicated_problems(settings, saved)]
-    if settings.leader_election == "raft":
+    if settings.has_lease_process:
         problems += [*_lease_problems(lease, own), *member_problems(settings, lease.voters if lease else ())]
         problems += in_sync_problems(settings, supervisors)
     backups = [report for answer in supervisors.values() for report in backup_reports(settings, answer)]
@@ -174,7 +174,7 @@ def ask_supervisors(settings: LiteFSSettings, peers: Peers) -> dict[str, Mapping
         return answer
 
     this = settings.cluster.this_name
-    names = [this, *(node.name for node in settings.cluster.others if peers.identity is not None)]
+    names = [this, *(node.name for node in settings.cluster.others if settings.has_relay)]
     return {this: {"error": "litefs_run did not answer."}} | call_for_each(names, ask_supervisor, _ANSWER_TIMEOUT)
 
 

@@ -37,7 +37,7 @@ class Peers:
 def peers_from_settings(settings: LiteFSSettings) -> Peers:
     """Return the data nodes in LITEFS["NODES"]. Raft requires the extra "raft" (`missing_extra`)."""
     nodes = settings.cluster.data_nodes
-    if settings.leader_election != "raft":
+    if not settings.has_relay:
         return Peers({node.name: node.http_url for node in nodes})
     from litefs_django._litefs.config.generate import ConfigGenerator
     from litefs_django._litefs.peers.certificates import issue
@@ -55,7 +55,7 @@ def missing_packages(extra: str) -> list[str]:
 def missing_extra(settings: LiteFSSettings) -> SettingProblem | None:
     """Return a problem if the packages of an extra are required but not installed."""
     for extra, key, value, is_used in (
-        ("raft", "LEADER_ELECTION", settings.leader_election, settings.leader_election == "raft"),
+        ("raft", "LEADER_ELECTION", settings.leader_election, settings.has_lease_process),
         ("backup", "BACKUP", settings.backup, settings.backup is not None),
     ):
         if is_used and (missing := missing_packages(extra)):

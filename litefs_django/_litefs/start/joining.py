@@ -23,7 +23,7 @@ def check_joining(settings: LiteFSSettings) -> None:
     others = [node.name for node in settings.cluster.others]
     reports = [report for report in ask_all_nodes(peers_from_settings(settings), others, _TIMEOUT) if report.info]
     _check_cluster_id(settings.data_path, reports)
-    if settings.leader_election == "static":
+    if settings.has_fixed_primary:
         _check_primary(settings.cluster.primary, reports)
         if settings.cluster.primary == settings.cluster.this_name:
             _check_positions(settings.data_path, reports)

@@ -74,7 +74,7 @@ def prepare(
     check_joining(settings)
     _check_port(settings)
     litefs_config, lease = ConfigGenerator(settings), None
-    if settings.leader_election == "raft":
+    if settings.has_lease_process:
         litefs_config = ConfigGenerator(settings, loopback.choose_address())
         lease = _prepare_lease(settings, litefs_config.local_url, is_bootstrap=is_bootstrap)
     litefs_config.write(settings.run_path / LITEFS_CONFIG)
@@ -206,7 +206,7 @@ def _prepare_backup(settings: LiteFSSettings, litefs_url: str) -> Command:
         data_path=settings.data_path,
         run_path=settings.run_path,
         litefs_url=litefs_url,
-        is_raft=settings.leader_election == "raft",
+        is_raft=settings.has_lease_process,
     ).write(path)
     return (sys.executable, "-P", "-m", "litefs_django._litefs.backup", str(path))
 

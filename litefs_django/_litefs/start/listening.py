@@ -81,7 +81,7 @@ def wait_for_address(settings: LiteFSSettings, report: Callable[[str], None]) ->
     use.
     """
     node, reported = settings.cluster.this_node, ""
-    host = node.address if settings.leader_election == "raft" else host_and_port(settings)[0]
+    host = node.address if settings.has_relay else host_and_port(settings)[0]
     while reason := _missing_address(host, bind_problem(host, port=0)):
         if reason != reported:
             reported = reason

@@ -119,7 +119,7 @@ class ControlRequests:
     def _refuse_damaged(self, name: str, report: ProgressCallback) -> None:
         """On the primary, let this node check its databases: as the primary, it could replicate their damage."""
         config, is_damaged = self.config, False
-        if config.identity is not None and name in config.others and self.litefs.mount_report.is_primary:
+        if config.has_relay and name in config.others and self.litefs.mount_report.is_primary:
             with suppress(SupervisorError):  # it has an older release, or the switchover finds that it is down
                 is_damaged = ask_node(config.peers, name, "check", report, timeout=2 * _REPORT_INTERVAL)
         if is_damaged:

@@ -85,7 +85,7 @@ class DamagedPrimaryWatch(PrimaryWatch):
         do not pass the role around.
         """
         others = self._config.others
-        if self._config.identity is None and self._has_switched_over:
+        if not self._config.has_relay and self._has_switched_over:
             raise SupervisorError("All nodes may be damaged: this one became the primary again after a switchover.")
         answers = call_for_each(others, partial(reports_damage, self._config), _ANSWER_TIMEOUT)
         names = [name for name in others if answers.get(name) is False]

@@ -33,7 +33,7 @@ class FullDiskWatch(PrimaryWatch):
         again, so that full nodes do not pass the role around.
         """
         others = self._config.others
-        if self._config.identity is None:
+        if not self._config.has_relay:
             if self._has_switched_over:
                 raise SupervisorError("All nodes may be full: this one became the primary again after a switchover.")
             return others

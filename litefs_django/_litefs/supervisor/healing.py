@@ -278,7 +278,7 @@ def _is_whole_primary(config: SupervisorConfig, name: str) -> bool:
 
 def reports_damage(config: SupervisorConfig, name: str) -> bool | None:
     """Return True if another node has a damaged database; None if it does not answer. Always False without Raft."""
-    if config.identity is None:
+    if not config.has_relay:
         return False
     try:
         return bool(ask_node(config.peers, name, "status", timeout=2 * _ANSWER_TIMEOUT).get("damaged"))

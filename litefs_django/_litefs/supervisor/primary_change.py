@@ -80,7 +80,7 @@ class Switchovers:
         if primary is None:
             raise SupervisorError("There is no primary now. litefs_status shows the reason.")
         if primary != this:
-            if self._config.identity is None or is_forwarded:
+            if not self._config.has_relay or is_forwarded:
                 raise SupervisorError(f'{this} is not the primary. Run "manage.py litefs_promote {name}" on {primary}.')
             return ask_primary(self._config.peers, primary, name, report, catch_up)
         if self.is_stopping:

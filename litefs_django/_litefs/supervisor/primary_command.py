@@ -188,7 +188,7 @@ class _RemoteCommands:
             )
 
     def _may_run_on(self, name: str) -> bool:
-        if self._config.identity is not None:  # with Consul, supervisors cannot ask each other
+        if self._config.has_relay:
             with suppress(SupervisorError):
                 return bool(ask_node(self._config.peers, name, "commands", timeout=_ANSWER_TIMEOUT))
         return time.monotonic() < self._deadline

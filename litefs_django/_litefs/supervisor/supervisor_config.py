@@ -75,6 +75,11 @@ class SupervisorConfig:
         return self.primary is None
 
     @property
+    def has_relay(self) -> bool:
+        """True if supervisors can ask each other. With Consul or a fixed primary, they cannot."""
+        return self.identity is not None
+
+    @property
     def litefs_address(self) -> str:
         """Address and port of LiteFS's HTTP API, for the node file (Raft only)."""
         return urlsplit(self.urls[self.name]).netloc if self.lease else "0.0.0.0:0"

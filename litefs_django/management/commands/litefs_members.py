@@ -24,7 +24,7 @@ class Command(BaseCommand):
 
     def handle(self, *, add: str | None, remove: str | None, **options: object) -> None:
         settings = require_settings()
-        if settings.leader_election != "raft":
+        if not settings.has_lease_process:
             raise CommandError(
                 f'LITEFS["LEADER_ELECTION"] is {settings.leader_election!r}. litefs_members needs "raft".'
             )

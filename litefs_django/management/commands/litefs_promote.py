@@ -64,7 +64,7 @@ def _check_loss(settings: LiteFSSettings, name: str, *, interactive: bool) -> No
     from litefs_django._litefs.diagnosis.status import cluster_status
     from litefs_django.management.copying import confirm
 
-    if settings.leader_election != "raft":
+    if not settings.has_lease_process:
         raise CommandError(
             f'LITEFS["LEADER_ELECTION"] is {settings.leader_election!r}. --accept-data-loss is only for "raft", where '
             "nodes without the newest data cannot become the primary."

@@ -123,7 +123,7 @@ class Command(BaseCommand):
             )
         if is_witness and command:
             raise CommandError("--witness runs no command.")
-        if is_bootstrap and settings.leader_election != "raft":
+        if is_bootstrap and not settings.has_lease_process:
             raise CommandError(
                 f'--bootstrap needs LITEFS["LEADER_ELECTION"] = "raft", but it is {settings.leader_election!r}.'
             )

@@ -83,12 +83,12 @@ class DatabaseFile:
 
     def has_valid_lease(self) -> bool:
         """False if this node's lease has expired. Only Raft's lease can be read; without Raft return True."""
-        return self.settings.leader_election != "raft" or self.node_file.has_valid_lease()
+        return not self.settings.has_lease_process or self.node_file.has_valid_lease()
 
     def received_file(self, generation: int | None) -> ReceivedFile:
         """Return what the standby has received, in this generation of the mount. Raise LiteFSUnavailable."""
         run_path = self.settings.run_path
-        if self.settings.leader_election != "raft" or self.node_file.is_of_first_release():
+        if not self.settings.supports_standby or self.node_file.is_of_first_release():
             return ReceivedFile(None)
         try:
             # The supervisor begins a new generation if it replaces the file.
