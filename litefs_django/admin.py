@@ -16,6 +16,7 @@ from django.utils.decorators import method_decorator
 
 from litefs_django import conf, node
 from litefs_django._litefs.errors import SupervisorError
+from litefs_django._litefs.supervisor.primary_change import HOW_TO_CHANGE_FIXED_PRIMARY
 from litefs_django.models import Node
 
 if TYPE_CHECKING:
@@ -122,9 +123,6 @@ def _promotion_problem(name: str) -> str:
         names = ", ".join(sorted(each.name for each in settings.cluster.nodes))
         return f'{name!r} is not one of LITEFS["NODES"]: {names}.'
     if settings.has_fixed_primary:
-        # Only on Linux.
-        from litefs_django._litefs.supervisor.primary_change import HOW_TO_CHANGE_FIXED_PRIMARY
-
         return HOW_TO_CHANGE_FIXED_PRIMARY.format(primary=settings.cluster.primary, name=name)
     if node.primary() is None:
         return "There is no primary now. litefs_status shows the reason."

@@ -15,7 +15,7 @@ from django.db.utils import load_backend
 
 from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.config.values import is_in_memory_name
+from litefs_django._litefs.config.validators import is_in_memory_name
 from litefs_django._litefs.errors import SettingProblem, SettingsError
 from litefs_django._litefs.peers.peers import missing_extra
 

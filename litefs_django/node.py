@@ -22,7 +22,8 @@ from litefs_django._litefs.positions import Position
 from litefs_django._litefs.threads import run_in_thread
 
 if TYPE_CHECKING:
-    from litefs_django._litefs.diagnosis.status import ClusterStatus, NodeStatus
+    from litefs_django._litefs.diagnosis.results import NodeStatus
+    from litefs_django._litefs.diagnosis.status import ClusterStatus
     from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 
 # Seconds between checks. LiteFS needs about 2 ms to replicate a transaction.
@@ -92,7 +93,7 @@ def status() -> NodeStatus | None:
     global _hanging
     if not conf.is_enabled():
         return None
-    from litefs_django._litefs.diagnosis.status import NodeStatus
+    from litefs_django._litefs.diagnosis.results import NodeStatus
 
     settings = conf.get_settings()
     this = settings.cluster.this_node

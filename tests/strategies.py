@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from hypothesis.strategies import DrawFn, SearchStrategy
 
 from litefs_django._litefs.config.settings import LEADER_ELECTION_MODES
-from litefs_django._litefs.config.values import RESERVED_SUFFIXES
+from litefs_django._litefs.config.validators import RESERVED_SUFFIXES
 
 # For tests that draw whole settings, on a busy machine.
 patient = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])

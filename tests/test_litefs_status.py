@@ -14,8 +14,9 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.test import override_settings
 
-from litefs_django._litefs.diagnosis.backups import BackupReport
-from litefs_django._litefs.diagnosis.status import ClusterStatus, Lease, NodeStatus
+from litefs_django._litefs.diagnosis.backup_report import BackupReport
+from litefs_django._litefs.diagnosis.results import Lease, NodeStatus
+from litefs_django._litefs.diagnosis.status import ClusterStatus
 from litefs_django.management.commands.litefs_status import _as_dict, _backup_row, _lease_rows, _standby_row
 from tests.machine import free_ports
 

@@ -23,7 +23,7 @@ from litefs_django._litefs.peers.certificates import issue
 from litefs_django._litefs.raft import in_sync_file, raft_file
 from litefs_django._litefs.replication import unreplicated, unreplicated_saver
 from litefs_django._litefs.start import launch
-from litefs_django._litefs.supervisor import primary_command
+from litefs_django._litefs.supervisor.processes import on_primary
 from tests.machine import SECRET, CleanedUp, free_ports, wait_until
 from tests.released import FIRST, unpack
 
@@ -165,7 +165,7 @@ def test_names_of_shared_files(tmp_path: Path) -> None:
     locks = file_lock.writer_lock_path, file_lock.commit_lock_path, file_lock.migration_lock_path
     assert [lock(tmp_path, "db").name for lock in locks] == ["db.writer_lock", "db.commit_lock", "db.migration_lock"]
     assert unfinished_requests.NAME == "unfinished_requests"
-    assert primary_command._LOCK == "on_primary_lock"
+    assert on_primary._LOCK == "on_primary_lock"
     assert (launch.SUPERVISOR_CONFIG, launch.RAFT_DIRECTORY) == ("node.json", "raft")
     assert (raft_file.NAME, in_sync_file.NAME) == ("raft.json", "in_sync.json")
     saver = unreplicated_saver

@@ -10,8 +10,7 @@ import pytest
 from django.dispatch import Signal
 
 from litefs_django import signals
-from litefs_django._litefs.diagnosis.health import Problem
-from litefs_django._litefs.diagnosis.status import NodeStatus
+from litefs_django._litefs.diagnosis.results import NodeStatus, Problem
 from litefs_django.monitoring import signal_sender
 from litefs_django.monitoring.signal_sender import SentState, send_changes
 

@@ -1,4 +1,4 @@
-"""Format in which the processes of litefs_run send their log to supervisor/output.py."""
+"""Format in which the processes of litefs_run send their log to supervisor/processes/output.py."""
 
 from __future__ import annotations
 

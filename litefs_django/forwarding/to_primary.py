@@ -9,7 +9,7 @@ from django.http.response import HttpResponseBase
 
 from litefs_django import node
 from litefs_django._litefs.config.settings import LiteFSSettings, Node
-from litefs_django._litefs.config.values import redacted
+from litefs_django._litefs.config.validators import redacted
 from litefs_django.forwarding import envelope, error_pages, marks, signing
 from litefs_django.forwarding.error_pages import Abort
 from litefs_django.forwarding.from_node import DISK_FULL_STATUS, VALUE_CHANGED_STATUS

@@ -12,7 +12,7 @@ from django.core.management.base import CommandError, CommandParser
 from django.utils import dateparse, timezone
 
 from litefs_django import conf
-from litefs_django._litefs.config.values import backup_url
+from litefs_django._litefs.config.validators import backup_url
 from litefs_django._litefs.errors import SettingsError
 from litefs_django._litefs.peers.peers import missing_packages
 

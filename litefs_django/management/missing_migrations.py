@@ -10,7 +10,7 @@ from django.db import connections
 from django.db.migrations.executor import MigrationExecutor
 
 from litefs_django import conf
-from litefs_django._litefs.diagnosis.finding import Finding
+from litefs_django._litefs.diagnosis.results import Finding
 from litefs_django._litefs.threads import call_for_each
 
 if TYPE_CHECKING:

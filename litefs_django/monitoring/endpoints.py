@@ -10,7 +10,7 @@ from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.utils.cache import add_never_cache_headers
 
 from litefs_django import conf, node
-from litefs_django._litefs.diagnosis.status import NodeStatus
+from litefs_django._litefs.diagnosis.results import NodeStatus
 from litefs_django._litefs.node_file import NodeFile
 from litefs_django.monitoring.access import access_problem
 

@@ -14,9 +14,9 @@ from prometheus_client.registry import Collector
 from litefs_django import node
 from litefs_django._litefs.config.generate import ConfigGenerator
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.diagnosis.backups import BackupReport, backup_reports
-from litefs_django._litefs.diagnosis.in_sync import find_standby, out_of_sync_times
-from litefs_django._litefs.diagnosis.status import NodeStatus
+from litefs_django._litefs.diagnosis.backup_report import BackupReport, backup_reports
+from litefs_django._litefs.diagnosis.in_sync_report import find_standby, out_of_sync_times
+from litefs_django._litefs.diagnosis.results import NodeStatus
 from litefs_django._litefs.errors import LiteFSError
 from litefs_django._litefs.peers.clocks import clock_offsets
 from litefs_django._litefs.peers.control import ask

@@ -23,8 +23,8 @@ from django.dispatch import Signal
 
 from litefs_django import conf, node
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.diagnosis.health import Problem, node_problems
-from litefs_django._litefs.diagnosis.status import NodeStatus
+from litefs_django._litefs.diagnosis.problems import node_problems
+from litefs_django._litefs.diagnosis.results import NodeStatus, Problem
 from litefs_django._litefs.file_lock import FileLock, signals_path
 from litefs_django.signals import became_primary, became_replica, health_changed, primary_changed
 

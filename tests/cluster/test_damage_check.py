@@ -14,8 +14,8 @@ import pytest
 
 from litefs_django._litefs import page_checksums
 from litefs_django._litefs.backup import snapshot
-from litefs_django._litefs.supervisor import damage_check
-from litefs_django._litefs.supervisor.damage_check import Verdict, check
+from litefs_django._litefs.supervisor.watches import damaged_database
+from litefs_django._litefs.supervisor.watches.damaged_database import Verdict, check
 from tests.cluster.nodes import DATABASE, LiteFSNode, StaticCluster
 from tests.cluster.run.damage import DAMAGE, TABLES, execute, flip
 from tests.machine import wait_until
@@ -37,7 +37,7 @@ while True:
 
 @pytest.fixture(autouse=True)
 def _no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(damage_check, "_PAUSE", 0.0)
+    monkeypatch.setattr(damaged_database, "_PAUSE", 0.0)
 
 
 def files(node: LiteFSNode) -> Path:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from django.test import RequestFactory
 
-from litefs_django._litefs.diagnosis.status import NodeStatus
+from litefs_django._litefs.diagnosis.results import NodeStatus
 from litefs_django._litefs.positions import Position
 from litefs_django.monitoring.endpoints import _problem, find_endpoint
 from tests.configuring import TWO_NODES, Configure

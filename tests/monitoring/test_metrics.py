@@ -13,7 +13,7 @@ import pytest
 from prometheus_client import REGISTRY
 
 from litefs_django._litefs.config.parse import parse_settings
-from litefs_django._litefs.diagnosis.status import NodeStatus
+from litefs_django._litefs.diagnosis.results import NodeStatus
 from litefs_django.monitoring import metrics  # noqa: F401  # importing it registers the metrics
 from litefs_django.monitoring.node_metrics import NodeCollector
 

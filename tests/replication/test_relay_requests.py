@@ -17,7 +17,7 @@ from litefs_django._litefs.peers.identity import API, CONTROL
 from litefs_django._litefs.peers.litefs_api import LiteFSClient, RelayEndpoint
 from litefs_django._litefs.peers.peers import Peers
 from litefs_django._litefs.replication.relay import CONTROL_REQUESTS
-from litefs_django._litefs.supervisor.sync_wait import describe_no_primary
+from litefs_django._litefs.supervisor.processes.first_sync import describe_no_primary
 from tests.machine import SECRET
 from tests.peers.test_litefs_api import INFO
 from tests.relays import Relays, relays

@@ -22,14 +22,13 @@ import pytest
 
 from litefs_django._litefs.mount import LiteFSMount
 from litefs_django._litefs.peers.identity import Identity
-from litefs_django._litefs.supervisor.children import Backoff, ChildProcess, ProcessManager
-from litefs_django._litefs.supervisor.foreground import Foreground
-from litefs_django._litefs.supervisor.observer import MountObserver, MountReport
-from litefs_django._litefs.supervisor.output import Output
-from litefs_django._litefs.supervisor.primary_command import PrimaryCommand, PrimaryCommands
-from litefs_django._litefs.supervisor.primary_history import PrimaryHistory
-from litefs_django._litefs.supervisor.supervisor_config import LeaseProcessSpec, SupervisorConfig
-from litefs_django._litefs.supervisor.sync_wait import format_elapsed
+from litefs_django._litefs.supervisor.processes.application import ApplicationProcess
+from litefs_django._litefs.supervisor.processes.children import Backoff, ChildProcess, ProcessManager
+from litefs_django._litefs.supervisor.processes.first_sync import format_elapsed
+from litefs_django._litefs.supervisor.processes.mount_watch import MountReport, MountWatch, PrimaryHistory
+from litefs_django._litefs.supervisor.processes.on_primary import OnPrimaryCommands, PrimaryCommand
+from litefs_django._litefs.supervisor.processes.output import Output
+from litefs_django._litefs.supervisor.supervisor_config import LeaseCommand, SupervisorConfig
 from tests.machine import wait_until
 
 IGNORE_SIGTERM = (
@@ -48,12 +47,12 @@ def test_supervisor_imports_neither_django_nor_yaml() -> None:
     assert not re.search("'(django|yaml|asyncio|multiprocessing)'", modules)
 
 
-LEASE = LeaseProcessSpec(command=("python", "-m", "lease"), listener=6, path=Path("/run/lease"), ttl=3.0)
+LEASE = LeaseCommand(command=("python", "-m", "lease"), listener=6, path=Path("/run/lease"), ttl=3.0)
 IDENTITY = Identity(name="web1", key_and_certificate="a key and a certificate", authorities="one", tokens="a token")
 
 
 @pytest.mark.parametrize(("identity", "lease"), [(None, None), (IDENTITY, LEASE)])
-def test_config_round_trip(identity: Identity | None, lease: LeaseProcessSpec | None, tmp_path: Path) -> None:
+def test_config_round_trip(identity: Identity | None, lease: LeaseCommand | None, tmp_path: Path) -> None:
     node = SupervisorConfig(
         mount_path=Path("/litefs"),
         data_path=Path("/var/lib/litefs"),
@@ -89,7 +88,7 @@ def test_status_while_no_primary_is_known() -> None:
     """As in every switchover."""
     unused: Any = None
     litefs: Any = SimpleNamespace(mount_report=MountReport(is_up=True))
-    status = Foreground(unused, unused, litefs)._application_status()
+    status = ApplicationProcess(unused, unused, litefs)._application_status()
     assert status == "application running, no primary is known yet"
 
 
@@ -285,8 +284,8 @@ class TestChildren:
     def test_child_does_not_outlive_its_parent(self) -> None:
         code = """
 import os, signal, time
-from litefs_django._litefs.supervisor.children import ProcessManager
-from litefs_django._litefs.supervisor.output import Output
+from litefs_django._litefs.supervisor.processes.children import ProcessManager
+from litefs_django._litefs.supervisor.processes.output import Output
 child = ProcessManager(Output("web1")).start("app", ["sleep", "1000"], parent_death_signal=signal.SIGKILL)
 print(child.pid, flush=True)
 time.sleep(1000)
@@ -376,10 +375,10 @@ def test_role_from_before_a_switchover_starts_no_commands(
 
     monkeypatch.setattr(LiteFSMount, "lag", lag)
     monkeypatch.setattr(LiteFSMount, "is_primary", lambda mount, database: True)
-    observer = MountObserver(tmp_path, ["db"], lambda: None)
+    observer = MountWatch(tmp_path, ["db"], lambda: None)
     litefs: Any = SimpleNamespace(mount_report=None)
     config: Any = SimpleNamespace(on_primary=[("sleep", "60")], command_timeout=1, run_path=tmp_path, is_elected=False)
-    commands = PrimaryCommands(config, children, litefs)
+    commands = OnPrimaryCommands(config, children, litefs)
 
     def are_started() -> bool:
         litefs.mount_report = observer.report

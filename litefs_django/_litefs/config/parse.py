@@ -10,7 +10,7 @@ from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
-from litefs_django._litefs.config import values
+from litefs_django._litefs.config import validators
 from litefs_django._litefs.config.conflicts import find_conflicts
 from litefs_django._litefs.config.settings import (
     REQUIRED,
@@ -65,10 +65,10 @@ def _read_nodes(litefs: _Section, this_name: str) -> tuple[Node, ...]:
     ports = litefs.read(Node, only=_PORTS)
     only_this = {this_name: {"ADDRESS": "127.0.0.1"}}
     nodes: list[Node] = []
-    for name, raw in litefs.take("NODES", values.mapping, only_this, '{"web1": {"ADDRESS": "10.0.0.1"}}').items():
+    for name, raw in litefs.take("NODES", validators.mapping, only_this, '{"web1": {"ADDRESS": "10.0.0.1"}}').items():
         section = _Section(f'LITEFS["NODES"]["{name}"]', raw, litefs.problems)
         example = "1 to 63 letters, digits, '.', '_' or '-' that begin and end with a letter or digit"
-        section.convert(section.path, name, values.node_name, None, example)
+        section.convert(section.path, name, validators.node_name, None, example)
         nodes.append(Node(name=name, **section.read(Node, ports)))
         section.reject_unknown_keys()
     return tuple(nodes)
@@ -76,7 +76,7 @@ def _read_nodes(litefs: _Section, this_name: str) -> tuple[Node, ...]:
 
 def _read_section(litefs: _Section, key: str, declared: type[T], example: str) -> T | None:
     """Return the dictionary under `key` as an object of the dataclass `declared`, or None if there is none."""
-    raw = litefs.take(key, values.mapping, None, example)
+    raw = litefs.take(key, validators.mapping, None, example)
     if raw is None:
         return None
     section = _Section(f'LITEFS["{key}"]', raw, litefs.problems)
@@ -95,12 +95,12 @@ def _read_databases(
         hint = f"Write a file name like 'db.sqlite3', or a path directly on LITEFS[\"MOUNT_PATH\"] {str(mount_path)!r}."
         if not isinstance(raw, (str, Path)):
             reason = "is not a str or pathlib.Path"
-        elif values.is_in_memory_name(name):
-            reason = values.database_name_problem(name)
+        elif validators.is_in_memory_name(name):
+            reason = validators.database_name_problem(name)
             hint += " Django's test runner uses in-memory databases whatever NAME is."
         else:
             name = Path(name).name if Path(name).parent == mount_path else name
-            reason = values.database_name_problem(name)
+            reason = validators.database_name_problem(name)
             if not reason and (first := aliases.setdefault(name, alias)) != alias:
                 reason = f'is also the file of DATABASES["{first}"]'
                 hint = (
@@ -119,7 +119,7 @@ class _Section:
         self.path = path
         self.problems = problems
         self._keys: list[str] = []
-        self._raw: Mapping[Any, Any] = self.convert(path, raw, values.mapping, {}, "a dict")
+        self._raw: Mapping[Any, Any] = self.convert(path, raw, validators.mapping, {}, "a dict")
 
     def read(
         self, declared: type, defaults: Mapping[str, Any] | None = None, only: Collection[str] = ()
@@ -151,9 +151,9 @@ class _Section:
             code = "E003" if isinstance(error, TypeError) else "E004"
             # Collections may contain secrets, and URLs passwords.
             is_shown = value is None or (
-                read is not values.secrets and not isinstance(value, (Mapping, list, tuple, set))
+                read is not validators.secrets and not isinstance(value, (Mapping, list, tuple, set))
             )
-            shown = repr(values.redacted(value) if isinstance(value, str) else value) if is_shown else "The value"
+            shown = repr(validators.redacted(value) if isinstance(value, str) else value) if is_shown else "The value"
             hint = f"Write {example}."
             if value is None:
                 hint += " os.environ.get() returns None for a variable that is not set."

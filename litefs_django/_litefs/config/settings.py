@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any, Literal, TypeVar, get_args
 from urllib.parse import urlsplit
 
-from litefs_django._litefs.config import values
-from litefs_django._litefs.config.values import Network, seconds
+from litefs_django._litefs.config import validators
+from litefs_django._litefs.config.validators import Network, seconds
 
 T = TypeVar("T")
 
@@ -28,7 +28,7 @@ SECRET_EXAMPLE = "the output of: python -c 'import secrets; print(secrets.token_
 
 
 @dataclass(frozen=True, slots=True)
-class Declaration:
+class SettingKey:
     """A key of LITEFS. `example` continues "Write ..." in the hint for an invalid or missing value."""
 
     key: str
@@ -38,7 +38,7 @@ class Declaration:
 
 def setting(read: Callable[[object], T], default: T, example: str, *, key: str = "", repr: bool = True) -> T:
     """Declare a dataclass field that users set as `key`: by default the field's name in capitals."""
-    metadata = {"declaration": Declaration(key, read, example)}
+    metadata = {"declaration": SettingKey(key, read, example)}
     return field(default=default, repr=repr, metadata=metadata)
 
 
@@ -48,17 +48,17 @@ class Node:
 
     name: str
     address: str = setting(
-        values.host, REQUIRED, "the host name or IP address that the other nodes connect to, like '10.0.0.1'"
+        validators.host, REQUIRED, "the host name or IP address that the other nodes connect to, like '10.0.0.1'"
     )
     url: str | None = setting(
-        values.base_url, None, "the base URL of the application server, like 'http://10.0.0.1:8000'"
+        validators.base_url, None, "the base URL of the application server, like 'http://10.0.0.1:8000'"
     )
     public_url: str | None = setting(
-        values.base_url, None, "the base URL that visitors use, like 'https://web1.example.com'"
+        validators.base_url, None, "the base URL that visitors use, like 'https://web1.example.com'"
     )
-    http_port: int = setting(values.port, 20202, "a port, like 20202")
-    relay_port: int = setting(values.port, 20204, "a port, like 20204")
-    is_witness: bool = setting(values.flag, False, "True or False", key="WITNESS")
+    http_port: int = setting(validators.port, 20202, "a port, like 20202")
+    relay_port: int = setting(validators.port, 20204, "a port, like 20204")
+    is_witness: bool = setting(validators.flag, False, "True or False", key="WITNESS")
 
     @property
     def http_url(self) -> str:
@@ -85,8 +85,8 @@ class ClusterConfig:
     """All nodes, the name of this one and, with static leader election, of the primary."""
 
     nodes: tuple[Node, ...]
-    this_name: str = setting(values.text, REQUIRED, "this machine's name in NODES, like 'web1'", key="NODE")
-    primary: str | None = setting(values.text, None, "the name of the node that writes, like 'web1'")
+    this_name: str = setting(validators.text, REQUIRED, "this machine's name in NODES, like 'web1'", key="NODE")
+    primary: str | None = setting(validators.text, None, "the name of the node that writes, like 'web1'")
 
     @property
     def this_node(self) -> Node:
@@ -121,8 +121,8 @@ class ConsulConfig:
     """The lease in Consul."""
 
     # With a path in its URL LiteFS registers itself in Consul's catalogue, and exits if that fails.
-    url: str = setting(values.base_url, REQUIRED, "the URL of the Consul server, like 'http://10.0.0.9:8500'")
-    key: str = setting(values.consul_key, REQUIRED, "a name for this cluster's lease, like 'litefs/mysite'")
+    url: str = setting(validators.base_url, REQUIRED, "the URL of the Consul server, like 'http://10.0.0.9:8500'")
+    key: str = setting(validators.consul_key, REQUIRED, "a name for this cluster's lease, like 'litefs/mysite'")
     # The limits are Consul's.
     ttl: float = setting(seconds(least=10, most=86400), 10.0, "seconds, like 10, or timedelta(seconds=10)")
 
@@ -135,10 +135,10 @@ class MetricsConfig:
     """
 
     addresses: tuple[Network, ...] | None = setting(
-        values.networks, None, "a list of IP addresses or networks, like ['10.0.0.9', '10.1.0.0/16']"
+        validators.networks, None, "a list of IP addresses or networks, like ['10.0.0.9', '10.1.0.0/16']"
     )
     tokens: tuple[str, ...] = setting(
-        values.secrets,
+        validators.secrets,
         (),
         "the output of: python -c 'import secrets; print(secrets.token_urlsafe(32))'",
         key="TOKEN",
@@ -158,19 +158,19 @@ class LiteFSSettings:
     databases: tuple[DatabaseConfig, ...] = ()
     consul: ConsulConfig | None = None
     metrics: MetricsConfig | None = None
-    enabled: bool = setting(values.flag, True, "True or False")
-    mount_path: Path = setting(values.directory, Path("/litefs"), "an absolute path, like '/litefs'")
-    data_path: Path = setting(values.directory, Path("/var/lib/litefs"), "an absolute path, like '/var/lib/litefs'")
-    run_path: Path = setting(values.directory, REQUIRED, "an absolute path, like '/run/litefs_django/mysite'")
+    enabled: bool = setting(validators.flag, True, "True or False")
+    mount_path: Path = setting(validators.directory, Path("/litefs"), "an absolute path, like '/litefs'")
+    data_path: Path = setting(validators.directory, Path("/var/lib/litefs"), "an absolute path, like '/var/lib/litefs'")
+    run_path: Path = setting(validators.directory, REQUIRED, "an absolute path, like '/run/litefs_django/mysite'")
     leader_election: LeaderElectionMode = setting(
-        values.one_of(*LEADER_ELECTION_MODES), "static", "'static', 'raft' or 'consul'"
+        validators.one_of(*LEADER_ELECTION_MODES), "static", "'static', 'raft' or 'consul'"
     )
     # A shorter lease leaves a primary no time to stop writing before another node may take over.
     lease_ttl: float = setting(seconds(least=1.3), 3.0, "seconds, like 3, or timedelta(seconds=3)")
-    synchronous_mode: SynchronousMode = setting(values.synchronous_mode, REQUIRED, "True, False or 'strict'")
+    synchronous_mode: SynchronousMode = setting(validators.synchronous_mode, REQUIRED, "True, False or 'strict'")
     # LiteFS also limits the time for a snapshot to this.
     retention: float = setting(seconds(least=1), 600.0, "seconds, like 600, or timedelta(minutes=10)")
-    backup: str | None = setting(values.backup_url, None, "a URL, like 's3://my-bucket/mysite'")
+    backup: str | None = setting(validators.backup_url, None, "a URL, like 's3://my-bucket/mysite'")
     backup_keep: float = setting(
         seconds(least=86400), 30 * 86400.0, "seconds, like 2592000, or timedelta(days=30), which is at least a day"
     )
@@ -179,27 +179,27 @@ class LiteFSSettings:
     drain_time: float = setting(seconds(), 0.0, "seconds, like 5, or timedelta(seconds=5)")
     max_lag: float = setting(seconds(least=0.001), 10.0, "seconds, like 10, or timedelta(seconds=10)")
     max_replication_wait: float = setting(
-        values.seconds_or_unlimited, 30.0, "seconds, like 30, or timedelta(seconds=30), or None for no limit"
+        validators.seconds_or_unlimited, 30.0, "seconds, like 30, or timedelta(seconds=30), or None for no limit"
     )
-    allow_other: bool = setting(values.flag, False, "True or False")
+    allow_other: bool = setting(validators.flag, False, "True or False")
     litefs_yml: Mapping[str, Any] = setting(
-        values.mapping, REQUIRED, 'a dict of LiteFS\'s own keys, like {"log": {"format": "json"}}'
+        validators.mapping, REQUIRED, 'a dict of LiteFS\'s own keys, like {"log": {"format": "json"}}'
     )
-    binary: str | None = setting(values.text, None, "the path of a program as a str, like '/usr/local/bin/litefs'")
+    binary: str | None = setting(validators.text, None, "the path of a program as a str, like '/usr/local/bin/litefs'")
     secrets: tuple[str, ...] = setting(
-        values.secrets,
+        validators.secrets,
         (),
         SECRET_EXAMPLE,
         key="SECRET",
         repr=False,
     )
     forwarding: ForwardingMode = setting(
-        values.one_of(*get_args(ForwardingMode)), "forward", "'forward', 'redirect' or 'replay'"
+        validators.one_of(*get_args(ForwardingMode)), "forward", "'forward', 'redirect' or 'replay'"
     )
     forwarding_timeout: float = setting(seconds(least=0.001), 20.0, "seconds, like 20, or timedelta(seconds=20)")
-    max_waiting_requests: int = setting(values.count, 4, "a number below that of the server's threads, like 4")
-    max_upload_size: int = setting(values.count, 1 << 30, "a number of bytes, like 1073741824")
-    writes: tuple[str, ...] = setting(values.path_patterns, (), "a list of paths, like ['/login/callback/*']")
+    max_waiting_requests: int = setting(validators.count, 4, "a number below that of the server's threads, like 4")
+    max_upload_size: int = setting(validators.count, 1 << 30, "a number of bytes, like 1073741824")
+    writes: tuple[str, ...] = setting(validators.path_patterns, (), "a list of paths, like ['/login/callback/*']")
     read_your_writes_timeout: float = setting(seconds(), 1.0, "seconds, like 1, or timedelta(seconds=1)")
 
     @property

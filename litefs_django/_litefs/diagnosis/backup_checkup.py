@@ -11,8 +11,8 @@ from litefs_django._litefs.backup.database_backup import read_owner
 from litefs_django._litefs.backup.store import SNAPSHOTS, BackupError, BackupStore, StoredFile, database_url
 from litefs_django._litefs.config.directories import directory_problem
 from litefs_django._litefs.config.settings import DatabaseConfig
-from litefs_django._litefs.config.values import redacted
-from litefs_django._litefs.diagnosis.finding import Finding
+from litefs_django._litefs.config.validators import redacted
+from litefs_django._litefs.diagnosis.results import Finding
 from litefs_django._litefs.diagnosis.storage_errors import explain
 from litefs_django._litefs.threads import run_in_thread
 

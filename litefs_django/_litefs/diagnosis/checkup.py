@@ -15,9 +15,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from litefs_django._litefs.config.settings import LiteFSSettings, endpoint
-from litefs_django._litefs.config.values import redacted
-from litefs_django._litefs.diagnosis.finding import Finding, Level
-from litefs_django._litefs.diagnosis.health import replication_problems
+from litefs_django._litefs.config.validators import redacted
 from litefs_django._litefs.diagnosis.lease_checkup import check_lease
 from litefs_django._litefs.diagnosis.local_checkup import (
     LocalState,
@@ -28,7 +26,9 @@ from litefs_django._litefs.diagnosis.local_checkup import (
     check_supervisor,
     mount_state,
 )
-from litefs_django._litefs.diagnosis.status import Lease, ask_supervisors, read_lease, supervisor_problems
+from litefs_django._litefs.diagnosis.problems import replication_problems
+from litefs_django._litefs.diagnosis.results import Finding, Lease, Level
+from litefs_django._litefs.diagnosis.status import ask_supervisors, read_lease, supervisor_problems
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.node_file import NodeFile
 from litefs_django._litefs.peers.clocks import clock_offsets

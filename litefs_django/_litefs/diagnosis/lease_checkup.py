@@ -7,9 +7,9 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.diagnosis.finding import Finding
-from litefs_django._litefs.diagnosis.health import member_problems
-from litefs_django._litefs.diagnosis.in_sync import Supervisors, in_sync_problems
+from litefs_django._litefs.diagnosis.in_sync_report import Supervisors, in_sync_problems
+from litefs_django._litefs.diagnosis.problems import member_problems
+from litefs_django._litefs.diagnosis.results import Finding
 from litefs_django._litefs.replication import unreplicated
 from litefs_django._litefs.start.listening import bind_problem
 

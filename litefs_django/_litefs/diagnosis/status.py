@@ -3,83 +3,29 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any, Literal
+from typing import Any
 
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.diagnosis.backups import BackupReport, backup_problems, backup_reports
-from litefs_django._litefs.diagnosis.health import Problem, cluster_problems, member_problems
-from litefs_django._litefs.diagnosis.in_sync import alone_since, find_standby, in_sync_problems, out_of_sync_times
+from litefs_django._litefs.diagnosis.backup_report import BackupReport, backup_problems, backup_reports
+from litefs_django._litefs.diagnosis.in_sync_report import (
+    alone_since,
+    find_standby,
+    in_sync_problems,
+    out_of_sync_times,
+)
+from litefs_django._litefs.diagnosis.problems import cluster_problems, member_problems
+from litefs_django._litefs.diagnosis.results import Lease, NodeStatus, Problem
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.peers.control import ask, ask_node
 from litefs_django._litefs.peers.peers import NodeReport, Peers, ask_all_nodes, peers_from_settings
-from litefs_django._litefs.positions import Position
 from litefs_django._litefs.replication import unreplicated
 from litefs_django._litefs.replication.unreplicated import UnreplicatedTransactions
 from litefs_django._litefs.threads import call_for_each, run_in_thread
 
-Role = Literal["primary", "replica", "witness"]
-
 # Seconds for the answer of a supervisor, which itself waits 1 s each for LiteFS and the lease process.
 _ANSWER_TIMEOUT = 2.5
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NodeStatus:
-    """State of one node. Unknown values are None.
-
-    - `error`: the reason if the node does not answer, otherwise ""
-    - `primary`: the node that a replica follows
-    - `lag`: seconds since the primary's last message; None if there never was one
-    - `positions`: the last transaction of each database, by file name
-    - `free_space`: bytes left for DATA_PATH
-    - `uptime`: seconds since litefs_run started
-    - `restarts`: how often LiteFS was restarted since then
-    - `version`: of litefs_django
-    - `written_at`: when the node received its last transaction
-    - `is_in_sync`: True if the node follows the primary closely, or is the primary; None if unknown or without Raft
-    - `out_of_sync_since`: time since which it has not been in sync; None if it is
-
-    `cluster_status()` returns `free_space` to `written_at` for all nodes with Raft, otherwise only for this node.
-    """
-
-    name: str
-    role: Role | None = None
-    error: str = ""
-    primary: str | None = None
-    is_candidate: bool | None = None
-    cluster_id: str | None = None
-    lag: float | None = None
-    positions: Mapping[str, Position] = field(default_factory=dict)
-    free_space: int | None = None
-    uptime: float | None = None
-    restarts: int | None = None
-    version: str | None = None
-    written_at: datetime | None = None
-    is_in_sync: bool | None = None
-    out_of_sync_since: datetime | None = None
-
-    @property
-    def is_primary(self) -> bool:
-        return self.role == "primary"
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Lease:
-    """The Raft lease as this node sees it. Its holder is the primary, or is becoming the primary.
-
-    `expires_in` is in seconds, negative if the lease has expired. `voters` maps the name of each voting node to True if
-    this node is connected to it. `vote_status` is `votes` as a sentence, with the reason.
-    """
-
-    holder: str | None
-    expires_in: float | None
-    term: int
-    leader: str | None
-    voters: Mapping[str, bool]
-    votes: bool
-    vote_status: str
 
 
 @dataclass(frozen=True, slots=True, order=True)

@@ -13,7 +13,7 @@ from typing import NoReturn
 
 from litefs_django._litefs import loopback, unfinished_requests, unix_socket
 from litefs_django._litefs.backup.process_config import BackupConfig
-from litefs_django._litefs.config.changes import as_text
+from litefs_django._litefs.config.changed_settings import as_text
 from litefs_django._litefs.config.directories import real_mount_path
 from litefs_django._litefs.config.generate import LEASE_KEY, ConfigGenerator
 from litefs_django._litefs.config.settings import LiteFSSettings, Node
@@ -34,7 +34,7 @@ from litefs_django._litefs.start.listening import (
     wait_for_address,
 )
 from litefs_django._litefs.start.temporary_files import provide_temporary_directory
-from litefs_django._litefs.supervisor.supervisor_config import Command, LeaseProcessSpec, SupervisorConfig
+from litefs_django._litefs.supervisor.supervisor_config import Command, LeaseCommand, SupervisorConfig
 from litefs_django._litefs.synchronous import received_file
 
 LITEFS_CONFIG = "litefs.yml"
@@ -163,7 +163,7 @@ def _write(config: SupervisorConfig) -> Path:
     return path
 
 
-def _prepare_lease(settings: LiteFSSettings, litefs_url: str | None, *, is_bootstrap: bool) -> LeaseProcessSpec:
+def _prepare_lease(settings: LiteFSSettings, litefs_url: str | None, *, is_bootstrap: bool) -> LeaseCommand:
     """Write the lease process's configuration and open its socket. Call this after DATA_PATH is locked."""
     cluster, this, peers = settings.cluster, settings.cluster.this_node, peers_from_settings(settings)
     assert peers.identity is not None
@@ -189,7 +189,7 @@ def _prepare_lease(settings: LiteFSSettings, litefs_url: str | None, *, is_boots
     ).write(settings.run_path / LEASE_CONFIG)
     program = (sys.executable, "-P", "-m", "litefs_django._litefs.election")
     command = (*program, str(settings.run_path / LEASE_CONFIG), str(settings.synchronous_mode))
-    return LeaseProcessSpec(command=command, listener=listener.detach(), path=path, ttl=settings.lease_ttl)
+    return LeaseCommand(command=command, listener=listener.detach(), path=path, ttl=settings.lease_ttl)
 
 
 def _prepare_backup(settings: LiteFSSettings, litefs_url: str) -> Command:

@@ -6,13 +6,13 @@ import logging
 import sys
 from pathlib import Path
 
-from litefs_django._litefs.supervisor.output import Output
+from litefs_django._litefs.supervisor.processes.output import Output
 from litefs_django._litefs.supervisor.supervisor import Supervisor
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
-from litefs_django._litefs.supervisor.witness import Witness
+from litefs_django._litefs.supervisor.witness import WitnessSupervisor
 
 if __name__ == "__main__":
     config = SupervisorConfig.read(Path(sys.argv[1]))
     output = Output(config.name)
     logging.basicConfig(level=logging.INFO, handlers=[output.log_handler])
-    sys.exit((Supervisor(config, output) if config.litefs else Witness(config, output)).run())
+    sys.exit((Supervisor(config, output) if config.litefs else WitnessSupervisor(config, output)).run())

@@ -20,15 +20,15 @@ from litefs_django._litefs.ltx import last_write_time
 from litefs_django._litefs.node_file import NodeFileWriter
 from litefs_django._litefs.peers.control import CATCH_UP_TIMEOUT, Handler, ProgressCallback, ask_node
 from litefs_django._litefs.positions import Position
-from litefs_django._litefs.supervisor.foreground import Foreground
-from litefs_django._litefs.supervisor.lease_process import LeaseProcess
-from litefs_django._litefs.supervisor.litefs_process import LiteFSProcess
-from litefs_django._litefs.supervisor.node_health import NodeHealth
-from litefs_django._litefs.supervisor.output import Output
-from litefs_django._litefs.supervisor.primary_change import Switchovers
-from litefs_django._litefs.supervisor.primary_command import PrimaryCommands
-from litefs_django._litefs.supervisor.primary_history import PrimaryHistory
+from litefs_django._litefs.supervisor.primary_change.coordinator import SwitchoverCoordinator
+from litefs_django._litefs.supervisor.processes.application import ApplicationProcess
+from litefs_django._litefs.supervisor.processes.lease_process import LeaseProcess
+from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
+from litefs_django._litefs.supervisor.processes.mount_watch import PrimaryHistory
+from litefs_django._litefs.supervisor.processes.on_primary import OnPrimaryCommands
+from litefs_django._litefs.supervisor.processes.output import Output
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django._litefs.supervisor.watches.node_health import NodeHealth
 from litefs_django._litefs.synchronous.received_file import State
 from litefs_django._litefs.threads import run_in_thread
 
@@ -46,11 +46,11 @@ class ControlRequests:
     litefs: LiteFSProcess
     lease: LeaseProcess | None
     node_file: NodeFileWriter
-    foreground: Foreground
-    switchovers: Switchovers
+    app: ApplicationProcess
+    switchovers: SwitchoverCoordinator
     output: Output
     primary_history: PrimaryHistory
-    primary_commands: PrimaryCommands
+    primary_commands: OnPrimaryCommands
     health: NodeHealth
     start_time: float = field(default_factory=time.monotonic)
 
@@ -68,7 +68,7 @@ class ControlRequests:
         return handlers
 
     def _status(self, request: Mapping[str, Any], report: ProgressCallback) -> dict[str, Any]:
-        config, mount, application = self.config, self.litefs.mount_report, self.foreground.application
+        config, mount, application = self.config, self.litefs.mount_report, self.app.application
         has_no_disk = bool(self.health.disk.problem)  # reading it could hang
         positions: Mapping[str, Position] = {}
         with suppress(LiteFSApiError):
@@ -89,7 +89,7 @@ class ControlRequests:
             "orphans_lock": str(self.primary_commands.orphans_lock or ""),
             "free_space": None if has_no_disk else free_space(config.data_path),
             "problems": self.health.problems(),
-            "damaged": self.litefs.healer.is_damaged,
+            "damaged": self.litefs.repair.is_damaged,
             "stopping": self.switchovers.is_stopping,
             "uptime": time.monotonic() - self.start_time,
             "restarts": self.litefs.restarts,
@@ -132,7 +132,7 @@ class ControlRequests:
         checking = run_in_thread(self.health.check_databases)
         while not wait([checking], _REPORT_INTERVAL).done and not self.health.disk.problem:
             report(f"waiting for {self.config.name} to check its databases")
-        return self.litefs.healer.is_damaged
+        return self.litefs.repair.is_damaged
 
     def _stop(self, request: Mapping[str, Any], report: ProgressCallback) -> str:
         os.kill(os.getpid(), signal.SIGTERM)

@@ -17,30 +17,30 @@ from litefs_django._litefs.errors import LiteFSError, SupervisorError
 from litefs_django._litefs.node_file import HEARTBEAT, NodeFileWriter
 from litefs_django._litefs.peers.control import ControlServer
 from litefs_django._litefs.replication.incoming import IncomingTransactions
-from litefs_django._litefs.supervisor.application_watch import ApplicationWatch
-from litefs_django._litefs.supervisor.backup_process import BackupProcess
-from litefs_django._litefs.supervisor.children import ChildProcess, ProcessManager
-from litefs_django._litefs.supervisor.clean_stop import LITEFS_TIME, CleanStop
 from litefs_django._litefs.supervisor.commit_locks import CommitLocks
-from litefs_django._litefs.supervisor.consul_lease import ConsulLease
 from litefs_django._litefs.supervisor.control_requests import ControlRequests
-from litefs_django._litefs.supervisor.damage_watch import DamagedPrimaryWatch
-from litefs_django._litefs.supervisor.fence import Fence
-from litefs_django._litefs.supervisor.foreground import Foreground
-from litefs_django._litefs.supervisor.full_disk import FullDiskWatch
-from litefs_django._litefs.supervisor.hang_watch import HangWatch
-from litefs_django._litefs.supervisor.lease_process import NAME as LEASE_PROCESS
-from litefs_django._litefs.supervisor.lease_process import LeaseProcess
-from litefs_django._litefs.supervisor.litefs_process import LiteFSProcess
-from litefs_django._litefs.supervisor.node_health import NodeHealth
 from litefs_django._litefs.supervisor.os_signals import FORWARDED, STOP, SignalQueue
-from litefs_django._litefs.supervisor.output import Output
-from litefs_django._litefs.supervisor.primary_change import Switchovers
-from litefs_django._litefs.supervisor.primary_command import PrimaryCommands
-from litefs_django._litefs.supervisor.primary_history import PrimaryHistory
+from litefs_django._litefs.supervisor.primary_change.clean_stop import LITEFS_TIME, CleanStop
+from litefs_django._litefs.supervisor.primary_change.coordinator import SwitchoverCoordinator
+from litefs_django._litefs.supervisor.processes.application import ApplicationProcess
+from litefs_django._litefs.supervisor.processes.backup_process import BackupProcess
+from litefs_django._litefs.supervisor.processes.children import ChildProcess, ProcessManager
+from litefs_django._litefs.supervisor.processes.first_sync import wait_until_synced
+from litefs_django._litefs.supervisor.processes.lease_process import NAME as LEASE_PROCESS
+from litefs_django._litefs.supervisor.processes.lease_process import LeaseProcess
+from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
+from litefs_django._litefs.supervisor.processes.mount_watch import PrimaryHistory
+from litefs_django._litefs.supervisor.processes.on_primary import OnPrimaryCommands
+from litefs_django._litefs.supervisor.processes.output import Output
 from litefs_django._litefs.supervisor.run_files import RunFiles
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
-from litefs_django._litefs.supervisor.sync_wait import wait_until_synced
+from litefs_django._litefs.supervisor.watches.consul_lease import ConsulLease
+from litefs_django._litefs.supervisor.watches.damaged_database import DamagedPrimaryWatch
+from litefs_django._litefs.supervisor.watches.fence import Fence
+from litefs_django._litefs.supervisor.watches.full_disk import FullDiskWatch
+from litefs_django._litefs.supervisor.watches.hanging_application import ApplicationWatch
+from litefs_django._litefs.supervisor.watches.litefs_deadlock import DeadlockWatch
+from litefs_django._litefs.supervisor.watches.node_health import NodeHealth
 from litefs_django._litefs.synchronous.received_file import NAME as RECEIVED_FILE
 from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter
 
@@ -65,7 +65,7 @@ class Supervisor:
         commit_locks = CommitLocks(config.run_path, config.databases)
         self._lease = LeaseProcess(config.lease, children, self._node_file, wake) if config.lease else None
         self._litefs = LiteFSProcess(config, children, self._node_file, commit_locks, wake, self._lease)
-        HangWatch(config.urls[config.name], self._litefs.blocked_since, self._litefs.kill).start()
+        DeadlockWatch(config.urls[config.name], self._litefs.blocked_since, self._litefs.kill).start()
         if config.lease is None and config.others:
             IncomingTransactions(self._node_file.set_waiting_since, config.urls[config.name], self._primary_url)
         lease = config.lease or config.consul
@@ -73,9 +73,9 @@ class Supervisor:
         if config.consul:
             ConsulLease(config.consul, config.name, self._node_file, lambda: self._litefs.mount_report)
         self._backup = BackupProcess(config.backup, children) if config.backup else None
-        self._foreground = Foreground(config, children, self._litefs)
-        self._primary_commands = PrimaryCommands(config, children, self._litefs)
-        self._switchovers = Switchovers(config, commit_locks, self._primary_commands, self._lease)
+        self._app = ApplicationProcess(config, children, self._litefs)
+        self._primary_commands = OnPrimaryCommands(config, children, self._litefs)
+        self._switchovers = SwitchoverCoordinator(config, commit_locks, self._primary_commands, self._lease)
         self._clean_stop = CleanStop(config, self._switchovers, self._litefs, commit_locks, wake)
         self._primary_history = PrimaryHistory(config.name)
         self._received = ReceivedFileWriter(config.run_path) if config.lease else None
@@ -87,7 +87,7 @@ class Supervisor:
             litefs=self._litefs,
             lease=self._lease,
             node_file=self._node_file,
-            foreground=self._foreground,
+            app=self._app,
             switchovers=self._switchovers,
             output=self._output,
             primary_history=self._primary_history,
@@ -101,11 +101,11 @@ class Supervisor:
         self._shortage = ""  # the error that `_tick` has logged last
         self._keep_litefs_running = self._keep_lease_running = True
         self._application_watch = ApplicationWatch(
-            config, self._switchovers, self._is_primary, lambda: self._foreground.application
+            config, self._switchovers, self._is_primary, lambda: self._app.application
         )
         if config.is_elected and config.others:
             FullDiskWatch(config, self._switchovers, self._is_primary).start()
-            DamagedPrimaryWatch(config, self._switchovers, self._is_primary, self._litefs.healer).start()
+            DamagedPrimaryWatch(config, self._switchovers, self._is_primary, self._litefs.repair).start()
             if config.name in config.applications:
                 self._application_watch.start()
 
@@ -181,9 +181,9 @@ class Supervisor:
             if not is_synced:
                 logger.warning("serving reads from old data, without migrations: no node with the newest data is up")
             elif self._config.migrate:
-                yield from self._foreground.migrate()
+                yield from self._app.migrate()
             self._run_primary_commands = True
-            code = yield from self._foreground.run_application()
+            code = yield from self._app.run_application()
         except _StopRequested:
             pass
         except LiteFSError as error:
@@ -193,15 +193,15 @@ class Supervisor:
             logger.exception("internal error, shutting down")
             code = 1
         yield from self._stop()
-        return self._foreground.exit_code if code is None else code
+        return self._app.exit_code if code is None else code
 
     def _stop(self) -> Generator[str, None, None]:
         """Stop the node within STOP_TIMEOUT. ../DESIGN.md explains the steps."""
         deadline = time.monotonic() + self._config.stop_timeout
         yield from self._drain()
         yield from self._clean_stop.step_down((deadline - time.monotonic()) / 2)
-        if self._foreground.child is not None:
-            yield from self._stop_processes(self._foreground.child, deadline=deadline - LITEFS_TIME)
+        if self._app.child is not None:
+            yield from self._stop_processes(self._app.child, deadline=deadline - LITEFS_TIME)
         self._keep_litefs_running = False
         yield from self._clean_stop.stop_litefs(deadline)
         if self._fence is not None:
@@ -220,7 +220,7 @@ class Supervisor:
         self._run_primary_commands = False
         commands = self._primary_commands.children
         yield from self._stop_processes(*commands, deadline=start + self._config.command_timeout)
-        while self._foreground.is_serving and time.monotonic() < start + self._config.drain_time:
+        while self._app.is_serving and time.monotonic() < start + self._config.drain_time:
             yield f'waiting for load balancers to use other nodes (LITEFS["DRAIN_TIME"]: {self._config.drain_time:g} s)'
 
     def _stop_processes(self, *children: ChildProcess, deadline: float) -> Generator[str, None, None]:
@@ -243,8 +243,8 @@ class Supervisor:
         for number in self._signals.wait(HEARTBEAT):
             if number in STOP and not self._switchovers.is_stopping:
                 interruption = _StopRequested()
-            elif number in FORWARDED and self._foreground.application is not None:
-                self._forward(number, self._foreground.application)
+            elif number in FORWARDED and self._app.application is not None:
+                self._forward(number, self._app.application)
         self._node_file.beat()
         exited = self._children.reap()
         if self._fence is not None and any(child.name == LEASE_PROCESS for child in exited):

@@ -19,7 +19,7 @@ Command = tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LeaseProcessSpec:
+class LeaseCommand:
     """This node's lease process.
 
     `command` inherits `listener`, the Unix socket at `path`. `ttl` is LEASE_TTL.
@@ -37,8 +37,8 @@ class SupervisorConfig:
 
     `primary` is None if the primary is elected; `urls` and `identity` are those of Peers; `applications` are the base
     URLs of the application servers by node, where they are known; `lease` is set with Raft, `consul` with Consul;
-    `directory_locks` are open descriptors; `settings` is for litefs_check (config/changes.py). Witnesses run neither
-    LiteFS nor commands.
+    `directory_locks` are open descriptors; `settings` is for litefs_check (config/changed_settings.py). Witnesses run
+    neither LiteFS nor commands.
     """
 
     name: str
@@ -48,7 +48,7 @@ class SupervisorConfig:
     run_path: Path
     urls: Mapping[str, str]
     identity: Identity | None
-    lease: LeaseProcessSpec | None
+    lease: LeaseCommand | None
     directory_locks: tuple[int, ...]
     settings: Mapping[str, str]
     consul: ConsulConfig | None = None
@@ -109,7 +109,7 @@ class SupervisorConfig:
         raw["identity"] = raw["identity"] and Identity(**raw["identity"])
         if lease := raw["lease"]:
             lease |= {"command": tuple(lease["command"]), "path": Path(lease["path"])}
-            raw["lease"] = LeaseProcessSpec(**lease)
+            raw["lease"] = LeaseCommand(**lease)
         raw["consul"] = raw["consul"] and ConsulConfig(**raw["consul"])
         return cls(**raw)
 

@@ -11,18 +11,18 @@ from typing import Any
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.node_file import HEARTBEAT, NodeFileWriter
 from litefs_django._litefs.peers.control import ControlServer, ProgressCallback, ask_primary
-from litefs_django._litefs.supervisor.children import ProcessManager
-from litefs_django._litefs.supervisor.disk_watch import DiskWatch
-from litefs_django._litefs.supervisor.lease_process import LeaseProcess
 from litefs_django._litefs.supervisor.os_signals import STOP, SignalQueue
-from litefs_django._litefs.supervisor.output import Output
+from litefs_django._litefs.supervisor.processes.children import ProcessManager
+from litefs_django._litefs.supervisor.processes.lease_process import LeaseProcess
+from litefs_django._litefs.supervisor.processes.output import Output
 from litefs_django._litefs.supervisor.run_files import RunFiles
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django._litefs.supervisor.watches.failing_disk import FailingDiskWatch
 
 logger = logging.getLogger(__name__)
 
 
-class Witness:
+class WitnessSupervisor:
     """Runs a witness. Use it in the main thread only."""
 
     def __init__(self, config: SupervisorConfig, output: Output) -> None:
@@ -35,7 +35,7 @@ class Witness:
         self._children = ProcessManager(self._output)
         self._node_file = NodeFileWriter(config.run_path)
         self._lease = LeaseProcess(config.lease, self._children, self._node_file, self._signals.wake)
-        self._disk = DiskWatch(config.data_path)
+        self._disk = FailingDiskWatch(config.data_path)
         self._disk.start()
         self._control = ControlServer(
             config.run_path,

@@ -11,8 +11,9 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.diagnosis.backups import BackupReport, formatted_duration
-from litefs_django._litefs.diagnosis.status import ClusterStatus, Lease, NodeStatus, cluster_status
+from litefs_django._litefs.diagnosis.backup_report import BackupReport, formatted_duration
+from litefs_django._litefs.diagnosis.results import Lease, NodeStatus
+from litefs_django._litefs.diagnosis.status import ClusterStatus, cluster_status
 from litefs_django._litefs.replication import unreplicated
 from litefs_django.management.disabled import require_settings
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from litefs_django._litefs.config.parse import parse_settings
-from litefs_django._litefs.diagnosis import backups
+from litefs_django._litefs.diagnosis import backup_report
 from litefs_django._litefs.diagnosis.status import ClusterStatus, cluster_status
 from tests.cluster.run.nodes import DATABASE, SupervisedNode, primary_of, raft_nodes, static_nodes
 from tests.machine import wait_until
@@ -68,7 +68,7 @@ def test_outage(nodes: list[SupervisedNode], tmp_path: Path, monkeypatch: pytest
     (tmp_path / "backup").touch()
     with closing(sqlite3.connect(primary.mount / DATABASE)) as connection:
         connection.execute("CREATE TABLE not_stored (id)")
-    monkeypatch.setattr(backups, "_PATIENCE", 3.0)
+    monkeypatch.setattr(backup_report, "_PATIENCE", 3.0)
 
     def is_reported() -> bool:
         return any("The backup of" in problem.message for problem in status(primary).problems)

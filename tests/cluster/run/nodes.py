@@ -29,7 +29,7 @@ from tests.machine import SECRET, free_ports, mount_points, unmount, wait_until
 ROOT = Path(__file__).parents[3]
 MANAGE = Path(__file__).with_name("manage.py")
 DATABASE = "db.sqlite3"
-# The format of litefs_run's log (supervisor/output.py). The rest of a line is its source and its text.
+# The format of litefs_run's log (supervisor/processes/output.py). The rest of a line is its source and its text.
 LOGGED = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3}[+-]\d\d:\d\d [A-Z]+ \S+ (?=[\w-]+ \| )")
 STATIC = {"LEADER_ELECTION": "static", "PRIMARY": "node1", "LITEFS_YML": {"lease": {"reconnect-delay": "100ms"}}}
 

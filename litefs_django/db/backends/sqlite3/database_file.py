@@ -12,7 +12,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from litefs_django._litefs.config.directories import is_disk_full
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.config.values import database_name_problem
+from litefs_django._litefs.config.validators import database_name_problem
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.ltx import find_last_txid
 from litefs_django._litefs.mount import WRITABLE, LiteFSMount

@@ -91,7 +91,7 @@ class LockingConnection(CancelableConnection):
             return self._run_on_primary(kind, partial(self._run_watched, statement))
 
     def _run_watched(self, statement: Callable[[], T]) -> T:
-        """Let the supervisor see if the statement hangs (_litefs/supervisor/write_watch.py)."""
+        """Let the supervisor see if the statement hangs (_litefs/supervisor/watches/failing_writes.py)."""
         if not self.locks.has_writer_lock:
             return statement()
         self.writes_file.begin_statement()

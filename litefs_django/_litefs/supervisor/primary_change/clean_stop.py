@@ -1,0 +1,127 @@
+"""Steps of a clean stop that preserve acknowledged transactions. Each gives up after a timeout."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Generator, Mapping, Sequence
+from concurrent.futures import Future, as_completed
+from contextlib import suppress
+from functools import partial
+from typing import TypeVar
+
+from litefs_django._litefs.errors import LiteFSApiError, LiteFSError
+from litefs_django._litefs.mount import LiteFSMount
+from litefs_django._litefs.node_file import HEARTBEAT
+from litefs_django._litefs.peers.peers import Peers
+from litefs_django._litefs.positions import Position
+from litefs_django._litefs.supervisor.commit_locks import CommitLocks
+from litefs_django._litefs.supervisor.primary_change.coordinator import SwitchoverCoordinator
+from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
+from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django._litefs.threads import run_in_thread
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+LITEFS_TIME = 2.0  # seconds of STOP_TIMEOUT for `stop_litefs`
+
+_LEAVE_TIME = 1.0  # seconds for LiteFS to hand over its lease
+# Seconds for requests that other nodes have forwarded to this node before it lost the primary role.
+_LAST_REQUESTS = 0.5
+_COMMIT_LOCKS_TIMEOUT = 0.5
+_MIN_REPLICATION_TIMEOUT = 1.0
+_ANSWER_TIMEOUT = 1.0
+_EXIT_TIME = 0.5  # seconds of LITEFS_TIME for LiteFS to exit
+
+
+class CleanStop:
+    """Generators that yield the status. The work runs in threads; `wake` is called when it is done."""
+
+    def __init__(
+        self,
+        config: SupervisorConfig,
+        switchovers: SwitchoverCoordinator,
+        litefs: LiteFSProcess,
+        commit_locks: CommitLocks,
+        wake: Callable[[], None],
+    ) -> None:
+        self._config = config
+        self._switchovers = switchovers
+        self._litefs = litefs
+        self._commit_locks = commit_locks
+        self._wake = wake
+
+    def step_down(self, timeout: float) -> Generator[str, None, None]:
+        """Make another node the primary while the application still serves."""
+        if self._config.is_elected and self._config.others and self._litefs.mount_report.is_primary:
+            step_down = partial(self._switchovers.step_down, timeout - _LEAVE_TIME)
+            yield from self._wait_for(step_down, timeout, "handing the lease to another node")
+            last_request = time.monotonic() + _LAST_REQUESTS
+            while time.monotonic() < last_request:
+                yield "finishing forwarded requests"
+
+    def stop_litefs(self, deadline: float) -> Generator[str, None, None]:
+        """Stop LiteFS without losing a commit. A large transaction may need all the time until `deadline`."""
+        if self._litefs.mount_report.is_up:
+            yield from self._block_commits()
+        if self._litefs.mount_report.is_primary and self._config.others:
+            yield from self._replicate(max(_MIN_REPLICATION_TIMEOUT, deadline - _EXIT_TIME - time.monotonic()))
+        yield from self._litefs.stop()
+
+    def _block_commits(self) -> Generator[str, None, None]:
+        """Take all commit locks: processes outside of litefs_run may be writing, for instance a shell."""
+
+        def take() -> None:
+            if missing := self._commit_locks.take(_COMMIT_LOCKS_TIMEOUT, permanently=True):
+                logger.warning("timed out waiting for a commit: %s", ", ".join(missing))
+
+        yield from self._wait_for(take, _COMMIT_LOCKS_TIMEOUT + HEARTBEAT, "waiting for commits in flight")
+
+    def _replicate(self, timeout: float) -> Generator[str, None, None]:
+        """Wait until another node has all transactions. Others are lost when a new primary is elected."""
+
+        def replicate() -> None:
+            mount = LiteFSMount(self._config.mount_path)
+            found = {name: mount.position(name) for name in self._config.databases}
+            positions = {name: position for name, position in found.items() if position is not None and position.txid}
+            if not _wait_until_replicated(positions, self._config.peers, self._config.others, timeout):
+                logger.warning("no other node confirmed that it has all transactions of this node")
+
+        yield from self._wait_for(replicate, timeout + HEARTBEAT, "waiting for replication")
+
+    def _wait_for(self, work: Callable[[], T], timeout: float, status: str) -> Generator[str, None, T | None]:
+        """Return the result; None after `timeout` seconds or an error, which is logged."""
+
+        def log_error(future: Future[T]) -> None:
+            if error := future.exception():
+                logger.warning(str(error) if isinstance(error, LiteFSError | OSError) else repr(error))
+            self._wake()
+
+        future = run_in_thread(work)
+        future.add_done_callback(log_error)
+        deadline = time.monotonic() + timeout
+        while not future.done() and time.monotonic() < deadline:
+            yield status
+        return future.result() if future.done() and not future.exception() else None
+
+
+def _wait_until_replicated(
+    positions: Mapping[str, Position], peers: Peers, names: Sequence[str], timeout: float
+) -> bool:
+    """Return True once one of the nodes has these positions, by database; False if none answers."""
+    deadline = time.monotonic() + timeout
+
+    def has_all(name: str) -> bool:
+        with suppress(LiteFSApiError):
+            while (left := deadline - time.monotonic()) > 0:
+                if positions.items() <= peers.client(name, min(left, _ANSWER_TIMEOUT)).positions().items():
+                    return True
+                time.sleep(0.01)
+        return False
+
+    futures = [run_in_thread(partial(has_all, name)) for name in names]
+    with suppress(TimeoutError):
+        return any(future.result() for future in as_completed(futures, timeout))
+    return False

@@ -1,0 +1,1 @@
+"""Start, restart and stop the processes of a node."""

@@ -1,0 +1,107 @@
+"""The migrations, then the application. litefs_run exits when one of them fails or the application exits."""
+
+from __future__ import annotations
+
+import logging
+import signal
+import time
+from collections.abc import Callable, Generator
+
+from litefs_django._litefs.errors import SupervisorError
+from litefs_django._litefs.supervisor.processes.children import Backoff, ChildProcess, ProcessManager
+from litefs_django._litefs.supervisor.processes.first_sync import format_elapsed
+from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
+from litefs_django._litefs.supervisor.supervisor_config import Command, SupervisorConfig
+
+logger = logging.getLogger(__name__)
+
+_APPLICATION = "app"
+
+
+class ApplicationProcess:
+    """Runs one command at a time; `child` is its process, also after the exit."""
+
+    def __init__(self, config: SupervisorConfig, children: ProcessManager, litefs: LiteFSProcess) -> None:
+        self._config = config
+        self._children = children
+        self._litefs = litefs
+        self.child: ChildProcess | None = None
+
+    @property
+    def application(self) -> ChildProcess | None:
+        """The application's process, also after its exit; None before its start."""
+        return self.child if self.child is not None and self.child.name == _APPLICATION else None
+
+    @property
+    def is_serving(self) -> bool:
+        """True while the application runs."""
+        return self.application is not None and self.application.is_running
+
+    @property
+    def exit_code(self) -> int:
+        """Exit code of litefs_run after SIGTERM: the application's, or 0 if SIGTERM killed it."""
+        code = self.application.returncode if self.application is not None else None
+        return 0 if code in (None, -signal.SIGTERM) else _shell_exit_code(code)
+
+    def migrate(self) -> Generator[str, None, None]:
+        """Run litefs_migrate: it migrates on the primary and waits for the migrations on replicas."""
+        start = time.monotonic()
+
+        def status() -> str:
+            if self._litefs.mount_report.is_primary:
+                return "running migrations"
+            missing = "the primary's migrations" if self._litefs.mount_report.is_up else "LiteFS, to migrate"
+            return f"waiting for {missing} {format_elapsed(time.monotonic() - start)}"
+
+        child = yield from self._run("migrate", self._config.migrate, status)
+        while not child.is_gone:
+            child.stop()
+            yield "stopping processes started by the migrations"
+        if child.returncode:
+            raise SupervisorError('The migrations failed. See the lines "migrate | ..." above.')
+
+    def run_application(self) -> Generator[str, None, int]:
+        """Run the application and return its exit code."""
+        child = yield from self._run(_APPLICATION, self._config.application, self._application_status)
+        assert child.returncode is not None
+        return _shell_exit_code(child.returncode)
+
+    def _application_status(self) -> str:
+        report = self._litefs.mount_report
+        if not report.is_up:
+            return "application running, LiteFS is down"
+        if report.is_primary:
+            return "application running, this node is the primary"
+        if report.primary is None:
+            return "application running, no primary is known yet"
+        return f"application running, this node is a replica of {report.primary}"
+
+    def _run(self, name: str, argv: Command, status: Callable[[], str]) -> Generator[str, None, ChildProcess]:
+        """Run a command until it exits. Restart it after SIGBUS.
+
+        SQLite maps the -shm file into memory, so an exit of LiteFS can kill processes that use the database.
+        """
+        label = "application" if name == _APPLICATION else "litefs_migrate"
+        backoff = Backoff()
+        while True:
+            try:
+                child = self.child = self._children.start(
+                    name, argv, parent_death_signal=signal.SIGTERM, is_logged=name != _APPLICATION
+                )
+            except OSError as error:
+                raise SupervisorError(f"Cannot start {argv[0]!r}: {error}.") from error
+            while child.is_running:
+                yield status()
+            logger.info("%s exited: %s", label, child.exit_reason)
+            if child.returncode != -signal.SIGBUS:
+                return child
+            backoff.record_exit(child.start_time)
+            while not (child.is_gone and backoff.may_start and self._litefs.mount_report.is_up):
+                if not child.is_gone:
+                    child.stop()
+                yield f"restarting {label} once LiteFS is up"
+
+
+def _shell_exit_code(code: int) -> int:
+    """Return 128 + N for a process killed by signal N."""
+    return code if code >= 0 else 128 - code

@@ -1,0 +1,285 @@
+"""Replaces a damaged database by a copy of the primary's. ../DESIGN.md explains the steps."""
+
+from __future__ import annotations
+
+import logging
+import math
+import re
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+from litefs_django._litefs.errors import LiteFSApiError, SupervisorError
+from litefs_django._litefs.peers.control import ask_node
+from litefs_django._litefs.supervisor.processes.damaged_directory import DamagedDirectory, find_invalid_header
+from litefs_django._litefs.supervisor.processes.mount_watch import MountReport
+from litefs_django._litefs.supervisor.supervisor_config import Command, SupervisorConfig
+from litefs_django._litefs.threads import Loop, call_for_each
+
+logger = logging.getLogger(__name__)
+
+# Seconds.
+_INTERVAL, _BUSY_INTERVAL = 1.0, 0.25  # between two steps: normally, and while there is damage
+_ANSWER_TIMEOUT = 1.0
+_RETRY = 60.0  # until a LiteFS that has refused a database is started again: the error may have been temporary
+_PATIENCE = 3.0  # until the log says that healing has to wait
+_PERIOD, _MAX_ATTEMPTS = 3600.0, 10  # restarts of LiteFS and new copies within that time
+
+# LiteFS's log (store.go, openDatabases; db.go, Open and WriteSnapshotTo). A panic does not name the database.
+_OPENING = re.compile(rb'(?:wal-sync: [^"]*|open database\(\\?)"([^"\\/]+)\\?"')
+_REFUSED = b"open databases: open database("
+_PANIC, _IN_OPEN = b"panic: ", b"litefs.(*DB).Open("  # Go calls a lack of memory or threads a "fatal error"
+_NO_DAMAGE = re.compile(
+    rb"no space left|quota exceeded|file too large|permission denied|not permitted|read-only file system|"
+    rb"too many open files|cannot allocate memory"
+)
+_SNAPSHOT_FAILED = b"snapshot checksum mismatch"
+
+_RESTORE = "Restore the database. 'A database is damaged' in the documentation has the steps."
+_CHANGE_PRIMARY = (
+    'Set LITEFS["PRIMARY"] to a replica that is not behind: "manage.py litefs_promote NODE" lists the steps. This node '
+    "then copies the database from there."
+)
+
+Problem = tuple[str, str]  # a message and the fix
+
+
+class DatabaseRepair:
+    """Decides when and how LiteFS starts. Its own thread does everything that can block.
+
+    `report` returns the state of the mount of the running LiteFS. `restart` kills LiteFS, and `wake` wakes the main
+    loop. `starts` counts the starts of LiteFS.
+    """
+
+    def __init__(
+        self,
+        config: SupervisorConfig,
+        report: Callable[[], MountReport],
+        restart: Callable[[], None],
+        wake: Callable[[], None],
+    ) -> None:
+        self.starts = 0
+        self.is_copying = False  # True if the last LiteFS was started only to copy databases
+        self.snapshot_failed_at = -math.inf
+        self._config = config
+        self._report = report
+        self._restart = restart
+        self._wake = wake
+        self._is_start_wanted = False  # while this is True and `_command` is None, LiteFS does not run
+        self._command: Command | None = None
+        self._restarted = 0  # the value of `starts` at the last call of `restart`
+        self._is_second_opinion_due = False
+        self._opening = ""  # the database that LiteFS has named last
+        self._has_panicked = False
+        self._refused = ""  # the database with which LiteFS does not start
+        self._refused_at = 0.0
+        self._found: dict[str, int] = {}  # damaged databases, each with the value of `starts` at its check
+        self._attempts: deque[float] = deque([-math.inf] * _MAX_ATTEMPTS, _MAX_ATTEMPTS)
+        self._obstacle: Problem | None = None
+        self._obstacle_since = 0.0
+        self._logged: Problem | None = None
+        self._loop = Loop("healing", self._step, _INTERVAL)
+
+    def start(self) -> None:
+        self._loop.start()
+
+    # For the main loop.
+
+    def prepare_start(self) -> bool:
+        """Return True once LiteFS may start. Call this only while it does not run, and until `take_command`."""
+        if not self._is_start_wanted:
+            self._is_start_wanted = True
+            self._loop.wake()
+        return self._command is not None
+
+    @property
+    def has_refused(self) -> bool:
+        """True if LiteFS does not start because of a damaged database."""
+        return bool(self._refused)
+
+    def take_command(self) -> Command:
+        """Return the command that starts LiteFS."""
+        self._is_start_wanted, self._opening, self._has_panicked = False, "", False
+        command, self._command = self._command, None
+        assert command is not None
+        self.starts += 1
+        return command
+
+    # For other threads.
+
+    def on_line(self, line: bytes) -> None:
+        """Process a line of LiteFS's log."""
+        if found := _OPENING.search(line):
+            self._opening = found[1].decode(errors="surrogateescape")
+        self._has_panicked |= line.startswith(_PANIC)
+        if (
+            (_REFUSED in line or (self._has_panicked and _IN_OPEN in line))
+            and self._opening
+            and not _NO_DAMAGE.search(line)
+        ):
+            self._refuse(self._opening, "LiteFS cannot open it")
+        elif _SNAPSHOT_FAILED in line:
+            self.snapshot_failed_at = time.monotonic()
+
+    def record_check(self, name: str, starts: int, *, is_damaged: bool) -> None:
+        """Record the result of a check, which began when `starts` had this value."""
+        if not is_damaged:
+            self._found.pop(name, None)
+        elif starts == self.starts and self._found.get(name) != starts:
+            logger.error("%s is damaged: its files do not match LiteFS's checksum", name)
+            self._found[name] = starts
+            self._loop.wake()
+
+    @property
+    def is_damaged(self) -> bool:
+        """True while this node does not have an undamaged copy of each database."""
+        return bool(self._damaged()) or self.is_copying
+
+    def problems(self) -> list[Problem]:
+        """Return what litefs_status shows. The fix is a part of the message, as in the log."""
+        obstacle = " ".join(self._obstacle or ())
+        if names := " and ".join(self._damaged()):
+            return [(f"Its copy of {names} is damaged. {obstacle or 'The node is replacing it.'}", "")]
+        if self.is_copying:
+            state = obstacle or "The node is copying the database from the primary."
+            return [(f"It has put a damaged database aside. {state}", "")]
+        return []
+
+    def _damaged(self) -> list[str]:
+        found = {name for name, starts in self._found.copy().items() if starts == self.starts}
+        return sorted((found | {self._refused}) - {""})
+
+    def _refuse(self, name: str, reason: str) -> None:
+        if name != self._refused:
+            logger.error("%s is damaged: %s", name, reason)
+        self._refused, self._refused_at = name, time.monotonic()
+
+    # The thread.
+
+    @property
+    def _copies(self) -> DamagedDirectory:
+        return DamagedDirectory(self._config.data_path)
+
+    def _step(self) -> None:
+        starts, obstacle = self.starts, None
+        if self._command is not None:
+            return
+        if self._is_start_wanted:
+            obstacle = self._prepare_start()
+        elif (report := self._report()).is_up and starts != self._restarted:
+            if self._is_second_opinion_due:
+                logger.info("LiteFS has repaired the database when it started")
+            self._refused, self._is_second_opinion_due = "", False
+            if self.is_copying:
+                obstacle = self._finish_copy(report, starts)
+            elif names := self._damaged():
+                obstacle = self._restart_replica(names[0], report, starts)
+        elif self.is_damaged:
+            obstacle = self._obstacle
+        self._set_obstacle(obstacle)
+        self._loop.interval = _BUSY_INTERVAL if self.is_damaged and self._logged is None else _INTERVAL
+
+    def _prepare_start(self) -> Problem | None:
+        """Put damaged databases aside, and let LiteFS start. Return why that has to wait."""
+        obstacle = None
+        while name := (invalid := find_invalid_header(self._config.data_path / "dbs")) or self._refused:
+            if invalid:
+                self._refuse(name, "its header is invalid")
+            if obstacle := self._find_obstacle(name):
+                if invalid or time.monotonic() < self._refused_at + _RETRY:
+                    return obstacle
+                break
+            self._attempts.append(time.monotonic())
+            self._copies.put_aside(name)
+            logger.warning("moved the damaged %s to %s, copying it from the primary", name, self._copies.directory)
+            self._refused, self._is_second_opinion_due = "", False
+            self.is_copying = True
+        self.is_copying = self._copies.marker.exists()
+        self._command = self._config.litefs_as_replica if self.is_copying else self._config.litefs
+        self._wake()
+        return obstacle
+
+    def _restart_replica(self, name: str, report: MountReport, starts: int) -> Problem | None:
+        """Restart LiteFS so that it checks the database, but only if the database could then be replaced."""
+        if report.is_primary:
+            return self._as_only_primary() or (
+                "No other node has taken over the primary role.",
+                f"Start a node that has an undamaged copy. If there is none: {_RESTORE}",
+            )
+        if obstacle := self._find_obstacle(name):
+            return obstacle
+        if starts == self.starts and not self._report().is_primary:
+            logger.warning("restarting LiteFS to replace the damaged %s", name)
+            self._attempts.append(time.monotonic())
+            self._restarted, self._is_second_opinion_due = starts, True
+            self._restart()
+        return None
+
+    def _finish_copy(self, report: MountReport, starts: int) -> Problem | None:
+        """Restart LiteFS as a node that can become the primary, once it has received all databases."""
+        if not report.is_synced:
+            return self._find_obstacle(None)
+        self._copies.finish()
+        logger.info("copied the databases from the primary; you can delete %s", self._copies.directory)
+        self._restarted = starts
+        self._restart()
+        return None
+
+    def _find_obstacle(self, name: str | None) -> Problem | None:
+        """Return why this database cannot be replaced now. Without a name, only look for a primary."""
+        config = self._config
+        if obstacle := self._as_only_primary():
+            return obstacle
+        if not any(call_for_each(config.others, partial(_is_whole_primary, config), 3 * _ANSWER_TIMEOUT).values()):
+            return (
+                "There is no primary with an undamaged copy.",
+                f"Start the other nodes, and run litefs_status there. If none can be the primary: {_RESTORE}",
+            )
+        if name is not None and (missing := self._copies.missing_space(name)):
+            return "There is no space for a new copy.", f"Free {math.ceil(missing / 1e6):,} MB in {config.data_path}."
+        if name is not None and time.monotonic() < self._attempts[0] + _PERIOD:
+            return (
+                "The database was damaged too often within an hour.",
+                "Check the disk and the memory, and which programs write to DATA_PATH. Then restart litefs_run.",
+            )
+        return None
+
+    def _as_only_primary(self) -> Problem | None:
+        """Return the obstacle if no other node can ever be the primary."""
+        if not self._config.others:
+            return "No other node has a copy.", _RESTORE
+        return (
+            ("This node is the fixed primary.", _CHANGE_PRIMARY) if self._config.primary == self._config.name else None
+        )
+
+    def _set_obstacle(self, obstacle: Problem | None) -> None:
+        if obstacle != self._obstacle:
+            self._obstacle, self._obstacle_since = obstacle, time.monotonic()
+        if obstacle is None:
+            self._logged = None
+        elif obstacle != self._logged and time.monotonic() > self._obstacle_since + _PATIENCE:
+            self._logged = obstacle
+            logger.error("cannot replace the damaged database: %s %s", *obstacle)
+
+
+def _is_whole_primary(config: SupervisorConfig, name: str) -> bool:
+    try:
+        info = config.peers.client(name, _ANSWER_TIMEOUT).info()
+    except LiteFSApiError:
+        return False
+    own = ""
+    with suppress(FileNotFoundError):
+        own = (config.data_path / "clusterid").read_text("utf-8", "replace").strip()
+    return info.is_primary and own in ("", info.cluster_id) and reports_damage(config, name) is False
+
+
+def reports_damage(config: SupervisorConfig, name: str) -> bool | None:
+    """Return True if another node has a damaged database; None if it does not answer. Always False without Raft."""
+    if not config.has_relay:
+        return False
+    try:
+        return bool(ask_node(config.peers, name, "status", timeout=2 * _ANSWER_TIMEOUT).get("damaged"))
+    except SupervisorError:
+        return None

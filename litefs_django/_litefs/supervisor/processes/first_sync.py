@@ -1,0 +1,129 @@
+"""Wait for the first synchronisation, and log the reason: LiteFS only logs that it cannot connect."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Generator, Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from litefs_django._litefs.errors import LiteFSApiError
+from litefs_django._litefs.peers.peers import Peers
+from litefs_django._litefs.supervisor.processes.lease_process import LeaseProcess
+from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
+from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django._litefs.threads import Loop
+
+_INTERVAL = 1.0  # seconds between two requests, and their timeout
+_NO_PRIMARY = "a primary"
+# Seconds for the nodes with newer data to start. After that, this node serves reads from its own.
+_PATIENCE = 10.0
+
+
+def wait_until_synced(
+    config: SupervisorConfig, litefs: LiteFSProcess, lease: LeaseProcess | None
+) -> Generator[str, None, bool]:
+    """Yield the status until LiteFS is mounted and in sync. Return False if only nodes with old data are up."""
+    start, shown, copied = time.monotonic(), "", ""
+    progress = _SyncProgress(config, lambda: litefs.mount_report.primary, lease)
+    try:
+        while not (report := litefs.mount_report).is_synced:
+            missing = progress.missing if report.is_up else f"LiteFS to mount {config.mount_path}"
+            if litefs.repair.is_damaged:
+                missing = "an undamaged copy of the databases"
+            elapsed = format_elapsed(time.monotonic() - start)
+            if elapsed != shown:  # each new status is a line of the log
+                shown, copied = elapsed, progress.copied
+            yield f"waiting for {missing}{copied} {elapsed}"
+            if report.is_up and progress.old_data_since and time.monotonic() > progress.old_data_since + _PATIENCE:
+                return False
+        return True
+    finally:
+        progress.stop()
+
+
+class _SyncProgress:
+    """Asks the other nodes, in a thread, what this replica is waiting for.
+
+    `missing` is the latest result. `copied` is how much LiteFS has copied of the databases, like ", 34 MB received".
+    """
+
+    def __init__(
+        self, config: SupervisorConfig, followed_node: Callable[[], str | None], lease: LeaseProcess | None
+    ) -> None:
+        self.missing = _NO_PRIMARY
+        self.copied = ""
+        self.old_data_since: float | None = None
+        self._config = config
+        self._followed_node = followed_node
+        self._lease = lease
+        self._initial_size: int | None = None
+        self._loop = Loop("sync-progress", self._ask, _INTERVAL).start()
+        self._loop.wake()
+
+    def stop(self) -> None:
+        self._loop.stop()
+
+    def _ask(self) -> None:
+        databases = self._config.data_path / "dbs"
+        size = total_size(databases, "*/database")
+        if self._initial_size is None:
+            self._initial_size = size
+        # LiteFS receives a database as a temporary LTX file, which is compressed, and then writes it.
+        if (received := total_size(databases, "*/ltx/*.tmp")) >= 1e6:
+            self.copied = f", {received / 1e6:,.0f} MB received"
+        elif (written := size - self._initial_size) >= 1e6:
+            self.copied = f", {written / 1e6:,.0f} MB written"
+        primary = self._config.primary or self._followed_node()
+        if primary:
+            self.old_data_since = None
+            self.missing = describe_primary(self._config, primary)
+        else:
+            status = self._lease.status() if self._lease is not None else {}
+            self.missing = describe_no_primary(self._config.peers, self._config.others, status.get("refused", {}))
+            self.old_data_since = (self.old_data_since or time.monotonic()) if status.get("has_old_data") else None
+
+
+def describe_no_primary(peers: Peers, others: Iterable[str], refused: Mapping[str, str]) -> str:
+    """Return "a primary", with the settings that differ and the errors of the nodes that do not answer.
+
+    `refused` contains the reason for each node that the lease process refuses.
+    """
+    errors = [problem.rstrip(".") for problem in refused.values()]
+    for name in others:
+        if name in refused:
+            continue
+        try:
+            peers.client(name, _INTERVAL).info()
+        except LiteFSApiError as error:
+            errors.append(f"{name}: {str(error).rstrip('.')}")
+    return f"{_NO_PRIMARY} ({'; '.join(errors)})" if errors else _NO_PRIMARY
+
+
+def describe_primary(config: SupervisorConfig, primary: str) -> str:
+    """Return the name of the primary, and why this node cannot sync with it."""
+    name = f"{primary}, the {'primary' if config.is_elected else 'PRIMARY'}"
+    try:
+        info = config.peers.client(primary, _INTERVAL).info()
+    except KeyError:
+        return f'{name}: not in LITEFS["NODES"]'
+    except LiteFSApiError as error:
+        return f"{name}: {str(error).rstrip('.')}"
+    if info.is_primary:
+        return f"the first synchronisation with {name}"
+    return f"{name}: it is a replica of {info.primary or 'no node'}"
+
+
+def total_size(directory: Path, pattern: str) -> int:
+    """Return the size of the files in bytes."""
+    size = 0
+    for file in directory.glob(pattern):
+        with suppress(FileNotFoundError):
+            size += file.stat().st_size
+    return size
+
+
+def format_elapsed(seconds: float) -> str:
+    """Return '(3 s)'. Above 5 s it changes only every 10 s, to keep the log short."""
+    whole = int(seconds)
+    return f"({whole if whole <= 5 else max(5, whole // 10 * 10)} s)"

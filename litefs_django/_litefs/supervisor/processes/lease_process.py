@@ -1,0 +1,184 @@
+"""The node's lease process (Raft): starts and restarts it, and returns the lease when LiteFS exits. Never blocks."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import signal
+import time
+from collections.abc import Callable, Iterator, Mapping
+from http.client import HTTPConnection, HTTPException
+from typing import Any
+from urllib.parse import urlencode
+
+from litefs_django._litefs import unix_socket
+from litefs_django._litefs.errors import SupervisorError
+from litefs_django._litefs.node_file import NodeFileWriter, boottime_ns
+from litefs_django._litefs.peers.control import ProgressCallback
+from litefs_django._litefs.raft.timing import StallDetector
+from litefs_django._litefs.supervisor.processes.children import Backoff, ChildProcess, ProcessManager
+from litefs_django._litefs.supervisor.supervisor_config import LeaseCommand
+from litefs_django._litefs.threads import Loop
+
+logger = logging.getLogger(__name__)
+
+NAME = "lease"
+
+_GRACE = 1.0
+_ANSWER_TIMEOUT = 1.0
+_RETRY_INTERVAL = 0.1
+# Seconds for a change of the members.
+_CHANGE_TIMEOUT = 10.0
+# Seconds without a heartbeat before it is killed: longer than a loaded machine or a short SIGSTOP delays it.
+_HANG_TIMEOUT = 30.0
+
+
+class LeaseProcess:
+    """Keeps one lease process running. Calls `wake`, from another thread, when LiteFS may be started."""
+
+    def __init__(
+        self,
+        spec: LeaseCommand,
+        children: ProcessManager,
+        node_file: NodeFileWriter,
+        wake: Callable[[], None],
+    ) -> None:
+        self._spec = spec
+        self._children = children
+        self._node_file = node_file
+        self._wake = wake
+        self._backoff = Backoff()
+        self._child: ChildProcess | None = None
+        self._stall_detector = StallDetector(_HANG_TIMEOUT)
+        self._releasing: Loop | None = None
+
+    @property
+    def can_start_litefs(self) -> bool:
+        """False until the previous LiteFS's lease is returned or expired: a new one could be returned instead."""
+        return self._releasing is None
+
+    def ensure_running(self) -> None:
+        """Start or restart the process if necessary. Raise SupervisorError if it refuses to start."""
+        child = self._child
+        if child is not None and child.returncode is not None:
+            self._child = None
+            self._backoff.record_exit(child.start_time)
+            logger.warning("lease process exited: %s", child.exit_reason)
+            # After a first heartbeat, an error may be temporary.
+            if child.returncode > 0 and not self._node_file.lease_heartbeat:
+                raise SupervisorError('The lease process cannot start. See the lines "lease | ..." above.')
+        if self._child is None:
+            if self._backoff.may_start:
+                self._start()
+        elif self._stall_detector.is_stalled(
+            beat := self._node_file.lease_heartbeat, time.monotonic(), is_due=beat > 0
+        ):
+            if not self._child.is_stopping:
+                logger.error("lease process not responding for %g s, restarting it", _HANG_TIMEOUT)
+            self._child.stop(_GRACE)
+
+    def _start(self) -> None:
+        self._stall_detector = StallDetector(_HANG_TIMEOUT)
+        try:
+            self._child = self._children.start(
+                NAME, self._spec.command, parent_death_signal=signal.SIGKILL, descriptors=(self._spec.listener,)
+            )
+        except OSError as error:
+            logger.error("cannot start the lease process: %s", error)
+            self._backoff.record_exit(time.monotonic())
+
+    def kill(self) -> None:
+        """Send SIGKILL. `ensure_running` starts the next process."""
+        if self._child is not None:
+            self._child.send_signal(signal.SIGKILL)
+
+    def listen_again(self) -> None:
+        """Replace a socket that was removed, and restart the process. Raise OSError."""
+        with unix_socket.listen(self._spec.path) as listener:
+            os.dup2(listener.fileno(), self._spec.listener, inheritable=False)
+        self.kill()
+
+    def release_lease(self) -> None:
+        """Return the lease in a thread, so that other nodes need not wait until it expires."""
+        self._releasing = releasing = Loop("release", self._release, 0.0)
+        try:
+            releasing.start()
+        except RuntimeError:
+            self._releasing = None
+            raise
+
+    def _release(self) -> None:
+        assert self._releasing is not None
+        valid_until = boottime_ns() + int(_ANSWER_TIMEOUT * 1e9)
+        # The lease process ignores this request after `valid_until`, for instance if it was stopped for a while.
+        self._releasing.interval = _ANSWER_TIMEOUT
+        is_released = self._request("PUT", f"/litefs_django/left?until={valid_until}") is not None
+        if is_released or boottime_ns() > self._node_file.deadline:
+            self._releasing.stop()
+            self._releasing = None
+            self._wake()
+        else:
+            self._releasing.interval = max(_RETRY_INTERVAL, (valid_until - boottime_ns()) / 1e9)
+
+    def status(self) -> dict[str, Any]:
+        """Return the state of the lease (consul_api.py); empty if the process does not answer."""
+        answer = self._request("GET", "/litefs_django/status")
+        return {} if answer is None else json.loads(answer)
+
+    def change_members(self, request: Mapping[str, Any], report: ProgressCallback) -> str:
+        """Add the node `request["add"]`, or remove `request["remove"]`. Raise SupervisorError on failure."""
+        query = urlencode({key: request[key] for key in ("add", "remove") if request.get(key)})
+        return self._change(f"members?{query}")
+
+    def accept_data_loss(self, request: Mapping[str, Any], report: ProgressCallback) -> str:
+        """Make `request["node"]` the primary without the newest data. Raise SupervisorError on failure."""
+        name = str(request["node"])
+        self._change(f"accept_data_loss?{urlencode({'node': name})}")
+        report(f"waiting until {name} is the primary")
+        deadline = time.monotonic() + _CHANGE_TIMEOUT
+        while time.monotonic() < deadline:
+            if (status := self.status()) and (lease := status["state"]["lease"]) and lease["node"] == name:
+                return f"{name} is the primary now."
+            time.sleep(_RETRY_INTERVAL)
+        raise SupervisorError(f"{name} may become the primary now, but has not yet done so. Its log has the reason.")
+
+    def _change(self, path: str) -> str:
+        """Repeat the request to the lease process until it is done. Raise SupervisorError on failure."""
+        deadline = time.monotonic() + _CHANGE_TIMEOUT
+        answer: dict[str, str] = {}
+        while time.monotonic() < deadline:
+            answer = json.loads(self._request("PUT", f"/litefs_django/{path}") or "{}")
+            if "error" in answer:
+                raise SupervisorError(answer["error"])
+            if "done" in answer:
+                return str(answer["done"])
+            time.sleep(_RETRY_INTERVAL / 2)
+        raise SupervisorError(
+            answer.get("waiting")
+            or f"No majority of the members has confirmed the change within {_CHANGE_TIMEOUT:g} s. It may still take "
+            "effect: see manage.py litefs_status."
+        )
+
+    def _request(self, method: str, path: str) -> bytes | None:
+        """Return the response's body; None after an error."""
+        connection = HTTPConnection("lease")
+        try:
+            connection.sock = unix_socket.connect(self._spec.path, _ANSWER_TIMEOUT)
+            connection.request(method, path)
+            response = connection.getresponse()
+            body = response.read()
+        except (OSError, HTTPException):
+            return None
+        finally:
+            connection.close()
+        return body if response.status == 200 else None
+
+    def stop(self) -> Iterator[str]:
+        """Stop the process after LiteFS, whose lease is returned first. Yield the status."""
+        deadline = time.monotonic() + _ANSWER_TIMEOUT
+        while not self.can_start_litefs and time.monotonic() < deadline:
+            yield "returning the lease"
+        while self._child is not None and not self._child.is_gone:
+            self._child.stop(_GRACE)
+            yield "stopping the lease process"

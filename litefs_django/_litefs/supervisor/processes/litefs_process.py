@@ -1,0 +1,287 @@
+"""The node's LiteFS process: starts and restarts it, and unmounts what it leaves behind. Never blocks."""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
+
+from litefs_django._litefs import system_calls, unix_socket
+from litefs_django._litefs.errors import SupervisorError
+from litefs_django._litefs.mount_table import abort_command, is_mounted, unmount_command
+from litefs_django._litefs.node_file import NodeFileWriter
+from litefs_django._litefs.supervisor.commit_locks import CommitLocks
+from litefs_django._litefs.supervisor.processes.children import Backoff, ChildProcess, ProcessManager
+from litefs_django._litefs.supervisor.processes.database_repair import DatabaseRepair
+from litefs_django._litefs.supervisor.processes.lease_process import LeaseProcess
+from litefs_django._litefs.supervisor.processes.mount_watch import MountReport, MountWatch
+from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+
+logger = logging.getLogger(__name__)
+
+_GRACE = 1.0  # seconds; LiteFS stops within a few ms unless its lease service hangs
+_UNMOUNT_INTERVAL = 1.0  # seconds between two attempts
+_LOG_DELAY = 0.5  # seconds after LiteFS's exit in which its last lines arrive
+_FATAL = 99  # LiteFS's exit code if it fails in a transaction
+
+# LiteFS logs these errors and continues (store.go, monitorLease).
+_NOT_RECOVERED = b"state change recovery error"
+_STOPS = b"store closed"
+_UNMOUNTED = b"invalid argument"
+_FAILED_COMMIT = b"panic in handler"
+
+
+class LiteFSProcess:
+    """Keeps LiteFS running and the node file up to date. Calls `wake`, from another thread, when the mount changes."""
+
+    def __init__(
+        self,
+        config: SupervisorConfig,
+        children: ProcessManager,
+        node_file: NodeFileWriter,
+        commit_locks: CommitLocks,
+        wake: Callable[[], None],
+        lease: LeaseProcess | None,
+    ) -> None:
+        self._config = config
+        self._children = children
+        self._node_file = node_file
+        self._commit_locks = commit_locks
+        self._wake = wake
+        self._lease = lease
+        self._backoff = Backoff()
+        self._litefs: ChildProcess | None = None
+        self._pidfd = -1  # unlike a pid, it is never reused by another process
+        self._was_killed = False
+        self._suspended_until = 0.0
+        self._aborting: ChildProcess | None = None
+        self._unmounting: ChildProcess | None = None
+        self._next_unmount = 0.0
+        self._observer: MountWatch | None = None
+        self._is_up = False
+        self._was_ever_up = False
+        self._was_synced = False
+        self._failed_at: float | None = None  # when LiteFS exited without ever having been up
+        self.restarts = 0
+        self.repair = DatabaseRepair(config, self._observed, self._restart, wake)
+
+    @property
+    def mount_report(self) -> MountReport:
+        """Latest state of the mount."""
+        return self._observer.report if self._observer and self._is_up else MountReport()
+
+    @property
+    def generation(self) -> int:
+        """The mount generation."""
+        return self._node_file.generation
+
+    @property
+    def pid(self) -> int:
+        """The process id, or 0. Thread-safe."""
+        litefs = self._litefs
+        return litefs.pid if litefs else 0
+
+    def _observed(self) -> MountReport:
+        """Return the state of the mount, also while it is not up for the application. Thread-safe."""
+        observer = self._observer
+        return observer.report if observer else MountReport()
+
+    def ensure_running(self) -> None:
+        """Start or restart LiteFS if necessary. Raise SupervisorError if it refuses to start."""
+        if self._has_failed_to_start(self._handle_exit()):
+            return
+        if self._litefs is None:
+            if self._may_start and self._unmount() and self.repair.prepare_start() and self._commit_locks.renew():
+                self._start()
+        elif self._was_killed:  # with a disk that hangs, it cannot exit
+            self._is_up = False
+            self._node_file.mark_mount_down()
+        elif self._observer is None:  # `_start` ran out of descriptors or threads
+            self._observe(self._litefs)
+        elif self._is_up and not is_mounted(self._config.mount_path):
+            self._node_file.mark_mount_down()  # no commit is confirmed from now on
+            if not self._litefs.is_stopping:
+                logger.error("%s was unmounted by another process, restarting LiteFS", self._config.mount_path)
+            self._litefs.stop(_GRACE)
+        elif self._observer.report.is_up and not self.repair.is_copying:
+            self._was_synced = self._was_synced or self._observer.report.is_synced
+            if not self._is_up:
+                self._is_up = self._was_ever_up = True
+                self._node_file.mark_mount_up()
+                logger.info("LiteFS mounted on %s", self._config.mount_path)
+
+    @property
+    def _may_start(self) -> bool:
+        is_lease_returned = self._lease is None or self._lease.can_start_litefs
+        return is_lease_returned and self._backoff.may_start and time.monotonic() >= self._suspended_until
+
+    def _has_failed_to_start(self, returncode: int | None) -> bool:
+        """Return True until the reason for a failed first start is known. Raise SupervisorError unless it is damage."""
+        if not self._was_ever_up and returncode is not None and returncode > 0 and returncode != _FATAL:
+            self._failed_at = time.monotonic()
+        if self.repair.has_refused:
+            self._failed_at = None
+        if self._failed_at is not None and time.monotonic() > self._failed_at + _LOG_DELAY:
+            raise SupervisorError('LiteFS cannot start. See the lines "litefs | ..." above.')
+        return self._failed_at is not None
+
+    def is_surely_replica(self) -> bool:
+        """Return True if LiteFS does not run or its mount says that it is a replica. Blocks while the mount hangs."""
+        observer = self._observer
+        return observer is None or observer.is_surely_replica()
+
+    def blocked_since(self) -> float | None:
+        """Return time.monotonic() at the start of the current read of the mount, or None. Thread-safe."""
+        observer = self._observer
+        return observer.blocked_since if observer else None
+
+    def kill(self) -> None:
+        """Send SIGKILL. Thread-safe."""
+        self._was_killed = True
+        with suppress(OSError):  # already exited
+            system_calls.send_signal(self._pidfd, signal.SIGKILL)
+
+    def _restart(self) -> None:
+        self._backoff = Backoff()
+        self.kill()
+
+    def suspend(self, seconds: float) -> None:
+        """Send SIGKILL, and do not start LiteFS again for this long. Thread-safe."""
+        self._suspended_until = time.monotonic() + seconds
+        self.kill()
+
+    def stop(self) -> Iterator[str]:
+        """Stop LiteFS and unmount. Yield the status.
+
+        Take the commit locks first: LiteFS loses a commit that is in flight when it stops.
+        """
+        self._node_file.mark_mount_down()
+        if self._observer is not None:
+            self._observer.stop()  # LiteFS cannot unmount while a file is open
+        if self._litefs is not None:
+            if not self._was_synced:
+                # LiteFS ignores SIGTERM until it has joined its cluster (cmd/litefs/main.go). It has no writers yet.
+                logger.info("LiteFS has not joined its cluster and ignores SIGTERM, killing it")
+                self._litefs.send_signal(signal.SIGKILL)
+            while self._litefs is not None:
+                self._litefs.stop(_GRACE)
+                yield "stopping LiteFS"
+                if self._handle_exit() == 1:
+                    logger.warning("another process has open files on the mount, unmounting anyway")
+        deadline = time.monotonic() + _UNMOUNT_INTERVAL
+        while not self._unmount() and time.monotonic() < deadline:
+            yield f"unmounting {self._config.mount_path}"
+
+    def _start(self) -> None:
+        self._was_killed = False  # `kill` may have been called without a process
+        environment = {"PATH": self._config.search_path}
+        command, descriptors = self.repair.take_command(), []
+        try:
+            for file in self._config.data_path.glob("dbs/*/ltx/*.tmp"):
+                file.unlink()  # LiteFS was killed while it wrote a transaction, and never deletes it
+            with ExitStack() as stack:
+                if self._config.lease is not None:
+                    address, directory = stack.enter_context(unix_socket.address_of(self._config.lease.path))
+                    # Consul's client would use HTTP_PROXY for the socket, too.
+                    environment |= {"CONSUL_HTTP_ADDR": f"unix://{address}", "NO_PROXY": "*", "no_proxy": "*"}
+                    descriptors.append(directory)
+                self._litefs = self._children.start(
+                    "litefs",
+                    command,
+                    parent_death_signal=signal.SIGKILL,
+                    environment=environment,
+                    descriptors=descriptors,
+                    on_line=self._check_line,
+                )
+        except OSError as error:
+            if not self._was_ever_up:
+                raise SupervisorError(f"Cannot start LiteFS: {error}.") from error
+            logger.error("cannot start LiteFS: %s", error)
+            self._backoff.record_exit(time.monotonic())
+            return
+        self.restarts += self._was_ever_up
+        self._was_synced = False
+        self._observe(self._litefs)
+
+    def _observe(self, litefs: ChildProcess) -> None:
+        if self._pidfd < 0:
+            self._pidfd = system_calls.open_process(litefs.pid)
+        self._observer = MountWatch(self._config.mount_path, self._config.databases, self._wake)
+
+    def _check_line(self, line: bytes) -> None:
+        """React to an error that LiteFS has logged. Called in the thread of the output."""
+        self.repair.on_line(line)
+        litefs = self._litefs
+        # A LiteFS that stops unmounts first. Then it cannot clear the kernel's cache, and recovers at its next start.
+        is_stopping = _STOPS in line or (_UNMOUNTED in line and (litefs is None or litefs.is_stopping))
+        if _NOT_RECOVERED in line and not is_stopping:
+            # The disk is full, and the last transactions are still in the WAL. LiteFS continues without them: the next
+            # transactions would damage the database file. After a restart, LiteFS first writes the WAL into it.
+            logger.error("LiteFS could not write its last transactions into the database file, restarting it")
+            self.kill()
+        elif _FAILED_COMMIT in line and not self._was_killed:
+            # SQLite acknowledges this commit and all later ones, but LiteFS does not replicate them. After a restart,
+            # the database is as it was before this commit.
+            logger.error(
+                "LiteFS failed in a commit, restarting it. Do not run VACUUM: LiteFS fails if a database shrinks"
+            )
+            self.kill()
+
+    def _handle_exit(self) -> int | None:
+        """Return LiteFS's exit code, negative for a signal, if it has exited since the last call."""
+        if self._litefs is None:
+            return None
+        if self._litefs.returncode is None:
+            self._abort_if_stuck(self._litefs)
+            return None
+        self._node_file.mark_mount_down()
+        if self._lease is not None:
+            self._lease.release_lease()
+        litefs, self._litefs = self._litefs, None
+        self._aborting = None
+        pidfd, self._pidfd = self._pidfd, -1
+        if pidfd >= 0:
+            os.close(pidfd)
+        self._is_up = False
+        if self._observer is not None:
+            self._observer.stop()
+            self._observer = None
+        self._backoff.record_exit(litefs.start_time)
+        logger.log(logging.WARNING if litefs.returncode else logging.INFO, "LiteFS exited: %s", litefs.exit_reason)
+        return litefs.returncode
+
+    def _abort_if_stuck(self, litefs: ChildProcess) -> None:
+        """Abort the mount if SIGKILL does not end LiteFS: it can wait for a page that it has to write itself."""
+        if self._was_killed:
+            litefs.stop(0)
+        if litefs.is_gone and self._aborting is None:
+            logger.error("LiteFS does not exit after SIGKILL, aborting its mount on %s", self._config.mount_path)
+            command = abort_command(self._config.mount_path)
+            with suppress(OSError):  # umount is missing, or no more processes can be started: try again
+                self._aborting = self._children.start("umount", command, parent_death_signal=signal.SIGKILL)
+
+    def _unmount(self) -> bool:
+        """Start to unmount if necessary. Return True once nothing is mounted."""
+        if self._unmounting is not None:
+            if self._unmounting.is_running:
+                return False
+            if self._unmounting.returncode:
+                self._next_unmount = time.monotonic() + _UNMOUNT_INTERVAL
+            self._unmounting = None
+        if not is_mounted(self._config.mount_path):
+            return True
+        if time.monotonic() >= self._next_unmount:
+            try:
+                self._unmounting = self._children.start(
+                    "fusermount3",
+                    unmount_command(self._config.mount_path),
+                    parent_death_signal=signal.SIGKILL,
+                    environment={"PATH": self._config.search_path},
+                )
+            except OSError as error:
+                logger.error("cannot unmount %s: %s", self._config.mount_path, error)
+                self._next_unmount = time.monotonic() + _UNMOUNT_INTERVAL
+        return False

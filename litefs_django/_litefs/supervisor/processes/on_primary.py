@@ -1,0 +1,208 @@
+"""The commands of `--on-primary`, which run only while this node is the primary.
+
+The commands never run on two nodes at once. A new primary first takes the lock in its own RUN_PATH, then waits until
+the locks of all other nodes are free, and only then starts its commands. So if two nodes act as the primary for a
+moment, at least one of them waits.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import logging
+import math
+import os
+import signal
+import time
+from concurrent.futures import Future
+from contextlib import suppress
+from pathlib import Path
+
+from litefs_django._litefs.errors import SupervisorError
+from litefs_django._litefs.peers.control import ask_node
+from litefs_django._litefs.supervisor.processes.children import Backoff, ChildProcess, ProcessManager
+from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
+from litefs_django._litefs.supervisor.supervisor_config import Command, SupervisorConfig
+from litefs_django._litefs.threads import run_in_thread
+
+logger = logging.getLogger(__name__)
+
+# Seconds that commands go on while LiteFS does not answer: it restarts faster, and no other node takes over so soon.
+_ROLE_TIMEOUT = 2.0
+_ANSWER_TIMEOUT = 1.0
+_LOCK = "on_primary_lock"
+
+
+class PrimaryCommand:
+    """Runs one command: starts it, stops it, and restarts it when it exits. It has `stop_timeout` seconds to stop."""
+
+    def __init__(self, name: str, argv: Command, children: ProcessManager, stop_timeout: float) -> None:
+        self._name = name
+        self._argv = argv
+        self._children = children
+        self._stop_timeout = stop_timeout
+        self._backoff = Backoff()
+        self._is_wanted = False
+        self._is_stop_failure_logged = False
+        self.child: ChildProcess | None = None
+
+    def update(self, lock: int | None) -> None:
+        """Start or stop the command if necessary. Does not block.
+
+        `lock` is a descriptor that the command inherits, or None if it must not run.
+        """
+        if self._is_wanted != (lock is not None):
+            self._is_wanted = lock is not None
+            self._backoff = Backoff()
+        if self.child is not None and not (self._is_wanted and self.child.is_running and not self.child.is_stopping):
+            if self.child.is_gone and self.child.is_running and not self._is_stop_failure_logged:
+                self._is_stop_failure_logged = True
+                logger.error("cannot stop %s: process %d hangs or runs as another user", self._name, self.child.pid)
+            self.child.stop(self._stop_timeout)
+            if self.child.is_gone and not self.child.is_running:
+                logger.info("%s exited: %s", self._name, self.child.exit_reason)
+                self._backoff.record_exit(self.child.start_time)
+                self.child = None
+        if self.child is None and lock is not None and self._backoff.may_start:
+            self._start(lock)
+
+    def _start(self, lock: int) -> None:
+        try:
+            self.child = self._children.start(
+                self._name, self._argv, parent_death_signal=signal.SIGKILL, descriptors=(lock,)
+            )
+        except OSError as error:
+            logger.error("cannot start %s: %s", self._name, error)
+            self._backoff.record_exit(time.monotonic())
+        else:
+            self._is_stop_failure_logged = False
+            logger.info("%s started: %s", self._name, " ".join(self._argv))
+
+
+class OnPrimaryCommands:
+    """All commands, named primary-1, primary-2, ... Use `children` and `update` in the main thread only."""
+
+    def __init__(self, config: SupervisorConfig, children: ProcessManager, litefs: LiteFSProcess) -> None:
+        self._config = config
+        self._litefs = litefs
+        self._primary_until = 0.0
+        self._resume_time = 0.0
+        self._is_paused = False
+        self._lock: int | None = None
+        self._is_waiting_for_lock = False
+        self._has_orphans = self.are_running
+        self._remote: _RemoteCommands | None = None
+        self._commands = [
+            PrimaryCommand(f"primary-{number}", argv, children, config.command_timeout)
+            for number, argv in enumerate(config.on_primary, 1)
+        ]
+
+    @property
+    def children(self) -> list[ChildProcess]:
+        """Their current processes."""
+        return [command.child for command in self._commands if command.child is not None]
+
+    @property
+    def are_running(self) -> bool:
+        """True if commands run on this node, even those of an earlier litefs_run, or if they may start."""
+        if self._lock is not None:  # its file may have been removed
+            return True
+        lock = _take_lock(self._config.run_path)
+        if lock is not None:
+            os.close(lock)
+        return lock is None
+
+    @property
+    def orphans_lock(self) -> Path | None:
+        """The lock file while processes of an earlier litefs_run hold it, which keeps new commands from starting."""
+        return self._config.run_path / _LOCK if self._has_orphans else None
+
+    def pause(self) -> None:
+        """Stop the commands until `resume`. Returns at once."""
+        self._resume_time = math.inf
+
+    def resume(self) -> None:
+        """Start the commands again if this node is still the primary."""
+        self._resume_time = time.monotonic()
+
+    def update(self, *, may_run: bool) -> None:
+        """Start or stop the commands if necessary. Does not block."""
+        self._has_orphans = self._has_orphans and self._lock is None and self.are_running
+        report = self._litefs.mount_report
+        if report.is_primary:
+            self._primary_until = report.time + _ROLE_TIMEOUT
+            self._is_paused = report.time < self._resume_time
+        elif report.is_up or self._config.lease is not None:  # the lease is returned at once when LiteFS exits
+            self._primary_until = 0.0
+            self._remote = None
+        may_run = may_run and not self._is_paused and time.monotonic() < self._primary_until
+        lock = self._lock_to_run() if may_run and self._commands else None
+        for command in self._commands:
+            command.update(lock)
+        if self._lock is not None and not may_run and not self.children:
+            os.close(self._lock)
+            self._lock = None
+
+    def _lock_to_run(self) -> int | None:
+        """Return the lock if this node has it and no commands run on other nodes, otherwise None."""
+        if self._lock is None:
+            self._lock = _take_lock(self._config.run_path)
+            if self._lock is None and not self._is_waiting_for_lock:
+                logger.info("waiting for processes of --on-primary commands that an earlier litefs_run has started")
+            self._is_waiting_for_lock = self._lock is None
+            if self._lock is None:
+                return None
+        if self._remote is None:
+            self._remote = _RemoteCommands(self._config)
+        return self._lock if self._remote.ask_if_ended() else None
+
+
+class _RemoteCommands:
+    """The commands that may still run on other nodes after this node has become the primary.
+
+    A node that does not answer has stopped its commands after half of STOP_TIMEOUT, because it lost the primary role
+    before this node got it.
+    """
+
+    def __init__(self, config: SupervisorConfig) -> None:
+        self._config = config
+        self._deadline = time.monotonic() + config.command_timeout
+        self._names = config.others if config.is_elected else []
+        self._asking: Future[None] | None = None
+        self._is_logged = False
+
+    def ask_if_ended(self) -> bool:
+        """Return True if no commands run on other nodes. Does not block; call it repeatedly."""
+        if self._names and (self._asking is None or self._asking.done()):
+            with suppress(RuntimeError):  # out of threads: try again
+                self._asking = run_in_thread(self._ask)
+        return not self._names
+
+    def _ask(self) -> None:
+        self._names = [name for name in self._names if self._may_run_on(name)]
+        if self._names and not self._is_logged:
+            self._is_logged = True
+            logger.info(
+                "waiting for the --on-primary commands of %s to end (%g s if a node does not answer)",
+                ", ".join(self._names),
+                self._config.command_timeout,
+            )
+
+    def _may_run_on(self, name: str) -> bool:
+        if self._config.has_relay:
+            with suppress(SupervisorError):
+                return bool(ask_node(self._config.peers, name, "commands", timeout=_ANSWER_TIMEOUT))
+        return time.monotonic() < self._deadline
+
+
+def _take_lock(run_path: Path) -> int | None:
+    """Return a descriptor that holds the lock until it and all its copies are closed. None if the lock is taken."""
+    try:
+        descriptor = os.open(run_path / _LOCK, os.O_RDONLY | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+    except OSError:  # out of descriptors
+        return None
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError:
+        os.close(descriptor)
+        return None
+    return descriptor

@@ -1,0 +1,1 @@
+"""Threads that detect a fault, and react to it."""

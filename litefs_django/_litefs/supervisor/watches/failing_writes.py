@@ -1,0 +1,147 @@
+"""Detects writes on the primary that hang or fail, whatever the cause (../DESIGN.md, "A node that cannot write")."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
+from pathlib import Path
+
+from litefs_django._litefs import writes_file
+from litefs_django._litefs.errors import LiteFSApiError
+from litefs_django._litefs.file_lock import FileLock, commit_lock_path, find_holder, writer_lock_path
+from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
+from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django._litefs.supervisor.watches import activity
+from litefs_django._litefs.supervisor.watches.activity import HangDetector
+from litefs_django._litefs.supervisor.watches.failing_disk import FailingDiskWatch
+from litefs_django._litefs.threads import Loop
+from litefs_django._litefs.writes_file import Writes
+
+logger = logging.getLogger(__name__)
+
+_API_INTERVAL = 1.0  # seconds between two requests to LiteFS, and their timeout
+_LITEFS_SHARE = 16  # divides LiteFS's bytes before they count as progress, because it also serves reads
+
+
+class FailingWritesWatch:
+    """Watches the writes to one database, in a thread.
+
+    If they hang or fail, it calls `give_up` (see `NodeHealth`), which returns True if it restarts LiteFS.
+    """
+
+    def __init__(
+        self,
+        config: SupervisorConfig,
+        database: str,
+        litefs: LiteFSProcess,
+        disk: FailingDiskWatch,
+        give_up: Callable[[str, Callable[[], bool]], bool],
+    ) -> None:
+        self._database = database
+        self._litefs = litefs
+        self._disk = disk
+        self._give_up = give_up
+        self._client = config.peers.client(config.name, _API_INTERVAL)
+        self._path = writes_file.writes_path(config.run_path, database)
+        self._writer_lock = writer_lock_path(config.run_path, database)
+        self._commit_lock = commit_lock_path(config.run_path, database)
+        self._writes = Writes()
+        self._stopped_holder: int | None = None  # of either lock
+        self._holder: int | None = None  # of the writer lock, while it has one transaction open
+        self._foreign: int | None = None  # the TXID at which a program without that lock has a transaction open
+        self._next_request = 0.0
+        self._is_blocked = False
+        self._blocking, self._stopped, self._failing = HangDetector(), HangDetector(), HangDetector()
+        self._hanging = HangDetector(self._count_bytes)
+
+    def start(self) -> None:
+        Loop("write-watch", self.check, activity.INTERVAL).start()
+
+    def problems(self) -> list[tuple[str, str]]:
+        """Return why the database cannot be written, each with its fix, for the status."""
+        found, writes = [], self._writes
+        # A single failure in an earlier generation is a commit during which LiteFS has ended.
+        if writes.failures > 1 or self._has_failed(writes):
+            found.append(
+                (
+                    f"The last {'write' if writes.failures == 1 else f'{writes.failures} writes'} to {self._database} "
+                    "failed because of LiteFS or the disk.",
+                    "The logs of litefs_run and of the application contain the reason.",
+                )
+            )
+        if self._is_blocked:
+            who = f"process {holder}" if (holder := self._holder) else "a program such as dbshell"
+            found.append(
+                (
+                    f"Writes to {self._database} have to wait: {who} has had a transaction open for more than "
+                    f"{activity.TIMEOUT:g} s.",
+                    "Wait until it has finished, or end it." + ("" if holder else ' "pgrep -a sqlite3" may find it.'),
+                )
+            )
+        return found
+
+    def check(self) -> None:
+        previous, report = self._writes, self._litefs.mount_report
+        self._writes = writes = writes_file.read(self._path)
+        if report.is_up and not report.is_primary and report.has_primary and writes.failures:
+            writes_file.reset(self._path)
+        is_quiet = report.is_primary and writes.transactions == previous.transactions
+        self._holder = _find_holder(self._writer_lock) if is_quiet else None
+        if is_quiet or not report.is_primary:  # transactions still begin while the commit lock is taken
+            holders = (self._holder, _find_holder(self._commit_lock)) if is_quiet else ()
+            self._stopped_holder = next((pid for pid in holders if pid and activity.is_stopped(pid)), None)
+        self._foreign = self._find_foreign() if is_quiet else None
+        is_open = self._holder is not None or self._foreign is not None
+        self._is_blocked = self._blocking.is_hanging(self._foreign or "own" if is_open else None)
+        reason, generation = self._find_reason(writes, is_primary=report.is_primary), self._litefs.generation
+        if reason and self._give_up(self._database, lambda: self._has_recovered(generation)):
+            logger.error("%s, restarting LiteFS", reason)
+
+    def _has_recovered(self, generation: int) -> bool:
+        """Return True if LiteFS was restarted, or writes have continued, since the beginning of `check`."""
+        writes = writes_file.read(self._path)
+        has_continued = writes.transactions != self._writes.transactions and not writes.failures
+        return generation != self._litefs.generation or (has_continued and not self._is_still_stopped())
+
+    def _is_still_stopped(self) -> bool:
+        return self._stopped_holder is not None and activity.is_stopped(self._stopped_holder)
+
+    def _find_reason(self, writes: Writes, *, is_primary: bool) -> str:
+        """Return why this node has to give up its role; "" if it need not. Call this regularly."""
+        holder, name = self._holder, self._database
+        sleep = activity.find_sleep(holder, writes.thread) if holder and writes.thread else None
+        is_hanging = self._hanging.is_hanging(sleep and (writes.statements, sleep))
+        is_stopped = self._stopped.is_hanging(self._stopped_holder if self._is_still_stopped() else None)
+        is_failing = self._failing.is_hanging(writes.generation if is_primary and self._has_failed(writes) else None)
+        if is_stopped:
+            return f"process {self._stopped_holder} is stopped in the middle of a write to {name}"
+        if self._disk.is_waiting:
+            return ""  # the FailingDiskWatch decides: a restart does not help with a disk that hangs
+        if is_hanging:
+            return f"a write to {name} has made no progress for {activity.TIMEOUT:g} s"
+        return f"writes to {name} have been failing for {activity.TIMEOUT:g} s" if is_failing else ""
+
+    def _has_failed(self, writes: Writes) -> bool:
+        return bool(writes.failures) and writes.generation == self._litefs.generation
+
+    def _count_bytes(self) -> int:
+        return self._disk.bytes_written() + activity.bytes_transferred(self._litefs.pid) // _LITEFS_SHARE
+
+    def _find_foreign(self) -> int | None:
+        """Return the next TXID while any process has SQLite's write lock, otherwise None."""
+        if time.monotonic() < self._next_request:
+            return self._foreign
+        self._next_request = time.monotonic() + _API_INTERVAL
+        with suppress(LiteFSApiError):
+            return self._client.open_transactions().get(self._database)
+        return None
+
+
+def _find_holder(path: Path) -> int | None:
+    """Return the process that holds this lock; 0 if it is unknown, None if the lock is free."""
+    with closing(FileLock(path)) as lock:
+        if lock.acquire(0):
+            return None
+    return find_holder(path) or 0  # takes much longer

@@ -1,0 +1,40 @@
+from __future__ import annotations
+
+from typing import Any
+
+from litefs_django._litefs.config.changed_settings import as_text, changes
+from litefs_django._litefs.config.parse import parse_settings
+
+CONSUL = {"URL": "http://user:password@10.0.0.9:8500", "KEY": "litefs/mysite"}
+LITEFS: dict[str, Any] = {
+    "NODE": "web1",
+    "NODES": {"web1": {"ADDRESS": "10.0.0.1"}, "web2": {"ADDRESS": "10.0.0.2"}},
+    "LEADER_ELECTION": "consul",
+    "CONSUL": CONSUL,
+    "SECRET": "x" * 32,
+}
+
+
+def text(databases: dict[str, str], **litefs: Any) -> dict[str, str]:
+    return as_text(parse_settings(LITEFS | litefs, databases))
+
+
+def test_changes_without_secrets() -> None:
+    before = text({"default": "db.sqlite3"})
+    assert list(changes(before, text({"default": "db.sqlite3"}))) == []
+    now = text(
+        {"default": "db.sqlite3", "other": "other.sqlite3"},
+        NODES={"web1": {"ADDRESS": "10.0.0.1"}, "web2": {"ADDRESS": "10.0.0.3"}},
+        CONSUL=CONSUL | {"URL": "http://user:changed@10.0.0.9:8500", "KEY": "litefs/other"},
+        DRAIN_TIME=5,
+        SECRET="y" * 32,
+    )
+    assert list(changes(before, now)) == [
+        'DATABASES["other"]["NAME"]',
+        'LITEFS["CONSUL"]["KEY"] (litefs/mysite, now litefs/other)',
+        'LITEFS["CONSUL"]["URL"]',
+        'LITEFS["DRAIN_TIME"] (0.0, now 5.0)',
+        'LITEFS["NODES"]["web2"]',
+        'LITEFS["SECRET"]',
+    ]
+    assert not any(secret in str(before) for secret in ("x" * 32, "password"))

@@ -1,0 +1,64 @@
+"""Faults of LiteFS that were seen on busy machines, and cannot be caused on purpose."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
+from litefs_django._litefs.supervisor.processes.mount_watch import MountReport
+
+
+class StuckProcess:
+    """Survives SIGKILL. `is_gone` is True then, as for ChildProcess."""
+
+    returncode = None
+    is_gone = False
+
+    def stop(self, grace: float) -> None:
+        self.is_gone = True
+
+
+def test_aborts_the_mount(monkeypatch: pytest.MonkeyPatch, logged: list[str]) -> None:
+    started: list[tuple[str, ...]] = []
+
+    def start(name: str, command: tuple[str, ...], **options: Any) -> object:
+        started.append(command)
+        return object()
+
+    children: Any = SimpleNamespace(start=start)
+    config: Any = SimpleNamespace(mount_path=Path("/litefs"))
+    unused: Any = None
+    litefs = LiteFSProcess(config, children, unused, unused, unused, unused)
+    monkeypatch.setattr(litefs, "_node_file", SimpleNamespace(mark_mount_down=lambda: None))
+    monkeypatch.setattr(litefs, "_litefs", StuckProcess())
+    monkeypatch.setattr(litefs, "_observer", SimpleNamespace(report=MountReport()))
+    litefs.ensure_running()
+    assert not started
+    litefs.kill()
+    for _ in range(2):
+        litefs.ensure_running()
+    assert started == [("umount", "--force", "--lazy", "--", "/litefs")]
+    assert len(logged) == 1
+
+
+@pytest.mark.parametrize(
+    ("error", "is_stopping", "is_killed"),
+    [
+        (b"update shm: invalid argument", True, False),
+        (b"write db page 57: invalidate db page: invalid argument", True, False),
+        (b"update shm: invalid argument", False, True),
+        (b"write db page 57: no space left on device", True, True),
+    ],
+)
+def test_recovery_error(
+    monkeypatch: pytest.MonkeyPatch, logged: list[str], error: bytes, is_stopping: bool, is_killed: bool
+) -> None:
+    unused: Any = None
+    litefs = LiteFSProcess(unused, unused, unused, unused, unused, unused)
+    monkeypatch.setattr(litefs, "_litefs", SimpleNamespace(is_stopping=is_stopping))
+    litefs._check_line(b'state change recovery error (replica): db "db.sqlite3": checkpoint: ' + error)
+    assert litefs._was_killed is bool(logged) is is_killed
