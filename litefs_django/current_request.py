@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from django.http import HttpRequest
 
 
-class Reason(Enum):
+class StopReason(Enum):
     """The reason why this node could not process a request."""
 
     NODE = auto()  # it is a replica, or its LiteFS does not work
@@ -44,7 +44,7 @@ class RequestState:
         self.begun_without_lock: set[str] = set()
         # The first error that prevents this node from processing the request, and why.
         self.stopped_by: OperationalError | None = None
-        self.reason = Reason.NODE
+        self.reason = StopReason.NODE
         # The first commit with an unknown outcome.
         self.unknown: CommitOutcomeUnknown | None = None
         # Aliases of databases on LiteFS with a commit.
@@ -53,12 +53,12 @@ class RequestState:
         self.has_written = False
         # True if the response may claim that something is saved. It then waits for `reads`.
         self.may_write = read_only_request is None
-        # By alias, the backend's `standby.Reads` since the last commit of this request.
+        # By alias, the backend's `standby_wait.UnconfirmedReads` since the last commit of this request.
         self.reads: dict[str, Any] = {}
         self.on_end: Callable[[], None] = lambda: None
         self._hooks: list[Callable[[], None]] = []
 
-    def stop(self, error: OperationalError, reason: Reason) -> ForwardRequest:
+    def stop(self, error: OperationalError, reason: StopReason) -> ForwardRequest:
         """Record that this node cannot process the request. Return the exception that ends the view."""
         if self.stopped_by is None:
             self.stopped_by, self.reason = error, reason

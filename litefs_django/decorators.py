@@ -15,19 +15,19 @@ from asgiref.sync import iscoroutinefunction, markcoroutinefunction
 from django.utils.decorators import method_decorator
 
 from litefs_django import current_request
-from litefs_django.forwarding import marks
+from litefs_django.forwarding import read_or_write
 
 View = TypeVar("View", bound=Callable[..., Any])
 
 
 def writes(view: View) -> View:
     """Forward GET requests to the primary before the view runs, not when it first writes."""
-    return _marked(view, marks.WRITES)
+    return _marked(view, read_or_write.WRITES)
 
 
 def reads(view: View) -> View:
     """Run the view on replicas even for POST requests. Use it for views that only read, like a search."""
-    return _marked(view, marks.READS)
+    return _marked(view, read_or_write.READS)
 
 
 def handles_not_primary(view: View) -> View:
@@ -41,7 +41,7 @@ def handles_not_primary(view: View) -> View:
 def _marked(view: View, mark: str) -> View:
     # Mark a wrapper: the function itself may also be used without the mark.
     marked: Any = view if isinstance(view, type) else _with_context(view, nullcontext)
-    marks.set_on(marked, mark)
+    read_or_write.set_on(marked, mark)
     return marked  # type: ignore[no-any-return]
 
 

@@ -18,7 +18,7 @@ from django.utils.decorators import sync_and_async_middleware
 from litefs_django import conf
 
 if TYPE_CHECKING:
-    from litefs_django.forwarding.middleware import ForwardingMiddleware
+    from litefs_django.forwarding.flow_runner import ForwardingMiddleware
 
 
 @sync_and_async_middleware
@@ -29,6 +29,6 @@ def LiteFSMiddleware(get_response: Callable[[HttpRequest], Any]) -> ForwardingMi
     if not conf.is_enabled() or not conf.has_databases() or conf.is_test_run():
         raise MiddlewareNotUsed
     # Needs Linux.
-    from litefs_django.forwarding.middleware import ForwardingMiddleware
+    from litefs_django.forwarding.flow_runner import ForwardingMiddleware
 
     return ForwardingMiddleware(get_response)

@@ -3,7 +3,7 @@ from __future__ import annotations
 from django.db import models
 
 
-class NoNodes(models.Manager["Node"]):
+class EmptyManager(models.Manager["Node"]):
     """Keeps `dumpdata` from reading the table, which does not exist."""
 
     def get_queryset(self) -> models.QuerySet[Node]:
@@ -18,7 +18,7 @@ class Node(models.Model):
 
     name = models.CharField(max_length=63, primary_key=True)
 
-    objects = NoNodes()
+    objects = EmptyManager()
 
     class Meta:
         managed = False

@@ -12,7 +12,8 @@ from concurrent.futures import Future
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from litefs_django import __version__, conf
+from litefs_django import conf
+from litefs_django._litefs import __version__
 from litefs_django._litefs.config.directories import free_space
 from litefs_django._litefs.config.settings import LiteFSSettings, Node
 from litefs_django._litefs.errors import MountError, SupervisorError

@@ -13,7 +13,7 @@ from litefs_django._litefs.mount import LiteFSMount
 from litefs_django._litefs.node_file import LeaseStatusWriter, NodeFile, NodeFileWriter, boottime_ns
 from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile, Role
-from litefs_django.db.backends.sqlite3.errors import LiteFSUnavailable
+from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable
 from tests.machine import SECRET
 
 

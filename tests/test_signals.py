@@ -12,7 +12,7 @@ from django.dispatch import Signal
 from litefs_django import signals
 from litefs_django._litefs.diagnosis.results import NodeStatus, Problem
 from litefs_django.monitoring import signal_sender
-from litefs_django.monitoring.signal_sender import SentState, send_changes
+from litefs_django.monitoring.signal_sender import LastSignals, send_changes
 
 NAMES = {each: name for name, each in vars(signals).items() if isinstance(each, Signal)}
 PRIMARY = NodeStatus(name="a", role="primary", primary="a")
@@ -49,7 +49,7 @@ def received() -> Iterator[list[str]]:
     ],
 )
 def test_change_of_primary(received: list[str], sent: str | None, status: NodeStatus, expected: list[str]) -> None:
-    state = send_changes(SentState(sent, is_healthy=True), status, (), 0)
+    state = send_changes(LastSignals(sent, is_healthy=True), status, (), 0)
     assert received == expected
     assert state.primary == (status.primary or sent)
 
@@ -74,16 +74,16 @@ def test_change_of_health(
     is_healthy: bool | None,
 ) -> None:
     """A short problem changes nothing."""
-    assert send_changes(SentState("a", was_healthy), PRIMARY, problems, unhealthy_for).is_healthy is is_healthy
+    assert send_changes(LastSignals("a", was_healthy), PRIMARY, problems, unhealthy_for).is_healthy is is_healthy
     assert received == ["health_changed"] * (is_healthy is not was_healthy)
 
 
 def test_state_file(tmp_path: Path) -> None:
     path = tmp_path / "signals"
     path.touch()
-    assert SentState.read(path) == SentState()
-    SentState("a", is_healthy=False).write(path)
-    assert SentState.read(path) == SentState("a", is_healthy=False)
+    assert LastSignals.read(path) == LastSignals()
+    LastSignals("a", is_healthy=False).write(path)
+    assert LastSignals.read(path) == LastSignals("a", is_healthy=False)
 
 
 def test_the_thread_survives_an_error(

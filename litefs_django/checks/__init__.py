@@ -8,7 +8,7 @@ Each check has two tags: TAG, and the subject under which `litefs_check` reports
 
 from __future__ import annotations
 
-from litefs_django.checks import configuration, forwarding, machine, options, project  # noqa: F401  # registers the checks
-from litefs_django.checks.context import TAG
+from litefs_django.checks import caches_sessions_uploads, configuration, forwarding, machine  # noqa: F401  # registers the checks
+from litefs_django.checks.base import TAG
 
 __all__ = ["TAG"]

@@ -16,7 +16,8 @@ from django.core.checks import CheckMessage, Error, Warning, register
 from litefs_django import conf
 from litefs_django._litefs.config.directories import overlap, real_mount_path
 from litefs_django._litefs.errors import SettingsError
-from litefs_django.checks.context import TAG, is_litefs_mounted, node_count, valid_settings
+from litefs_django.checks.base import TAG, is_litefs_mounted, node_count, valid_settings
+from litefs_django.db.backends.sqlite3.sql_parser import parse_pragma
 
 
 @register(TAG, "litefs_settings")
@@ -155,3 +156,25 @@ def is_other_sqlite(database: dict[str, Any]) -> bool:
     engine = str(database.get("ENGINE", ""))
     is_sqlite = any(name in engine for name in ("sqlite", "spatialite"))
     return is_sqlite and not conf.uses_litefs(database) and not conf.is_in_memory(database)
+
+
+@register(TAG, "litefs_settings")
+def check_init_commands(app_configs: Sequence[AppConfig] | None, **kwargs: Any) -> list[CheckMessage]:
+    """Warn about PRAGMAs that have no effect on LiteFS (W011)."""
+    if not conf.is_enabled():
+        return []
+    return [
+        Warning(
+            f'DATABASES["{alias}"]["OPTIONS"]["init_command"]: on LiteFS, {" and ".join(ignored)} '
+            f"{'has' if len(ignored) == 1 else 'have'} no effect.",
+            hint="Remove this from init_command. LiteFS needs WAL mode and SQLite's automatic checkpoints.",
+            id="litefs_django.W011",
+        )
+        for alias, database in settings.DATABASES.items()
+        if conf.uses_litefs(database) and (ignored := _ignored_pragmas(database))
+    ]
+
+
+def _ignored_pragmas(database: dict[str, Any]) -> list[str]:
+    statements = str(database.get("OPTIONS", {}).get("init_command", "")).split(";")
+    return [sql.strip() for sql in statements if (pragma := parse_pragma(sql)) and pragma.is_ignored]

@@ -12,7 +12,7 @@ from django.core.checks import CheckMessage, Error, Warning, register
 
 from litefs_django import conf
 from litefs_django._litefs.config.conflicts import forwarding_problems
-from litefs_django.checks.context import TAG, node_count, valid_settings
+from litefs_django.checks.base import TAG, node_count, valid_settings
 
 MIDDLEWARE = "litefs_django.middleware.LiteFSMiddleware"
 # Packages whose middleware only observes. Most of them insert it at the first position when they start.

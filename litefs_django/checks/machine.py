@@ -13,7 +13,7 @@ from django.core.checks import CheckMessage, Error, Warning, register
 
 from litefs_django._litefs.config.directories import directory_problem, temporary_directory
 from litefs_django._litefs.errors import BinaryError
-from litefs_django.checks.context import TAG, data_node_settings, is_litefs_mounted, valid_settings
+from litefs_django.checks.base import TAG, data_node_settings, is_litefs_mounted, valid_settings
 
 
 @register(TAG, "litefs_machine", deploy=True)

@@ -20,7 +20,7 @@ from django.views.decorators.http import conditional_page, require_safe
 
 from litefs_django.files.models import MediaFile
 from litefs_django.files.names import image_type
-from litefs_django.files.reader import CHUNK_SIZE, open_file
+from litefs_django.files.storage import CHUNK_SIZE, open_file
 
 
 @require_safe

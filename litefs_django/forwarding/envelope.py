@@ -28,7 +28,7 @@ _MAX_LENGTH = 8000
 _LONG = 64
 
 
-class ValueChanged(Exception):
+class ChangedInTransit(Exception):
     """A long value that was received does not begin with the one that the first node has received."""
 
 
@@ -52,7 +52,7 @@ def seal(signer: Signer, hop: str, parts: SignedParts, *, is_whole: bool = False
 def unseal(signer: Signer, hop: str, envelope: str, received: SignedParts) -> SignedParts:
     """Return the parts that an envelope contains, with the long values that were received.
 
-    Raise SignatureError, or ValueChanged if everything else is valid.
+    Raise SignatureError, or ChangedInTransit if everything else is valid.
 
     Servers join repeated headers with a comma, some of them also with a space.
     """
@@ -73,7 +73,7 @@ def _original(sealed: Any, received: str) -> str:
         return sealed
     length, digest = sealed
     if _digest(original := received[:length]) != digest:
-        raise ValueChanged
+        raise ChangedInTransit
     return original
 
 

@@ -2,24 +2,29 @@
 
 from __future__ import annotations
 
-from django.http import HttpRequest
+import time
+
+from django.db import connections
+from django.http import HttpRequest, HttpResponse
 from django.http.response import HttpResponseBase
 from django.utils.encoding import escape_uri_path
 
-from litefs_django import conf, node
+from litefs_django import conf, current_request, node
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django.current_request import Reason, RequestState
-from litefs_django.db.backends.sqlite3.errors import DiskFull
+from litefs_django.current_request import RequestState, StopReason
+from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
+from litefs_django.db.backends.sqlite3.error_handling import DiskFull
 from litefs_django.exceptions import NotPrimaryError
-from litefs_django.forwarding import error_pages, from_node, marks
+from litefs_django.forwarding import error_pages, read_or_write, receiving
+from litefs_django.forwarding.blocking_steps import ReadMount, RunInThread, RunSync, RunView, Sleep, Steps
 from litefs_django.forwarding.error_pages import Abort
 from litefs_django.forwarding.headers import MalformedRequest
 from litefs_django.forwarding.log import describe, logger
 from litefs_django.forwarding.original_request import OriginalRequest, keep_original
+from litefs_django.forwarding.other_middleware import is_forward_request
 from litefs_django.forwarding.read_your_writes import PositionCookie
-from litefs_django.forwarding.run_view import run_view
-from litefs_django.forwarding.steps import ReadMount, RunInThread, Steps
-from litefs_django.forwarding.to_primary import Forwarder
+from litefs_django.forwarding.sending import Forwarder
+from litefs_django.forwarding.transport import close_resources
 from litefs_django.forwarding.waiting import Wait
 from litefs_django.monitoring.endpoints import find_endpoint
 
@@ -62,11 +67,11 @@ class _Flow:
         self.has_logged_error = False
 
     def respond(self) -> Steps[HttpResponseBase]:
-        if self.is_from_node and (refusal := (yield from from_node.accept(self.original, self.settings))) is not None:
+        if self.is_from_node and (refusal := (yield from receiving.accept(self.original, self.settings))) is not None:
             return refusal
         self.original.read_small_body()
         self.cookie = PositionCookie(self.request, self.settings)
-        self.is_write = self.is_from_node or marks.is_write(self.request, self.settings.writes)
+        self.is_write = self.is_from_node or read_or_write.is_write(self.request, self.settings.writes)
         response = yield from self._route_write() if self.is_write else self._read_your_writes()
         return response if response is not None else (yield from self._run_here())
 
@@ -75,7 +80,7 @@ class _Flow:
         primary = yield ReadMount(node.primary)
         if not self.forwarder.is_this_node(primary):
             if self.is_from_node:
-                return from_node.refuse(self.original, self.settings)
+                return receiving.refuse(self.original, self.settings)
             if (response := (yield from self.forwarder.forward(primary))) is not None:
                 return response
             self._restart()
@@ -95,7 +100,7 @@ class _Flow:
     def _run_here(self) -> Steps[HttpResponseBase]:
         """Run the view on this node. If the view needs the primary, forward the request, or run the view again."""
         while True:
-            response, state = yield from run_view(
+            response, state = yield from _run_view(
                 self.request, self.wait, is_write=self.is_write, skips_cache_writes=self.skips_cache_writes
             )
             if response is not None:
@@ -103,9 +108,9 @@ class _Flow:
                 return response
             self._log_reason(state)
             self._check_can_restart(state)
-            if state.reason is Reason.STALE_SNAPSHOT:
+            if state.reason is StopReason.STALE_SNAPSHOT:
                 self.is_write = True
-            elif state.reason is Reason.CACHE and not self.is_write:
+            elif state.reason is StopReason.CACHE and not self.is_write:
                 # Without a primary, the cache stores nothing.
                 if (yield ReadMount(node.primary)) and (response := (yield from self.forwarder.try_once())) is not None:
                     return response
@@ -113,7 +118,7 @@ class _Flow:
             else:
                 page = _error_page(state)
                 if self.is_from_node:
-                    return from_node.refuse(self.original, self.settings, page)
+                    return receiving.refuse(self.original, self.settings, page)
                 self.forwarder.error_page = page
                 if (response := (yield from self.forwarder.forward())) is not None:
                     return response
@@ -134,14 +139,14 @@ class _Flow:
     def _log_reason(self, state: RequestState) -> None:
         """Log LiteFS errors once per request, and views that write on GET once per process."""
         request = self.request
-        if state.reason is not Reason.STALE_SNAPSHOT and not isinstance(state.stopped_by, NotPrimaryError):
+        if state.reason is not StopReason.STALE_SNAPSHOT and not isinstance(state.stopped_by, NotPrimaryError):
             if not self.has_logged_error:
                 self.has_logged_error = True
                 logger.warning("%s cannot run on this node: %s", describe(request), state.stopped_by)
             return
         match = request.resolver_match
         name = match.view_name or match._func_path if match else escape_uri_path(request.path_info)
-        if request.method in marks.SAFE_METHODS and name not in _logged_views:
+        if request.method in read_or_write.SAFE_METHODS and name not in _logged_views:
             _logged_views.add(name)
             logger.info(
                 "%s wrote to the database in a %s request, so the request was restarted as a write. If the view has "
@@ -155,3 +160,75 @@ def _error_page(state: RequestState) -> error_pages.ErrorPage:
     """Return the page to show if no other node can process the request either."""
     is_full = state.stopped_by is not None and isinstance(state.stopped_by.__cause__, DiskFull)
     return error_pages.DISK_FULL if is_full else error_pages.NOT_AVAILABLE
+
+
+def _run_view(
+    request: HttpRequest, wait: Wait, *, is_write: bool, skips_cache_writes: bool
+) -> Steps[tuple[HttpResponseBase | None, RequestState]]:
+    """Return the project's response, and what the request did to the databases.
+
+    The response is None if this node could not execute a statement: the request then has to run on the primary, or
+    again on this node.
+    """
+    read_only_request = None if is_write else request
+    with current_request.track_request(read_only_request, skips_cache_writes=skips_cache_writes) as state:
+        try:
+            response = yield from _run(request, wait, state)
+        finally:
+            if state.unknown is not None:
+                # Django's default LOGGING sends errors only by mail to ADMINS.
+                logger.error("%s: %s", describe(request), state.unknown)
+        if state.unknown is not None and (state.stopped_by is not None or response.status_code == 400):
+            # Django's sessions turn the exception into a 400.
+            raise state.unknown
+        if state.reads and state.stopped_by is None and state.unknown is None:
+            yield from _wait_for_standby(request, response, state)
+    if state.stopped_by is None:
+        return response, state
+    yield RunSync(_discard_connections)
+    return None, state
+
+
+def _run(request: HttpRequest, wait: Wait, state: RequestState) -> Steps[HttpResponseBase]:
+    began = time.monotonic()
+    try:
+        response: HttpResponseBase = yield RunView(request)
+        if state.stopped_by is None and state.has_hooks:
+            yield RunSync(state.run_hooks)
+    except BaseException as error:
+        if not is_forward_request(error):
+            raise
+        return HttpResponse()
+    finally:
+        wait.exclude_time_since(began)
+    if state.stopped_by is not None:
+        # `other_middleware` or the project caught ForwardRequest, so this response is never sent.
+        close_resources(response)
+    return response
+
+
+def _wait_for_standby(request: HttpRequest, response: HttpResponseBase, state: RequestState) -> Steps[None]:
+    """Hold the response until the standby has each transaction that the view may have read. Raise Abort.
+
+    A view that finds the row of an earlier request answers "saved", too.
+    """
+    from litefs_django.db.backends.sqlite3 import standby_wait  # only on Linux
+
+    try:
+        for reads in list(state.reads.values()):
+            pauses = standby_wait.pauses(reads.database_file)
+            while reads.must_wait and not (yield ReadMount(reads.are_received)):
+                yield Sleep(next(pauses))
+    except BaseException as error:
+        close_resources(response)
+        if not isinstance(error, standby_wait.NotOnStandby):
+            raise
+        logger.warning("%s may have read a transaction that can be lost: %s", describe(request), error)
+        raise Abort(error_pages.UNKNOWN if state.has_written else error_pages.NOT_AVAILABLE) from None
+
+
+def _discard_connections() -> None:
+    """Close connections with unfinished transactions, which the thread's next request must not inherit."""
+    for connection in connections.all(initialized_only=True):
+        if isinstance(connection, DatabaseWrapper):
+            connection.discard()

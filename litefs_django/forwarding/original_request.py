@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import io
 from abc import ABC, abstractmethod
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import IO, Any
 
@@ -21,8 +22,7 @@ from litefs_django import conf
 from litefs_django.forwarding import error_pages, headers
 from litefs_django.forwarding.body import Body, UnclosedFile, receive, receive_chunked
 from litefs_django.forwarding.error_pages import Abort
-from litefs_django.forwarding.headers import Headers
-from litefs_django.forwarding.restoring import restored_environ, restored_scope
+from litefs_django.forwarding.headers import Headers, as_environ
 from litefs_django.forwarding.signing import Hop, SignedParts
 
 _OURS = "HTTP_LITEFS_DJANGO_"
@@ -30,6 +30,10 @@ _HOP, _ENVELOPE, _OCTETS = (f"{_OURS}{name}" for name in ("HOP", "ENVELOPE", "OC
 
 # Variables that the application server sets, and Django uses. PATH is added to them.
 _VARIABLES = ("SERVER_NAME", "SERVER_PORT", "SCRIPT_NAME", "REMOTE_USER")
+
+# Variables that describe the connection between the nodes.
+_CONNECTION = {"CONTENT_TYPE", "REMOTE_HOST", "REMOTE_PORT"}
+_SERVER = {"REDIRECT_URL", "REMOTE_USER", "SCRIPT_URL"}
 
 
 class OriginalRequest(ABC):
@@ -202,7 +206,7 @@ class _WsgiOriginal(OriginalRequest):
         return headers.environ_headers(self._environ)
 
     def _initialize_again(self, hop: Hop, parts: SignedParts) -> None:
-        self._environ = restored_environ(self._environ, hop, parts)
+        self._environ = _restored_environ(self._environ, hop, parts)
         environ = self.request.environ
         body = environ["wsgi.input"]
         environ.clear()
@@ -244,7 +248,7 @@ class _AsgiOriginal(OriginalRequest):
 
     def _initialize_again(self, hop: Hop, parts: SignedParts) -> None:
         meta = self._meta_of_middleware()
-        self._scope = restored_scope(self._scope, hop, parts)
+        self._scope = _restored_scope(self._scope, hop, parts)
         ASGIRequest.__init__(self.request, self._scope, self._stream)
         self.request.META |= meta | {name: value for name, value in parts.variables.items() if name == "REMOTE_USER"}
 
@@ -260,3 +264,52 @@ class _AsgiOriginal(OriginalRequest):
 
     def _receive_large_body(self) -> IO[bytes]:
         return self._stream
+
+
+def _restored_environ(environ: Mapping[str, Any], hop: Hop, parts: SignedParts) -> dict[str, Any]:
+    """Return the environ of the first node, with all other variables of this node."""
+    variables = dict(parts.variables)
+    dropped = _CONNECTION | _SERVER if variables else _CONNECTION
+    restored = {name: value for name, value in environ.items() if name not in dropped and not name.startswith("HTTP_")}
+    restored |= {"REMOTE_ADDR": hop.client, "wsgi.url_scheme": hop.scheme, "HTTP_HOST": parts.host}
+    restored |= as_environ(parts.headers)
+    if variables:
+        script_name, path = variables["SCRIPT_NAME"], variables.pop("PATH")
+        restored |= variables | {
+            "SCRIPT_NAME": _latin_1(script_name),
+            "PATH_INFO": _latin_1(_path_info(path, script_name)),
+            "QUERY_STRING": parts.target.partition("?")[2],
+        }
+        restored |= {name: parts.target for name in ("RAW_URI", "REQUEST_URI") if name in environ}
+    return restored
+
+
+def _restored_scope(scope: Mapping[str, Any], hop: Hop, parts: SignedParts) -> dict[str, Any]:
+    """Return the scope of the first node, with all other values of this node."""
+    received = [(b"host", parts.host.encode()), *(pair for pair in scope["headers"] if pair[0] == b"content-length")]
+    restored: dict[str, Any] = {
+        **scope,
+        "scheme": hop.scheme,
+        "client": (hop.client, 0) if hop.client else None,
+        "headers": [*received, *((name.encode(), value.encode("latin-1")) for name, value in parts.headers)],
+    }
+    if variables := parts.variables:
+        path, _, query = parts.target.partition("?")
+        restored |= {
+            "path": variables["PATH"],
+            "raw_path": path.encode(),
+            "query_string": query.encode(),
+            "root_path": variables["SCRIPT_NAME"],
+            "server": (variables["SERVER_NAME"], variables["SERVER_PORT"]),
+        }
+    return restored
+
+
+def _latin_1(text: str) -> str:
+    return text.encode(errors="surrogateescape").decode("latin-1")
+
+
+def _path_info(path: str, script_name: str) -> str:
+    """Return the path without the prefix of the site, like Django under ASGI."""
+    prefix = script_name.rstrip("/")
+    return path.removeprefix(prefix) if f"{path}/".startswith(f"{prefix}/") else path

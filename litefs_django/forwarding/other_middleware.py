@@ -22,7 +22,7 @@ GetResponse = Callable[[HttpRequest], Any]
 
 
 def convert_forward_requests() -> None:
-    """Let Django convert ForwardRequest to a response, like other exceptions. `run_view` discards that response."""
+    """Let Django convert ForwardRequest to a response, like other exceptions. `flow.py` discards that response."""
     base.convert_exception_to_response = lambda get_response: convert_exception_to_response(  # type: ignore[attr-defined]
         _convert(get_response)
     )

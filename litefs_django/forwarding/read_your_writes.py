@@ -14,10 +14,9 @@ from django.core import signing
 from django.http import HttpRequest
 from django.http.response import HttpResponseBase
 
-from litefs_django import node
+from litefs_django import metrics, node
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django.forwarding.steps import ReadMount, Sleep, Steps
-from litefs_django.monitoring import metrics
+from litefs_django.forwarding.blocking_steps import ReadMount, Sleep, Steps
 
 NAME = "litefs_position"
 # Seconds. A replica with a longer delay is unhealthy.

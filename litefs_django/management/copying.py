@@ -1,6 +1,6 @@
 """Copying and checking whole databases, for litefs_export and litefs_import.
 
-Both use SQLite's backup API, except exports from a replica (`live_copy`). LiteFS's HTTP API is unsafe (measured on
+Both use SQLite's backup API, except exports from a replica (`copy_live`). LiteFS's HTTP API is unsafe (measured on
 v0.5.14):
 
 - GET /export does not return the position, and writes an error into the body of a response with status 200. Like SQLite
@@ -32,7 +32,7 @@ from litefs_django._litefs.sqlite_file import leave_wal_mode
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.open_files import find_descriptor
 from litefs_django.exceptions import CommitOutcomeUnknown
-from litefs_django.management.disabled import require_settings
+from litefs_django.management.base import require_settings
 from litefs_django.management.progress import InterruptibleProgress
 
 _PAGES_PER_STEP = 4096

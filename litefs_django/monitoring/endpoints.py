@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import ipaddress
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 
 from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.utils.cache import add_never_cache_headers
+from django.utils.crypto import constant_time_compare
 
 from litefs_django import conf, node
+from litefs_django._litefs.config.settings import LiteFSSettings, MetricsConfig, Node
 from litefs_django._litefs.diagnosis.results import NodeStatus
 from litefs_django._litefs.node_file import NodeFile
-from litefs_django.monitoring.access import access_problem
 
 # Health checks and their query parameters.
 _CHECKS = {"primary": (), "replica": ("lag",), "readiness": ("lag",), "liveness": ()}
@@ -20,6 +22,12 @@ _CHECKS = {"primary": (), "replica": ("lag",), "readiness": ("lag",), "liveness"
 _METHODS = ("GET", "HEAD", "OPTIONS")
 _SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0}
 _LAG = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?)(ms|s|m)")
+
+# Proxies add one of these headers. The client's address is then that of the proxy.
+_PROXY_HEADERS = ("Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto", "X-Real-IP")
+_TOKEN = 'the token in LITEFS["METRICS"]["TOKEN"] as "Authorization: Bearer TOKEN"'
+
+_Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 
 class InvalidParameter(ValueError):
@@ -107,3 +115,35 @@ def _read_lag(request: HttpRequest, allowed: tuple[str, ...]) -> float | None:
         units = ", ".join(_SECONDS)
         raise InvalidParameter(f"lag={text[:50]!r} is not a number with a unit ({units}), like 500ms or 2s.")
     return float(match[1]) * _SECONDS[match[2]]
+
+
+def access_problem(request: HttpRequest, settings: LiteFSSettings) -> str:
+    """Return the reason if this client has no access to the metrics, otherwise ""."""
+    assert settings.metrics is not None, "Without METRICS, this URL is the project's"
+    scheme, _, token = request.headers.get("Authorization", "").partition(" ")
+    if scheme.lower() == "bearer":
+        is_valid = any(constant_time_compare(token.strip(), valid) for valid in settings.metrics.tokens)
+        return "" if is_valid else 'The token is not the one in LITEFS["METRICS"]["TOKEN"].'
+    if header := next((name for name in _PROXY_HEADERS if name in request.headers), None):
+        return f"The request came through a proxy (header {header}). Send {_TOKEN}."
+    address = _parse_address(request.META.get("REMOTE_ADDR") or "")
+    if address is None:
+        return f"The client's address is unknown, because the server listens on a Unix socket. Send {_TOKEN}."
+    if _is_allowed(address, settings.metrics, settings.cluster.nodes):
+        return ""
+    return f'{address} is not in LITEFS["METRICS"]["ADDRESSES"]. Add it, or send {_TOKEN}.'
+
+
+def _is_allowed(address: _Address, metrics: MetricsConfig, nodes: Iterable[Node]) -> bool:
+    if metrics.addresses is not None:
+        return any(address in network for network in metrics.addresses)
+    return address.is_loopback or address in (_parse_address(node.address) for node in nodes)
+
+
+def _parse_address(address: str) -> _Address | None:
+    """Return the IP address, or None for a host name and what servers pass for a Unix socket ("" or "localhost")."""
+    try:
+        ip = ipaddress.ip_address(address)
+    except ValueError:
+        return None
+    return getattr(ip, "ipv4_mapped", None) or ip

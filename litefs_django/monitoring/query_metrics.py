@@ -1,7 +1,7 @@
 """django-prometheus's metrics of queries (django_db_*), for databases with our ENGINE.
 
 The database backends of django-prometheus replace the cursor class, which would bypass our checks of each write. Errors
-of the metrics are ignored, as in `metrics.py`.
+of the metrics are ignored, as in `litefs_django.metrics`.
 """
 
 from __future__ import annotations

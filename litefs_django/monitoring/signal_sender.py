@@ -42,14 +42,14 @@ _is_running = False
 
 
 @dataclass(frozen=True, slots=True)
-class SentState:
+class LastSignals:
     """The state that was sent last. Values that were not sent since litefs_run started are None."""
 
     primary: str | None = None
     is_healthy: bool | None = None
 
     @classmethod
-    def read(cls, path: Path) -> SentState:
+    def read(cls, path: Path) -> LastSignals:
         try:
             return cls(**json.loads(path.read_bytes()))
         except (ValueError, TypeError):  # empty, or its process was killed while it wrote
@@ -69,7 +69,9 @@ def start() -> None:
         _start_timer()
 
 
-def send_changes(sent: SentState, status: NodeStatus, problems: tuple[Problem, ...], unhealthy_for: float) -> SentState:
+def send_changes(
+    sent: LastSignals, status: NodeStatus, problems: tuple[Problem, ...], unhealthy_for: float
+) -> LastSignals:
     """Send the signals for all differences between `sent` and the node's state. Return the new state.
 
     `unhealthy_for` is how long the node has had problems, in seconds.
@@ -85,7 +87,7 @@ def send_changes(sent: SentState, status: NodeStatus, problems: tuple[Problem, .
         _send(primary_changed, status, primary=primary, previous=sent.primary)
     if is_healthy != sent.is_healthy:
         _send(health_changed, status, is_healthy=is_healthy, problems=problems)
-    return SentState(primary, is_healthy)
+    return LastSignals(primary, is_healthy)
 
 
 def _send(signal: Signal, status: NodeStatus, **arguments: Any) -> None:
@@ -113,7 +115,7 @@ def _run() -> None:
 
 def _watch(settings: LiteFSSettings, path: Path) -> NoReturn:
     """Check the node and send signals. `path` is the file with the state that was sent last."""
-    sent = SentState.read(path)
+    sent = LastSignals.read(path)
     unhealthy_since: float | None = None
     while True:
         status = node.status()

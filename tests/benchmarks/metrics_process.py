@@ -53,7 +53,7 @@ def _measure() -> list[dict[str, Any]]:
     handler = get_wsgi_application()
     from django.db import connection
 
-    from litefs_django.monitoring import metrics
+    from litefs_django import metrics
 
     connection.ensure_connection()
     wrappers = list(connection.execute_wrappers)

@@ -20,7 +20,7 @@ from litefs_django._litefs.diagnosis.local_checkup import LocalState, check_supe
 from litefs_django._litefs.diagnosis.status import ask_supervisors
 from litefs_django._litefs.peers import peers
 from litefs_django._litefs.peers.control import ControlServer
-from litefs_django.checks import configuration, machine, project
+from litefs_django.checks import caches_sessions_uploads, configuration, machine
 from tests.configuring import OURS, Configure, ids, run
 from tests.machine import SECRET, free_ports
 from tests.replication.test_unreplicated import save, write_ltx
@@ -120,11 +120,11 @@ def test_witness_counts_as_voter(configure: Configure) -> None:
 def test_single_data_node_needs_no_shared_cache(configure: Configure) -> None:
     litefs = raft(3)
     configure(litefs)
-    assert ids(project.check_caches(None)) == ["W004"]
+    assert ids(caches_sessions_uploads.check_caches(None)) == ["W004"]
     for name in ("web2", "web3"):
         litefs["NODES"][name]["WITNESS"] = True
     configure(litefs)
-    assert project.check_caches(None) == []
+    assert caches_sessions_uploads.check_caches(None) == []
 
 
 def test_witness_needs_no_litefs(configure: Configure, tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from django.core.management import call_command
 from django.db import connection, models, transaction
 
 from litefs_django import conf
-from litefs_django.db.backends.sqlite3 import opening, spilling  # noqa: F401  # before the fork
+from litefs_django.db.backends.sqlite3 import large_transactions, opening  # noqa: F401  # before the fork
 from tests.cluster.models import Tag
 from tests.cluster.tracer import run_until
 
@@ -88,7 +88,7 @@ def read(mark: int) -> None:
 
 def serve(work: Callable[[int], None]) -> None:
     """For each number on stdin, run the work until that kill point. Print if it was killed."""
-    spilling._LIMIT = 40
+    large_transactions._LIMIT = 40
     mount = str(conf.get_settings().mount_path)
     for point in map(int, sys.stdin):
         is_killed = run_until(point, mount, connection.ensure_connection, partial(work, point + 1))

@@ -23,7 +23,7 @@ from django.db.models import CharField
 from litefs_django._litefs import file_lock
 from litefs_django._litefs.file_lock import FileLock, commit_lock_path, writer_lock_path
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
-from litefs_django.db.backends.sqlite3.errors import LiteFSUnavailable
+from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable
 from litefs_django.exceptions import CommitOutcomeUnknown
 from tests.cluster.conftest import StartPython
 from tests.cluster.connections import DjangoConnections, run_python

@@ -16,7 +16,7 @@ from django.http import HttpRequest
 
 from litefs_django.current_request import track_request
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
-from litefs_django.db.backends.sqlite3.preparation import _warn_once
+from litefs_django.db.backends.sqlite3.cursor import _warn_once
 from litefs_django.exceptions import NotPrimaryError
 from tests.cluster.connections import DjangoConnections
 from tests.cluster.library import AUTHORS, INSERT, authors, make_library, raw

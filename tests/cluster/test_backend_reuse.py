@@ -12,7 +12,7 @@ import pytest
 from django.db import ProgrammingError, transaction
 from django.db.backends.signals import connection_created
 
-from litefs_django.db.backends.sqlite3 import read_lock, reuse
+from litefs_django.db.backends.sqlite3 import pool, read_lock
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from tests.cluster.connections import DjangoConnections, run_python
 from tests.cluster.library import authors, make_library, raw
@@ -33,7 +33,7 @@ def supervisor(
     with StaticCluster(1, tmp_path, litefs_binary) as cluster, Supervisor(cluster.primary) as supervisor:
         monkeypatch.setattr(read_lock, "_serving", {os.getpid()})
         yield cluster, supervisor
-        reuse.close_unused()
+        pool.close_unused()
 
 
 @pytest.fixture
@@ -102,7 +102,7 @@ def test_the_next_request_does_not_see_what_the_last_one_changed(
 
 def test_rows_of_a_temporary_table_from_init_command_are_not_kept(connection: DatabaseWrapper) -> None:
     connection.close()
-    reuse.close_unused()
+    pool.close_unused()
     connection.settings_dict["OPTIONS"]["init_command"] = "CREATE TEMP TABLE scratch (name)"
     for _ in range(2):
         assert not raw(connection).execute("SELECT * FROM scratch").fetchall()
@@ -123,7 +123,7 @@ def test_authorizer_from_a_receiver_of_connection_created(connection: DatabaseWr
         raw(connection).set_authorizer(lambda action, *_: sqlite3.SQLITE_OK if action in reads else sqlite3.SQLITE_DENY)
 
     connection.close()
-    reuse.close_unused()
+    pool.close_unused()
     connection_created.connect(allow_reads)
     try:
         assert authors(connection).exists()
@@ -163,7 +163,7 @@ def test_receivers_of_connection_created(connection: DatabaseWrapper, sql: str, 
         execute(sql)(connection)
 
     connection.close()
-    reuse.close_unused()
+    pool.close_unused()
     connection_created.connect(customize)
     try:
         first = raw(connection)
@@ -237,4 +237,4 @@ def test_the_primary_changes(tmp_path: Path, litefs_binary: Path, monkeypatch: p
         finally:
             for each in (persistent, *others):
                 each.close()
-            reuse.close_unused()
+            pool.close_unused()

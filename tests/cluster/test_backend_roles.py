@@ -17,7 +17,7 @@ from django.db.backends.signals import connection_created
 from litefs_django._litefs.file_lock import FileLock, commit_lock_path
 from litefs_django.db.backends.sqlite3 import write_path
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
-from litefs_django.db.backends.sqlite3.locks import WriteLocks
+from litefs_django.db.backends.sqlite3.write_locks import WriteLocks
 from litefs_django.exceptions import NotPrimaryError
 from tests.cluster.conftest import StartPython
 from tests.cluster.connections import DjangoConnections, create_tables

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.cluster
 CODE = """
 import os, struct
 from django.db import connection, transaction
-from litefs_django.db.backends.sqlite3.locks import WriteLocks
+from litefs_django.db.backends.sqlite3.write_locks import WriteLocks
 from litefs_django.db.backends.sqlite3.open_files import find_descriptor
 from tests.cluster.connections import create_tables
 from tests.cluster.models import Author

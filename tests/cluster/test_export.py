@@ -17,7 +17,7 @@ import pytest
 from django.core.management.base import OutputWrapper
 
 from litefs_django._litefs.part_file import PartFile
-from litefs_django.management.live_copy import copy_live
+from litefs_django.management.commands.litefs_export import copy_live
 from litefs_django.management.progress import InterruptibleProgress
 from tests.cluster.commands import Running, fail, run, succeed
 from tests.cluster.conftest import StartPython

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 from django.db import transaction
 
-from litefs_django.db.backends.sqlite3.errors import WriteRejected
+from litefs_django.db.backends.sqlite3.error_handling import WriteRejected
 from tests.cluster.connections import DjangoConnections, python
 from tests.cluster.dying import SCHEMA
 from tests.cluster.library import raw

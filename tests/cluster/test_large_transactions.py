@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 import pytest
 from django.db import IntegrityError, OperationalError, transaction
 
-from litefs_django.db.backends.sqlite3 import spilling
+from litefs_django.db.backends.sqlite3 import large_transactions
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from tests.cluster.conftest import StartPython
 from tests.cluster.connections import DjangoConnections, create_tables
@@ -44,8 +44,8 @@ def connection(static_cluster: StaticCluster, django_connection: DjangoConnectio
 @pytest.fixture
 def spills_early(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let SQLite spill after 40 KB instead of 64 MB."""
-    monkeypatch.setattr(spilling, "_LIMIT", 40)
-    monkeypatch.setattr(spilling, "_MIN_CPU_SECONDS", 0)
+    monkeypatch.setattr(large_transactions, "_LIMIT", 40)
+    monkeypatch.setattr(large_transactions, "_MIN_CPU_SECONDS", 0)
 
 
 def execute(connection: DatabaseWrapper, sql: str) -> None:
@@ -161,8 +161,8 @@ def test_a_process_dies_after_it_has_written_to_the_wal(
 ) -> None:
     code = f"""
 from django.db import connection, transaction
-from litefs_django.db.backends.sqlite3 import spilling
-spilling._LIMIT = 40
+from litefs_django.db.backends.sqlite3 import large_transactions
+large_transactions._LIMIT = 40
 with transaction.atomic():
     connection.cursor().execute({INSERT.format(last="''")!r})
     print("written", flush=True)

@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 from pytest_django import DjangoDbBlocker
 
-from litefs_django.db.backends.sqlite3 import spilling
+from litefs_django.db.backends.sqlite3 import large_transactions
 from tests.cluster.connections import DjangoConnections
 from tests.cluster.library import raw
 from tests.cluster.nodes import StaticCluster
@@ -185,8 +185,8 @@ def search(
     tmp_path: Path, litefs_binary: Path, django_db_blocker: DjangoDbBlocker, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Search]:
     # SQLite spills as soon as ten pages are changed.
-    monkeypatch.setattr(spilling, "_LIMIT", 40)
-    monkeypatch.setattr(spilling, "_MIN_CPU_SECONDS", 0)
+    monkeypatch.setattr(large_transactions, "_LIMIT", 40)
+    monkeypatch.setattr(large_transactions, "_MIN_CPU_SECONDS", 0)
     with django_db_blocker.unblock(), closing(Search(tmp_path, litefs_binary)) as search:
         yield search
 

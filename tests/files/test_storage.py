@@ -20,9 +20,8 @@ from django.test.utils import CaptureQueriesContext
 from litefs_django.files.apps import FilesConfig
 from litefs_django.files.checks import check_url
 from litefs_django.files.models import Chunk, MediaFile
-from litefs_django.files.reader import CHUNK_SIZE
 from litefs_django.files.router import FilesRouter
-from litefs_django.files.storage import DatabaseStorage
+from litefs_django.files.storage import CHUNK_SIZE, DatabaseStorage
 
 pytestmark = pytest.mark.django_db
 storage = DatabaseStorage()

@@ -8,8 +8,7 @@ from asgiref.sync import async_to_sync
 from django.core.files.base import ContentFile
 from django.test import AsyncClient, Client, override_settings
 
-from litefs_django.files.reader import CHUNK_SIZE
-from litefs_django.files.storage import DatabaseStorage
+from litefs_django.files.storage import CHUNK_SIZE, DatabaseStorage
 
 pytestmark = [pytest.mark.django_db, pytest.mark.urls("tests.files.urls")]
 CONTENT = os.urandom(2 * CHUNK_SIZE + 1000)

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from litefs_django.forwarding.envelope import ENVELOPE, ValueChanged, seal, unseal
+from litefs_django.forwarding.envelope import ENVELOPE, ChangedInTransit, seal, unseal
 from litefs_django.forwarding.headers import Headers
 from litefs_django.forwarding.signing import SignatureError, SignedParts, Signer
 
@@ -69,7 +69,7 @@ def test_changed_value() -> None:
     value = "a=" + "b" * 99
     sent = sealed(parts([("cookie", value)]))
     for changed in ("", value[:-1], value[::-1], f"c=d; {value}"):
-        with pytest.raises(ValueChanged):
+        with pytest.raises(ChangedInTransit):
             opened(sent, headers=[("cookie", changed)])
     ((_, whole),) = seal(SIGNER, HOP, parts([("cookie", value)]), is_whole=True)
     assert opened(whole, headers=[]).headers == [("cookie", value)]
@@ -79,7 +79,7 @@ def test_changed_target() -> None:
     sent, received = (
         SignedParts(method="GET", target="/?" + value * 99, host="x", headers=[]) for value in ("%7e", "~")
     )
-    with pytest.raises(ValueChanged):
+    with pytest.raises(ChangedInTransit):
         unseal(SIGNER, HOP, sealed(sent), received)
     assert unseal(SIGNER, HOP, sealed(sent), sent) == sent
 

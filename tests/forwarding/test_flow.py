@@ -12,12 +12,12 @@ from django.http.response import HttpResponseBase
 from django.test import RequestFactory, override_settings
 
 from litefs_django import conf, current_request
-from litefs_django.current_request import Reason
+from litefs_django.current_request import StopReason
 from litefs_django.forwarding import signing, waiting
+from litefs_django.forwarding.blocking_steps import Forward, ReadBody, ReadMount, RunSync, RunView, Sleep, Step, Steps
 from litefs_django.forwarding.flow import handle
 from litefs_django.forwarding.read_your_writes import PositionCookie
 from litefs_django.forwarding.signing import HOP, REFUSAL, Signer
-from litefs_django.forwarding.steps import Forward, ReadBody, ReadMount, RunSync, RunView, Sleep, Step, Steps
 from litefs_django.forwarding.transport import ConnectionLost, NotSent, PrimaryResponse
 from tests.machine import SECRET
 
@@ -76,7 +76,7 @@ def stopped_view() -> BaseException:
     """Return the exception of a view that cannot write on this node."""
     request = current_request.get()
     assert request is not None
-    return request.stop(OperationalError(), Reason.NODE)
+    return request.stop(OperationalError(), StopReason.NODE)
 
 
 def unreachable(steps: Steps[HttpResponseBase]) -> HttpResponseBase:

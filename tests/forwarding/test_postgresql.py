@@ -10,7 +10,7 @@ import pytest
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.utils import ConnectionHandler
 
-from litefs_django.forwarding import foreign_sql
+from litefs_django.forwarding import other_databases
 from tests.benchmarks.postgresql import postgresql
 
 pytest.importorskip("psycopg")
@@ -36,21 +36,21 @@ def connect(database: dict[str, Any], alias: str) -> Iterator[BaseDatabaseWrappe
 
 @pytest.mark.usefixtures("may_connect")
 def test_functions(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(foreign_sql, "_writing_functions", {})
+    monkeypatch.setattr(other_databases, "_writing_functions", {})
     with postgresql() as database:
         if database is None:
             pytest.skip("PostgreSQL is not installed")
         with connect(database, "other") as connection:
             connection.cursor().execute(PREPARE)
-            foreign_sql.find_writing_functions(connection)
-            assert foreign_sql.may_write(connection, "SELECT Writes()")
-            assert foreign_sql.may_write(connection, 'SELECT public."writes" ()')
-            assert not foreign_sql.may_write(connection, "SELECT reads(), count(*), 'writes' FROM kept")
+            other_databases.find_writing_functions(connection)
+            assert other_databases.may_write(connection, "SELECT Writes()")
+            assert other_databases.may_write(connection, 'SELECT public."writes" ()')
+            assert not other_databases.may_write(connection, "SELECT reads(), count(*), 'writes' FROM kept")
         # A user who may not read the list can still run queries, also in transactions.
         with connect({**database, "USER": "restricted"}, "restricted") as connection:
             for is_autocommit in (False, True):
                 connection.set_autocommit(is_autocommit)
-                foreign_sql.find_writing_functions(connection)
-                assert not foreign_sql.may_write(connection, "SELECT count(1)")
+                other_databases.find_writing_functions(connection)
+                assert not other_databases.may_write(connection, "SELECT count(1)")
                 assert connection.cursor().execute("SELECT count(1)").fetchone() == (1,)
                 connection.rollback()

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 from prometheus_client import REGISTRY
 
+from litefs_django import metrics  # noqa: F401  # importing it registers the metrics
 from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.diagnosis.results import NodeStatus
-from litefs_django.monitoring import metrics  # noqa: F401  # importing it registers the metrics
 from litefs_django.monitoring.node_metrics import NodeCollector
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -57,7 +57,8 @@ from django.conf import settings
 settings.LITEFS["METRICS"] = {}
 django.setup()
 from django.test import RequestFactory
-from litefs_django.monitoring import endpoints, metrics
+from litefs_django.monitoring import endpoints
+from litefs_django import metrics
 metrics.create_series(["default"])
 metrics.observe_duration(metrics.commit_duration, 0.0, "default")
 metrics.increment(metrics.unknown_commits, "default")
@@ -73,7 +74,7 @@ def test_missing_directory(tmp_path: Path) -> None:
     """Errors of prometheus_client do not fail a write."""
     program = """
 import os
-from litefs_django.monitoring import metrics
+from litefs_django import metrics
 os.rename(os.environ["PROMETHEUS_MULTIPROC_DIR"], os.environ["PROMETHEUS_MULTIPROC_DIR"] + "-removed")
 for _ in range(2):
     metrics.increment(metrics.refused_writes, "default")

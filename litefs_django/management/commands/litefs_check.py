@@ -14,8 +14,8 @@ from litefs_django import conf
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.install import binary
 from litefs_django.checks.configuration import check_settings
-from litefs_django.checks.site import local_data_warnings
-from litefs_django.management.disabled import HINT, disabled_message
+from litefs_django.checks.local_data_scan import local_data_warnings
+from litefs_django.management.base import HINT, disabled_message
 
 # The system checks of each subject have the tag "litefs_" and its name.
 SUBJECTS = ("settings", "project", "machine", "binary", "directories", "port")

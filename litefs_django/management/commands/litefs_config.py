@@ -5,7 +5,7 @@ from pathlib import Path
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from litefs_django._litefs.config.generate import ConfigGenerator
-from litefs_django.management.disabled import require_settings
+from litefs_django.management.base import require_settings
 
 
 class Command(BaseCommand):

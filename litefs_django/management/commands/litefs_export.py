@@ -8,7 +8,10 @@ from pathlib import Path
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from litefs_django._litefs.config.directories import visited_paths
+from litefs_django._litefs.ltx import LtxFiles, checksum, checksum_before, read_sizes, stream_pages, txids
 from litefs_django._litefs.part_file import PartFile
+from litefs_django._litefs.positions import Position
+from litefs_django._litefs.sqlite_file import leave_wal_mode
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.management.copying import (
     CopyError,
@@ -24,8 +27,9 @@ from litefs_django.management.copying import (
     read_into_cache,
 )
 from litefs_django.management.integrity import check_integrity, open_like_site
-from litefs_django.management.live_copy import copy_live
 from litefs_django.management.progress import InterruptibleProgress
+
+_CHUNK = 1 << 20  # bytes
 
 
 class Command(BaseCommand):
@@ -103,3 +107,62 @@ def _export(database: DatabaseWrapper, target: Path, progress: InterruptibleProg
         role = "the primary" if lag == 0 else "a replica that has never heard from a primary"
     node = database_file.settings.cluster.this_name
     return f"{name} at {position}, from {node!r}, {role}; {size}, {checked}."
+
+
+def copy_live(database: DatabaseWrapper, path: Path, progress: InterruptibleProgress) -> Position | None:
+    """Copy a replica's database into the empty file `path` without blocking replication. Return the copy's position.
+
+    Without a read transaction, the copy contains pages from before and after each transaction that LiteFS applies in
+    the meantime. Writing the pages of these transactions into the copy makes it equal to the database after the last.
+
+    Return None if transactions may be only in the WAL, as on a primary that is in use, or if this user has no access to
+    DATA_PATH. Raise CopyError if LiteFS has deleted transactions that the copy needs.
+    """
+    file = database.database_file
+    directory = file.settings.data_path / "dbs" / file.path.name
+    begin = file.mount.position(file.path.name)
+    if begin is None or not _is_complete(directory):
+        return None
+    with (directory / "database").open("rb", buffering=0) as source, path.open("r+b") as target:
+        # Pages that LiteFS appends later are in its transaction files.
+        total = os.fstat(source.fileno()).st_size
+        for done in range(0, total, _CHUNK):
+            target.write(source.read(_CHUNK))
+            progress.step("Copying", done, total)
+    # LiteFS may be writing another transaction. `begin_snapshot` waits until it is complete.
+    with open_reader(database) as reader:
+        end = begin_snapshot(reader).position
+    if _apply(LtxFiles(directory / "ltx"), path, begin, end) != end:
+        raise CopyError(
+            "LiteFS has deleted transactions that the copy needs: the copy took longer than "
+            f'LITEFS["RETENTION"] ({file.settings.retention:g} seconds), or the primary sent a new snapshot. Run the '
+            "command again."
+        )
+    leave_wal_mode(path)
+    return end
+
+
+def _is_complete(directory: Path) -> bool:
+    try:
+        return not (directory / "wal").stat().st_size
+    except FileNotFoundError:
+        return True
+    except PermissionError:
+        return False
+
+
+def _apply(files: LtxFiles, path: Path, begin: Position, end: Position) -> Position:
+    """Write the transactions from `begin` to `end` into the copy. Return the position that it has then."""
+    reached = begin
+    with path.open("r+b") as target:
+        for file in reversed(list(files.above(begin.txid))):
+            first, last = txids(file.name)
+            if last > end.txid or Position(first - 1, checksum_before(file)) != reached:
+                break
+            page_size, size = read_sizes(file)
+            for number, page in stream_pages(file):
+                target.seek((number - 1) * page_size)
+                target.write(page)
+            target.truncate(size * page_size)
+            reached = Position(last, checksum(file))
+    return reached

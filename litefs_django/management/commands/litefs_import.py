@@ -17,8 +17,8 @@ from litefs_django._litefs.part_file import PartFile
 from litefs_django._litefs.positions import Position
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.database_file import Role
-from litefs_django.db.backends.sqlite3.spilling import extend
-from litefs_django.db.backends.sqlite3.sql_classifier import StatementKind
+from litefs_django.db.backends.sqlite3.large_transactions import extend
+from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
 from litefs_django.exceptions import CommitOutcomeUnknown
 from litefs_django.management.copying import (
     CopyError,

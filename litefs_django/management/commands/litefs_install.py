@@ -9,7 +9,7 @@ from django.core.management.base import BaseCommand, CommandError
 from litefs_django import conf
 from litefs_django._litefs.errors import BinaryError, SettingsError
 from litefs_django._litefs.install import binary, build, requirements
-from litefs_django.management.disabled import HINT, disabled_message
+from litefs_django.management.base import HINT, disabled_message
 
 
 class Command(BaseCommand):

@@ -7,7 +7,7 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from litefs_django._litefs.errors import SupervisorError
-from litefs_django.management.disabled import require_settings
+from litefs_django.management.base import require_settings
 
 # Seconds; longer than litefs_run waits for a change.
 _TIMEOUT = 15.0

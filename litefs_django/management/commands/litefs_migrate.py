@@ -22,7 +22,7 @@ from litefs_django._litefs.mount import LiteFSMount
 from litefs_django._litefs.peers.peers import Peers, peers_from_settings
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.database_file import Role
-from litefs_django.db.backends.sqlite3.locks import open_lock
+from litefs_django.db.backends.sqlite3.write_locks import open_lock
 from litefs_django.management.missing_migrations import find_missing_migrations
 from litefs_django.management.resumable_migrate import (
     create_command,

@@ -8,7 +8,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import SupervisorError
-from litefs_django.management.disabled import require_settings
+from litefs_django.management.base import require_settings
 
 
 class Command(BaseCommand):

@@ -14,7 +14,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from litefs_django import conf
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import LiteFSError, SettingsError
-from litefs_django.management.disabled import disabled_message
+from litefs_django.management.base import disabled_message
 
 
 class Command(BaseCommand):

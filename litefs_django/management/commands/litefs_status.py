@@ -15,7 +15,7 @@ from litefs_django._litefs.diagnosis.backup_report import BackupReport, formatte
 from litefs_django._litefs.diagnosis.results import Lease, NodeStatus
 from litefs_django._litefs.diagnosis.status import ClusterStatus, cluster_status
 from litefs_django._litefs.replication import unreplicated
-from litefs_django.management.disabled import require_settings
+from litefs_django.management.base import require_settings
 
 _HEAD = ("NODE", "ROLE", "CANDIDATE", "LAG", "DATABASE", "POSITION")
 _CLEAR_SCREEN = "\x1b[H\x1b[J"

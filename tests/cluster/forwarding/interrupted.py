@@ -25,9 +25,9 @@ from django.views.decorators.csrf import csrf_exempt
 
 from litefs_django import conf
 from litefs_django._litefs.node_file import NodeFile
-from litefs_django.db.backends.sqlite3.connection import Connection
+from litefs_django.db.backends.sqlite3.connection import GuardedConnection
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile, Role
-from litefs_django.db.backends.sqlite3.sql_classifier import StatementKind
+from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
 
 SQLITE_ERRORS = {
     "busy": ("database is locked", sqlite3.SQLITE_BUSY),
@@ -55,7 +55,7 @@ statement = Fault("busy")
 supervisor = Fault("litefs is down", length=5)
 
 _role = DatabaseFile.role
-_run = Connection.run
+_run = GuardedConnection.run
 _generation = NodeFile.generation
 
 
@@ -67,7 +67,7 @@ def generation(node_file: NodeFile) -> int | None:
     return 1 if supervisor.strikes() else _generation(node_file)
 
 
-def run(guarded: Connection, kind: StatementKind, execute: Callable[[], Any]) -> Any:
+def run(guarded: GuardedConnection, kind: StatementKind, execute: Callable[[], Any]) -> Any:
     def fails() -> Any:
         if statement.strikes():
             message, code = SQLITE_ERRORS[statement.what]
@@ -201,7 +201,7 @@ def faults() -> Iterator[Fault]:
 def main() -> None:
     django.setup()
     DatabaseFile.role = role  # type: ignore[assignment,method-assign]
-    Connection.run = run  # type: ignore[assignment,method-assign]
+    GuardedConnection.run = run  # type: ignore[assignment,method-assign]
     NodeFile.generation = generation  # type: ignore[assignment,method-assign]
     thread = Thread()
     if connection.settings_dict["ATOMIC_REQUESTS"]:

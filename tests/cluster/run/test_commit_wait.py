@@ -10,7 +10,7 @@ from django.contrib.auth.models import Group
 from django.db import OperationalError, transaction
 
 from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
-from litefs_django.db.backends.sqlite3 import standby
+from litefs_django.db.backends.sqlite3 import standby_wait
 from litefs_django.exceptions import CommitOutcomeUnknown
 from tests.cluster.run.connections import connection_to
 from tests.cluster.run.nodes import SupervisedNode, primary_of
@@ -37,7 +37,7 @@ def silent_standby(nodes: list[SupervisedNode], primary: SupervisedNode) -> Iter
 def test_commits_and_hooks_wait_until_the_primary_is_alone(
     nodes: list[SupervisedNode], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(standby, "_SLOW_STANDBY", 0.2)
+    monkeypatch.setattr(standby_wait, "_SLOW_STANDBY", 0.2)
     primary = primary_of(nodes[:2])
     received, states = ReceivedFile(primary.run_path), []
     with closing(connection_to(primary)) as connection:

@@ -16,7 +16,7 @@ from django.http import HttpRequest
 
 from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
 from litefs_django.current_request import track_request
-from litefs_django.db.backends.sqlite3.standby import NotReceived, Reads
+from litefs_django.db.backends.sqlite3.standby_wait import NotOnStandby, UnconfirmedReads
 from tests.cluster.raft.cluster import query
 from tests.cluster.run.applications import web_server
 from tests.cluster.run.connections import connection_to
@@ -91,9 +91,9 @@ def test_the_response_waits_as_long_as_the_commit(nodes: list[SupervisedNode]) -
         assert first.result() == (200, 0)
 
 
-def begin_reads(node: SupervisedNode) -> Reads:
+def begin_reads(node: SupervisedNode) -> UnconfirmedReads:
     with closing(connection_to(node)) as connection:
-        return Reads(connection.database_file, ReceivedFile(node.run_path))
+        return UnconfirmedReads(connection.database_file, ReceivedFile(node.run_path))
 
 
 def test_running_commits_and_changes_of_the_primary(nodes: list[SupervisedNode]) -> None:
@@ -113,7 +113,7 @@ def test_running_commits_and_changes_of_the_primary(nodes: list[SupervisedNode])
     reads = begin_reads(successor)
     successor.litefs_process().kill()
     successor.wait_for_line("LiteFS mounted on", 2)
-    with pytest.raises(NotReceived):
+    with pytest.raises(NotOnStandby):
         reads.are_received()
 
 

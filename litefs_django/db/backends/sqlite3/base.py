@@ -25,7 +25,7 @@ from litefs_django import conf, current_request
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django.db.backends.sqlite3.client import DatabaseClient
 from litefs_django.db.backends.sqlite3.creation import DatabaseCreation
-from litefs_django.db.backends.sqlite3.errors import (
+from litefs_django.db.backends.sqlite3.error_handling import (
     GuardedErrorWrapper,
     LiteFSUnavailable,
     StaleConnection,
@@ -89,11 +89,11 @@ class DatabaseWrapper(base.DatabaseWrapper):
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
         self._is_guarded = self.is_on_litefs
         if self._is_guarded:
-            from litefs_django.db.backends.sqlite3 import reuse
+            from litefs_django.db.backends.sqlite3 import pool
             from litefs_django.db.backends.sqlite3.opening import opening_parameters
 
             database_file = self.database_file
-            if self._can_reuse_connections and (connection := reuse.take(database_file)):
+            if self._can_reuse_connections and (connection := pool.take(database_file)):
                 return connection
             conn_params = conn_params | opening_parameters(database_file)
             try:
@@ -118,9 +118,9 @@ class DatabaseWrapper(base.DatabaseWrapper):
             if self._is_guarded and self.connection is not None:
                 self.connection.is_prepared = True
         if self._is_guarded:
-            from litefs_django.db.backends.sqlite3 import reuse
+            from litefs_django.db.backends.sqlite3 import pool
 
-            reuse.ignore_repeatable_changes(self.connection)
+            pool.ignore_repeatable_changes(self.connection)
         if not self._checks_foreign_keys:
             self.disable_constraint_checking()
             self._checks_foreign_keys = True
@@ -143,9 +143,9 @@ class DatabaseWrapper(base.DatabaseWrapper):
     def _close(self) -> None:
         # In an atomic block Django still uses the closed connection, and expects errors.
         if self._is_guarded and self.connection and not self.in_atomic_block and self._can_reuse_connections:
-            from litefs_django.db.backends.sqlite3 import reuse
+            from litefs_django.db.backends.sqlite3 import pool
 
-            if reuse.keep(self.connection):
+            if pool.keep(self.connection):
                 return
         super()._close()  # type: ignore[misc]
 

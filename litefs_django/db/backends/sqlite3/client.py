@@ -43,18 +43,18 @@ class DatabaseClient(client.DatabaseClient):
         self._run(f"{uri}?mode=ro", ["-readonly", *parameters])
 
     def _run_on_primary(self, connection: Any, uri: str, parameters: Iterable[str]) -> None:
-        from litefs_django.db.backends.sqlite3 import standby  # only on Linux
+        from litefs_django.db.backends.sqlite3 import standby_wait  # only on Linux
 
         file = connection.database_file
-        reads = standby.Reads(file, file.received_file(connection.generation))
+        reads = standby_wait.UnconfirmedReads(file, file.received_file(connection.generation))
         if reads.must_wait and len(file.settings.cluster.data_nodes) > 1:
             sys.stderr.write(_WARNING)
         try:
             self._run(uri, [*(word for line in _NO_CHECKPOINTS for word in ("-cmd", line)), *parameters])
         finally:  # the shell fails if any statement has failed, also after others were committed
             try:
-                standby.wait(file, reads.are_received)
-            except standby.NotReceived as error:
+                standby_wait.wait(file, reads.are_received)
+            except standby_wait.NotOnStandby as error:
                 message = f"The shell's last commit to database {file.alias!r}, if there was one, may be lost: {error}."
                 raise CommitOutcomeUnknown(message, file.alias) from None
 

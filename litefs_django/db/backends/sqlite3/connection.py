@@ -10,9 +10,9 @@ import sqlite3
 from contextlib import closing, suppress
 from typing import Any
 
-from litefs_django.db.backends.sqlite3.cursor import Cursor, GuardedCursor
-from litefs_django.db.backends.sqlite3.spilling import extend, page_count
-from litefs_django.db.backends.sqlite3.sql_classifier import StatementKind
+from litefs_django.db.backends.sqlite3.cursor import DjangoCursor, GuardedCursor
+from litefs_django.db.backends.sqlite3.large_transactions import extend, page_count
+from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
 from litefs_django.db.backends.sqlite3.write_path import LockingConnection
 
 _create_cursor: Any = sqlite3.Connection.cursor
@@ -34,17 +34,17 @@ _CUSTOMIZING = (
 )
 
 
-class Connection(LockingConnection):
+class GuardedConnection(LockingConnection):
     """A guarded connection to a database on the mount."""
 
-    def django_cursor(self) -> GuardedCursor:
+    def django_cursor(self) -> DjangoCursor:
         """Return the cursor that Django uses."""
-        cursor: GuardedCursor = _create_cursor(self, GuardedCursor)
+        cursor: DjangoCursor = _create_cursor(self, DjangoCursor)
         return cursor
 
     def cursor(self, factory: Any = None) -> Any:
-        cursor = super().cursor(factory or Cursor)
-        if not isinstance(cursor, Cursor):
+        cursor = super().cursor(factory or GuardedCursor)
+        if not isinstance(cursor, GuardedCursor):
             raise sqlite3.NotSupportedError(f"{factory} is not supported: its writes would bypass the checks.")
         return cursor
 
@@ -133,7 +133,7 @@ class Connection(LockingConnection):
 
     def backup(self, target: sqlite3.Connection, **kwargs: Any) -> None:
         copy = super().backup
-        if isinstance(target, Connection):
+        if isinstance(target, GuardedConnection):
             target.raise_if_stale()
             if target.is_writable and target.in_transaction:
                 # After a plain BEGIN, SQLite would copy and commit here, without the commit lock and the confirmation.
@@ -165,7 +165,7 @@ class Connection(LockingConnection):
 
 
 def _customizing(method: Any) -> Any:
-    def customize(connection: Connection, *args: Any, **kwargs: Any) -> Any:
+    def customize(connection: GuardedConnection, *args: Any, **kwargs: Any) -> Any:
         connection.is_customized = True
         return method(connection, *args, **kwargs)
 
@@ -174,4 +174,4 @@ def _customizing(method: Any) -> Any:
 
 for _name in _CUSTOMIZING:
     if hasattr(sqlite3.Connection, _name):  # some depend on the version and the build of Python
-        setattr(Connection, _name, _customizing(getattr(sqlite3.Connection, _name)))
+        setattr(GuardedConnection, _name, _customizing(getattr(sqlite3.Connection, _name)))

@@ -2,28 +2,33 @@
 
 from __future__ import annotations
 
+import logging
 import sqlite3
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from functools import lru_cache
 from itertools import islice
 from typing import Any
 from weakref import ref
 
 from django.db.backends.sqlite3.base import SQLiteCursorWrapper
 
-from litefs_django.db.backends.sqlite3.preparation import run_preparation
-from litefs_django.db.backends.sqlite3.scripts import split_script
-from litefs_django.db.backends.sqlite3.sql_classifier import StatementKind
-from litefs_django.db.backends.sqlite3.statements import check_statement
+from litefs_django.db.backends.sqlite3.sql_parser import StatementKind, classify_sql, parse_pragma, split_script
+from litefs_django.db.backends.sqlite3.statement_checks import check_statement
 from litefs_django.db.backends.sqlite3.write_path import LockingConnection
 from litefs_django.exceptions import NotPrimaryError
+
+logger = logging.getLogger("litefs_django.db")
+
+# PRAGMAs that SQLite itself skips if the database is busy.
+_OPTIONAL = {"optimize", "wal_checkpoint"}
 
 
 def _cancelable(fetch: Any) -> Any:
     """Wrap a fetch method of sqlite3.Cursor, so that another thread can cancel the read."""
 
-    def guarded(cursor: Cursor, *args: int) -> Any:
+    def guarded(cursor: GuardedCursor, *args: int) -> Any:
         connection = cursor.connection
         with connection.statement_lock:
             if cursor.is_canceled:
@@ -37,7 +42,7 @@ def _cancelable(fetch: Any) -> Any:
     return guarded
 
 
-class Cursor(sqlite3.Cursor):
+class GuardedCursor(sqlite3.Cursor):
     """The cursor that `connection.connection.cursor()` returns."""
 
     connection: LockingConnection
@@ -45,7 +50,7 @@ class Cursor(sqlite3.Cursor):
     _changed: int | None = None
     is_canceled = False
 
-    def execute(self, sql: str, parameters: Any = (), /) -> Cursor:
+    def execute(self, sql: str, parameters: Any = (), /) -> GuardedCursor:
         connection = self.connection
         # No method call: it takes half a microsecond, and each read runs this check.
         if connection.role_has_changed or connection.generation != connection.node_file.generation():
@@ -89,10 +94,10 @@ class Cursor(sqlite3.Cursor):
     def _run(self, kind: StatementKind, sql: str, statement: Callable[[], object]) -> None:
         if self.connection.is_prepared:
             self.connection.run(kind, statement)
-        elif not run_preparation(self.connection, kind, sql, statement):
+        elif not _run_preparation(self.connection, kind, sql, statement):
             self.reset_rowcount()
 
-    def executemany(self, sql: str, parameters: Iterable[Any], /) -> Cursor:
+    def executemany(self, sql: str, parameters: Iterable[Any], /) -> GuardedCursor:
         connection = self.connection
         connection.raise_if_stale()
         kind, sql = check_statement(connection, sql, ())
@@ -112,13 +117,13 @@ class Cursor(sqlite3.Cursor):
             return self
         return self._execute_each(sql, parameters)
 
-    def _execute_each(self, sql: str, parameters: Iterable[Any]) -> Cursor:
+    def _execute_each(self, sql: str, parameters: Iterable[Any]) -> GuardedCursor:
         """Run executemany() in autocommit mode: one transaction per row, and no lock while the iterator works."""
         changed = 0
         with self.connection.waiting_once():
             for done, row in enumerate(parameters):
                 try:
-                    Cursor.execute(self, sql, row)
+                    GuardedCursor.execute(self, sql, row)
                 except (sqlite3.OperationalError, NotPrimaryError) as error:
                     if not done:
                         raise
@@ -137,7 +142,7 @@ class Cursor(sqlite3.Cursor):
         """Set `rowcount` to 0, as after a statement that matched no row."""
         self._changed = 0
 
-    def executescript(self, script: str, /) -> Cursor:
+    def executescript(self, script: str, /) -> GuardedCursor:
         connection = self.connection
         connection.commit()
         isolation_level = connection.isolation_level
@@ -145,7 +150,7 @@ class Cursor(sqlite3.Cursor):
             connection.isolation_level = None
         try:
             for statement in split_script(script):
-                Cursor.execute(self, statement)
+                GuardedCursor.execute(self, statement)
                 while self.fetchmany(1000):
                     pass
         finally:
@@ -187,5 +192,39 @@ class Cursor(sqlite3.Cursor):
         )
 
 
-class GuardedCursor(SQLiteCursorWrapper, Cursor):  # type: ignore[misc]
-    """The cursor that Django uses: SQLiteCursorWrapper turns %s into ?, then Cursor runs the statement."""
+class DjangoCursor(SQLiteCursorWrapper, GuardedCursor):  # type: ignore[misc]
+    """The cursor that Django uses: SQLiteCursorWrapper turns %s into ?, then GuardedCursor runs the statement."""
+
+
+def _run_preparation(
+    connection: LockingConnection, kind: StatementKind, sql: str, statement: Callable[[], object]
+) -> bool:
+    """Run a statement of OPTIONS["init_command"] or of a receiver of connection_created. Return False if it is skipped.
+
+    Every new connection runs them, also on a replica and for requests that only read. So a write is skipped there, and
+    PRAGMA optimize does not wait for other writers.
+    """
+    pragma = parse_pragma(sql) if classify_sql(sql) is StatementKind.PRAGMA else None
+    if pragma is not None and pragma.name in _OPTIONAL:
+        with suppress(sqlite3.OperationalError, NotPrimaryError), connection.locks.without_waiting():
+            connection.run(kind, statement)
+        return True
+    try:
+        connection.run(kind, statement)
+    except NotPrimaryError:
+        if connection.in_transaction and connection.is_writable:  # the node has just lost the primary role
+            raise
+        if "RETURNING" in sql.upper():  # the caller, such as Model.save(), needs the rows
+            raise
+        _warn_once(
+            f"Skipped on a replica of database {connection.database_file.alias!r}: {sql[:200]!r}. OPTIONS"
+            "['init_command'] or a receiver of connection_created runs it for each new connection. Run it once, in a "
+            "migration."
+        )
+        return False
+    return True
+
+
+@lru_cache(maxsize=100)
+def _warn_once(message: str) -> None:
+    logger.warning(message)

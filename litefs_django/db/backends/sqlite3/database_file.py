@@ -10,6 +10,7 @@ from pathlib import Path
 
 from django.core.exceptions import ImproperlyConfigured
 
+from litefs_django import metrics
 from litefs_django._litefs.config.directories import is_disk_full
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.config.validators import database_name_problem
@@ -19,9 +20,8 @@ from litefs_django._litefs.mount import WRITABLE, LiteFSMount
 from litefs_django._litefs.node_file import NodeFile, is_litefs_up
 from litefs_django._litefs.synchronous.received_file import ReceivedFile
 from litefs_django._litefs.writes_file import WritesFile, writes_path
-from litefs_django.db.backends.sqlite3.errors import DiskFull, LiteFSUnavailable
+from litefs_django.db.backends.sqlite3.error_handling import DiskFull, LiteFSUnavailable
 from litefs_django.exceptions import NotPrimaryError
-from litefs_django.monitoring import metrics
 
 # One reader for all connections of a process.
 _node_file = lru_cache(maxsize=None)(NodeFile)

@@ -29,7 +29,7 @@ from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.node_file import NodeFile
 from litefs_django._litefs.threads import Loop
-from litefs_django.db.backends.sqlite3.mounted import MountedConnection
+from litefs_django.db.backends.sqlite3.role_tracking import RoleTrackingConnection
 from litefs_django.exceptions import ReadCanceled
 
 logger = logging.getLogger("litefs_django.db")
@@ -42,7 +42,7 @@ _LIBRARIES = tuple(
 )
 
 
-class CancelableConnection(MountedConnection):
+class CancelableConnection(RoleTrackingConnection):
     """A connection whose reads the watcher's thread can cancel.
 
     - `thread`: the thread that uses the connection

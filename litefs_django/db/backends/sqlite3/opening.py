@@ -12,10 +12,10 @@ from urllib.parse import quote
 
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.node_file import ACCESS_HINT, is_litefs_up
-from litefs_django.db.backends.sqlite3.connection import Connection
+from litefs_django.db.backends.sqlite3.connection import GuardedConnection
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile, Role
-from litefs_django.db.backends.sqlite3.errors import LiteFSUnavailable, is_storage_error
-from litefs_django.db.backends.sqlite3.sql_classifier import StatementKind
+from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable, is_storage_error
+from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
 
 # Bytes of the first block of SQLite's WAL index, the only one mapped at opening (sqlite.org/walformat.html).
 _SHM_SIZE = 32768
@@ -64,7 +64,7 @@ def opening_parameters(database_file: DatabaseFile) -> dict[str, Any]:
     }
 
 
-def _connect(*args: Any, database_file: DatabaseFile, device: int, **kwargs: Any) -> Connection:
+def _connect(*args: Any, database_file: DatabaseFile, device: int, **kwargs: Any) -> GuardedConnection:
     try:
         return _open(*args, database_file=database_file, device=device, **kwargs)
     except (sqlite3.DatabaseError, OSError) as error:
@@ -79,8 +79,8 @@ def _connect(*args: Any, database_file: DatabaseFile, device: int, **kwargs: Any
         raise LiteFSUnavailable(f"LiteFS stopped while {database_file.path} was being opened.") from error
 
 
-def _open(*args: Any, database_file: DatabaseFile, is_empty: bool, **kwargs: Any) -> Connection:
-    connection = Connection(*args, database_file=database_file, **kwargs)
+def _open(*args: Any, database_file: DatabaseFile, is_empty: bool, **kwargs: Any) -> GuardedConnection:
+    connection = GuardedConnection(*args, database_file=database_file, **kwargs)
     try:
         if not connection.read_lock.is_open:
             _open_shm(connection, database_file)
@@ -95,14 +95,14 @@ def _open(*args: Any, database_file: DatabaseFile, is_empty: bool, **kwargs: Any
         if connection.is_writable:
             # LiteFS syncs the WAL in each commit, so SQLite does not have to (v0.5.14, db.go: CommitWAL).
             sqlite3.Cursor(connection).execute("PRAGMA synchronous = NORMAL")
-            connection.spilling.limit()
+            connection.spill_guard.limit()
     except BaseException:
         connection.close()
         raise
     return connection
 
 
-def _open_shm(connection: Connection, database_file: DatabaseFile) -> None:
+def _open_shm(connection: GuardedConnection, database_file: DatabaseFile) -> None:
     """Make SQLite open the -shm file, and check that it is on LiteFS.
 
     SQLite opens it by its path at the first read, and creates a plain file if LiteFS has stopped by then.

@@ -4,21 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from itertools import chain
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.db.backends import utils
 from django.db.utils import OperationalError
 
-from litefs_django.db.backends.sqlite3.errors import raise_for_request, was_not_run
-
-if TYPE_CHECKING:
-    from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
+from litefs_django.db.backends.sqlite3.error_handling import raise_for_request, was_not_run
 
 
 class _RetryMixin:
     """Runs a statement again on a new connection if its own was stale."""
 
-    db: DatabaseWrapper
+    db: Any  # the DatabaseWrapper of base.py
     cursor: Any
 
     def _execute(self, *args: Any) -> Any:

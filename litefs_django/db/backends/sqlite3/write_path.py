@@ -22,26 +22,25 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, TypeVar
 
-from litefs_django import current_request
+from litefs_django import current_request, metrics
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.node_file import boottime_ns
 from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
-from litefs_django.db.backends.sqlite3 import standby
+from litefs_django.db.backends.sqlite3 import standby_wait
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile, Role
-from litefs_django.db.backends.sqlite3.errors import (
+from litefs_django.db.backends.sqlite3.error_handling import (
     LiteFSUnavailable,
     StaleConnection,
     StandbyMissing,
     WriteRejected,
     is_storage_error,
 )
-from litefs_django.db.backends.sqlite3.locks import WriteLocks, close_with_thread, run_with_remaining_timeout
+from litefs_django.db.backends.sqlite3.large_transactions import SpillGuard
 from litefs_django.db.backends.sqlite3.long_reads import CancelableConnection, caller
-from litefs_django.db.backends.sqlite3.spilling import Spilling
-from litefs_django.db.backends.sqlite3.sql_classifier import StatementKind
+from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
 from litefs_django.db.backends.sqlite3.wal_index import WalIndex
+from litefs_django.db.backends.sqlite3.write_locks import WriteLocks, close_with_thread, run_with_remaining_timeout
 from litefs_django.exceptions import CommitOutcomeUnknown, NotPrimaryError
-from litefs_django.monitoring import metrics
 
 T = TypeVar("T")
 
@@ -67,7 +66,7 @@ class LockingConnection(CancelableConnection):
         self.locks = WriteLocks(database_file, kwargs["timeout"])
         # Threads that share a connection share its locks, too.
         self.one_at_a_time = threading.RLock()
-        self.spilling = Spilling(self)
+        self.spill_guard = SpillGuard(self)
         self.wal_index = WalIndex(database_file, kwargs["device"])
         self.writes_file = database_file.writes_file(kwargs["generation"])
         self._committed_changes = 0  # `total_changes` at the last commit
@@ -107,7 +106,7 @@ class LockingConnection(CancelableConnection):
             return
         # A request that was meant to write reads from a replica only if this node has just lost the primary role.
         if self.is_writable or request.read_only_request is None:
-            request.reads[file.alias] = standby.Reads(file, self._received_file)
+            request.reads[file.alias] = standby_wait.UnconfirmedReads(file, self._received_file)
 
     def _run_on_primary(self, kind: StatementKind, statement: Callable[[], T]) -> T:
         if not self.in_transaction:
@@ -115,11 +114,11 @@ class LockingConnection(CancelableConnection):
         if kind is StatementKind.COMMIT or (kind is StatementKind.RELEASE and self._began_with_savepoint):
             return self._commit(statement)
         if kind is StatementKind.SAVEPOINT:
-            self.spilling.begin_savepoint()
+            self.spill_guard.begin_savepoint()
         if kind in (StatementKind.BEGIN, StatementKind.SAVEPOINT, StatementKind.RELEASE):
             return statement()
         if kind is StatementKind.ROLLBACK:
-            self.spilling.roll_back_part()
+            self.spill_guard.roll_back_part()
             try:
                 return statement()
             finally:
@@ -185,7 +184,7 @@ class LockingConnection(CancelableConnection):
             self._check_first_write()
             self._has_written = True
         try:
-            return self._execute(lambda: self.spilling.run(statement), waited=waited)
+            return self._execute(lambda: self.spill_guard.run(statement), waited=waited)
         finally:
             self._release_locks()
 
@@ -193,7 +192,7 @@ class LockingConnection(CancelableConnection):
         try:
             if not self._has_written:
                 return statement()
-            self._execute(self.spilling.prepare_commit)
+            self._execute(self.spill_guard.prepare_commit)
             began = time.monotonic()
             has_waited = self._explain_timeout(lambda: self.locks.take_commit_lock(self.litefs_has_stopped))
             if has_waited or self.node_file.generation() is None or not self.database_file.has_valid_lease():
@@ -267,9 +266,11 @@ class LockingConnection(CancelableConnection):
             return
         file = self.database_file
         try:
-            standby.wait(file, partial(standby.is_received, file, self._received_file, self._grant, txid))
-        except (standby.NotReceived, LiteFSUnavailable) as error:
-            why = str(error) if isinstance(error, standby.NotReceived) else "the state of the standby is unreadable"
+            standby_wait.wait(file, partial(standby_wait.is_received, file, self._received_file, self._grant, txid))
+        except (standby_wait.NotOnStandby, LiteFSUnavailable) as error:
+            why = (
+                str(error) if isinstance(error, standby_wait.NotOnStandby) else "the state of the standby is unreadable"
+            )
             raise self._as_unknown_outcome(why) from None
         if request := current_request.get():
             request.reads.pop(file.alias, None)  # the standby has all that was read before this commit
@@ -367,7 +368,7 @@ class LockingConnection(CancelableConnection):
         """Release the commit lock, and outside a transaction the writer lock."""
         self.locks.release_commit_lock()
         if not self.in_transaction:
-            self.spilling.end_transaction()
+            self.spill_guard.end_transaction()
             self.release_writer_lock()
 
     # SQLite's errors.
@@ -376,7 +377,7 @@ class LockingConnection(CancelableConnection):
         if is_commit:
             grant = self._received_file.grant()
             if self._unreceived and grant != self._grant:  # in `waiting_once`
-                raise self._as_unknown_outcome(standby.ROLE_LOST)
+                raise self._as_unknown_outcome(standby_wait.ROLE_LOST)
             self._grant = grant
         try:
             return run_with_remaining_timeout(waited, self, statement)

@@ -8,7 +8,7 @@ from typing import Any
 from urllib.parse import parse_qs, unquote, urlsplit
 
 from litefs_django.db.backends.sqlite3.long_reads import CancelableConnection
-from litefs_django.db.backends.sqlite3.sql_classifier import (
+from litefs_django.db.backends.sqlite3.sql_parser import (
     Pragma,
     StatementKind,
     attached_file,

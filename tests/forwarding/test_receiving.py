@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django.forwarding.received_requests import PERIOD_LENGTH, record
+from litefs_django.forwarding.receiving import PERIOD_LENGTH, record
 
 
 def test_each_request_is_recorded_once(tmp_path: Path) -> None:

@@ -2,24 +2,29 @@
 
 from __future__ import annotations
 
+import shutil
 import time
+from contextlib import suppress
+from pathlib import Path
 
 from django.http import HttpResponse
 
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django.forwarding import error_pages, received_requests, signing
+from litefs_django.forwarding import error_pages, signing
+from litefs_django.forwarding.blocking_steps import ReadBody, Steps
 from litefs_django.forwarding.body import Body
-from litefs_django.forwarding.envelope import ValueChanged, unseal
+from litefs_django.forwarding.envelope import ChangedInTransit, unseal
 from litefs_django.forwarding.error_pages import Abort, ErrorPage
 from litefs_django.forwarding.log import logger, warn_rarely
 from litefs_django.forwarding.original_request import OriginalRequest
-from litefs_django.forwarding.steps import ReadBody, Steps
 from litefs_django.forwarding.transport import set_tcp_options
 
 # Status of a refusal if the disk is full. The sender shows a 503.
 DISK_FULL_STATUS = 507
 # Status of a refusal if something has changed a long value on the way. The sender puts it into the envelope.
 VALUE_CHANGED_STATUS = 421
+# Seconds. The records of requests that expire in the same period share a directory.
+PERIOD_LENGTH = 10.0
 
 
 def accept(original: OriginalRequest, settings: LiteFSSettings) -> Steps[HttpResponse | None]:
@@ -39,7 +44,7 @@ def accept(original: OriginalRequest, settings: LiteFSSettings) -> Steps[HttpRes
     if body.digest != hop.digest:
         raise _as_forged("the signature does not match the body")
     try:
-        is_new = received_requests.record(settings.forwarded_path, hop.nonce, recorded_until)
+        is_new = record(settings.forwarded_path, hop.nonce, recorded_until)
     except OSError as error:
         warn_rarely("Refused requests from other nodes: cannot write to RUN_PATH (%s)", error)
         return refuse(original, settings)
@@ -75,7 +80,7 @@ def _verify(original: OriginalRequest, settings: LiteFSSettings) -> tuple[signin
         else:
             parts = unseal(signer, original.hop, original.envelope, original.received_parts())
         hop = signer.verify(original.hop, parts)
-    except ValueChanged:
+    except ChangedInTransit:
         hop = signer.read(original.hop)
     except signing.SignatureError as error:
         raise _as_forged(error) from None
@@ -120,3 +125,29 @@ def refuse(
     # Django would log an error, but the sender tries again.
     response._has_been_logged = True  # type: ignore[attr-defined]
     return response
+
+
+def record(directory: Path, nonce: str, until: float) -> bool:
+    """Record a request until that time, to accept it only once. Return False if it is recorded already. Raise OSError.
+
+    A record is an empty file, RUN_PATH/forwarded/PERIOD/NONCE. Only one process can create it, so no lock is needed.
+    The first request of a period removes expired ones.
+    """
+    path = directory / str(int(until // PERIOD_LENGTH)) / nonce
+    try:
+        try:
+            path.touch(exist_ok=False)
+        except FileNotFoundError:
+            _remove_expired(directory)
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.touch(exist_ok=False)
+    except FileExistsError:
+        return False
+    return True
+
+
+def _remove_expired(directory: Path) -> None:
+    with suppress(FileNotFoundError):
+        for period in directory.iterdir():
+            if (int(period.name) + 1) * PERIOD_LENGTH < time.time():
+                shutil.rmtree(period, ignore_errors=True)

@@ -1,6 +1,6 @@
 """Metrics of each process, in the default registry of prometheus_client. Without this package, they do nothing.
 
-The metrics of the node are in `node_metrics.py`.
+The metrics of the node are in `monitoring/node_metrics.py`.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ from django.db import models
 from django.test import override_settings
 from django.test.utils import isolate_apps
 
-from litefs_django.checks import project
+from litefs_django.checks import caches_sessions_uploads
 from tests.configuring import ONE_NODE, TWO_NODES, Configure, ids, run
 
 LOCMEM = "django.core.cache.backends.locmem.LocMemCache"
@@ -29,9 +29,9 @@ class TestCaches:
     def test_local_cache(self, configure: Configure, backend: str) -> None:
         configure(TWO_NODES)
         with override_settings(CACHES={"default": {"BACKEND": backend, "LOCATION": "x"}}):
-            (message,) = project.check_caches(None)
+            (message,) = caches_sessions_uploads.check_caches(None)
             configure(ONE_NODE)
-            assert project.check_caches(None) == []
+            assert caches_sessions_uploads.check_caches(None) == []
         assert ids([message]) == ["W004"]
         assert message.msg.startswith(f'CACHES["default"]["BACKEND"]: \'{backend}\' ')
 
@@ -48,11 +48,11 @@ class TestCaches:
     def test_shared_cache(self, configure: Configure, backend: str) -> None:
         configure(TWO_NODES)
         with override_settings(CACHES={"default": {"BACKEND": backend, "LOCATION": "x"}}):
-            assert project.check_caches(None) == []
+            assert caches_sessions_uploads.check_caches(None) == []
 
     def test_default_cache(self, configure: Configure) -> None:
         configure(TWO_NODES)
-        assert ids(project.check_caches(None)) == ["W004"]
+        assert ids(caches_sessions_uploads.check_caches(None)) == ["W004"]
 
 
 class OwnSessions(cached_db.SessionStore):
@@ -73,9 +73,9 @@ class TestSessions:
     def test_local_sessions(self, configure: Configure, engine: str, ending: str) -> None:
         configure(TWO_NODES)
         with override_settings(SESSION_ENGINE=f"{self.BACKENDS}.{engine}"):
-            (message,) = project.check_sessions(None)
+            (message,) = caches_sessions_uploads.check_sessions(None)
             configure(ONE_NODE)
-            assert project.check_sessions(None) == []
+            assert caches_sessions_uploads.check_sessions(None) == []
         assert ids([message]) == ["W005"]
         assert message.msg.endswith(ending)
 
@@ -85,7 +85,7 @@ class TestSessions:
         monkeypatch.setitem(sys.modules, "own_sessions", module)
         configure(TWO_NODES)
         with override_settings(SESSION_ENGINE="own_sessions"):
-            assert ids(project.check_sessions(None)) == ["W005"]
+            assert ids(caches_sessions_uploads.check_sessions(None)) == ["W005"]
 
     @pytest.mark.parametrize(("engine", "expected"), [("cached_db", ["W005"]), ("cache", [])])
     @pytest.mark.parametrize("alias", ["shared", "missing"])
@@ -97,18 +97,18 @@ class TestSessions:
             SESSION_CACHE_ALIAS=alias,
             CACHES={"default": {"BACKEND": LOCMEM}, "shared": shared},
         ):
-            assert ids(project.check_sessions(None)) == expected
+            assert ids(caches_sessions_uploads.check_sessions(None)) == expected
 
     @pytest.mark.parametrize("engine", [f"{BACKENDS}.db", f"{BACKENDS}.signed_cookies", "no.such.engine"])
     def test_sessions_without_cache(self, configure: Configure, engine: str) -> None:
         configure(TWO_NODES)
         with override_settings(SESSION_ENGINE=engine):
-            assert project.check_sessions(None) == []
+            assert caches_sessions_uploads.check_sessions(None) == []
 
     def test_sessions_app_not_installed(self, configure: Configure) -> None:
         configure(TWO_NODES)
         with override_settings(SESSION_ENGINE=f"{self.BACKENDS}.file", INSTALLED_APPS=["litefs_django"]):
-            assert project.check_sessions(None) == []
+            assert caches_sessions_uploads.check_sessions(None) == []
 
 
 class OwnFiles(FileSystemStorage):
@@ -134,9 +134,9 @@ class TestUploads:
         with override_settings(
             MEDIA_ROOT="/srv/media" if where == "root" else "", STORAGES={"default": {"BACKEND": backend, **options}}
         ):
-            (message,) = project.check_uploads(None)
+            (message,) = caches_sessions_uploads.check_uploads(None)
             configure(ONE_NODE)
-            assert project.check_uploads(None) == []
+            assert caches_sessions_uploads.check_uploads(None) == []
         assert ids([message]) == ["W006"]
         assert message.msg.startswith('STORAGES["default"]: ')
 
@@ -153,13 +153,13 @@ class TestUploads:
                 def __str__(self) -> str:
                     return str(self.file)
 
-            with patch("litefs_django.checks.project.apps", Upload._meta.apps):
-                (message,) = project.check_uploads(None)
+            with patch("litefs_django.checks.caches_sessions_uploads.apps", Upload._meta.apps):
+                (message,) = caches_sessions_uploads.check_uploads(None)
         assert message.msg.startswith('STORAGES["default"]: ')
 
     def test_no_uploads_expected(self, configure: Configure) -> None:
         configure(TWO_NODES)
-        assert project.check_uploads(None) == []
+        assert caches_sessions_uploads.check_uploads(None) == []
 
     def test_storages_of_single_fields_and_packages(self, configure: Configure) -> None:
         configure(TWO_NODES)
@@ -185,8 +185,8 @@ class TestUploads:
                 def __str__(self) -> str:
                     return str(self.page)
 
-            with patch("litefs_django.checks.project.apps", Scan._meta.apps):
-                messages = project.check_uploads(None)
+            with patch("litefs_django.checks.caches_sessions_uploads.apps", Scan._meta.apps):
+                messages = caches_sessions_uploads.check_uploads(None)
         assert [message.msg.partition(": ")[0] for message in messages] == [
             'STORAGES["thumbnails"]',
             "cluster.Scan.page",
@@ -196,10 +196,10 @@ class TestUploads:
     def test_storage_elsewhere(self, configure: Configure, backend: str) -> None:
         configure(TWO_NODES)
         with override_settings(MEDIA_ROOT="/srv/media", STORAGES={"default": {"BACKEND": backend}}):
-            assert project.check_uploads(None) == []
+            assert caches_sessions_uploads.check_uploads(None) == []
 
     @pytest.mark.parametrize("storages", [{}, {"default": {}}])
     def test_no_default_storage(self, configure: Configure, storages: dict[str, Any]) -> None:
         configure(TWO_NODES)
         with override_settings(STORAGES=storages):
-            assert project.check_uploads(None) == []
+            assert caches_sessions_uploads.check_uploads(None) == []

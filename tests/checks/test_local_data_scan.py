@@ -15,7 +15,7 @@ from django.core.management import call_command
 from django.test import override_settings
 from pytest_django import Settings
 
-from litefs_django.checks import site
+from litefs_django.checks import local_data_scan
 from tests.configuring import OURS, TWO_NODES, Configure
 
 STOCK = "django.db.backends.sqlite3"
@@ -41,7 +41,7 @@ def project(tmp_path: Path, settings: Settings, configure: Configure, monkeypatc
     configure({"ENABLED": False}, default={"ENGINE": STOCK, "NAME": create(base / "db.sqlite3")})
     (tmp_path / "bin").mkdir()
     monkeypatch.setenv("PATH", str(tmp_path / "bin"))  # without crontab
-    monkeypatch.setattr(site, "SYSTEM_CRONTABS", (tmp_path / "crontab", tmp_path / "cron.d"))
+    monkeypatch.setattr(local_data_scan, "SYSTEM_CRONTABS", (tmp_path / "crontab", tmp_path / "cron.d"))
     return base
 
 

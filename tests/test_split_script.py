@@ -10,8 +10,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from litefs_django.db.backends.sqlite3.scripts import split_script
-from litefs_django.db.backends.sqlite3.sql_classifier import is_empty
+from litefs_django.db.backends.sqlite3.sql_parser import is_empty, split_script
 
 WORDS = [*";;;;'\"`[]x", "--", "/*", "*/", "CREATE", "create", "TEMP", "TEMPORARY", "TRIGGER", "BEGIN", "END", "end"]
 WORDS += ["END_", "EXPLAIN", "QUERY", "PLAN"]

@@ -1,16 +1,23 @@
-"""Errors of a database on LiteFS, and their effect on the current request."""
+"""The causes behind Django's OperationalError on LiteFS, and their effect on the current request."""
 
 from __future__ import annotations
 
+import re
 import sqlite3
+from functools import lru_cache
 from typing import Any
 
+from django.conf import settings
+from django.core.signals import setting_changed
 from django.db.utils import DatabaseErrorWrapper, OperationalError
+from django.dispatch import receiver
+from django.utils.module_loading import import_string
 
 from litefs_django import current_request
-from litefs_django.current_request import Reason
-from litefs_django.db.backends.sqlite3 import cache_table
+from litefs_django.current_request import StopReason
 from litefs_django.exceptions import NotPrimaryError
+
+_WRITE = re.compile(r'(INSERT INTO|UPDATE|DELETE FROM) "?([^"\s(]+)"?')
 
 
 class StaleConnection(sqlite3.OperationalError):
@@ -82,18 +89,43 @@ def raise_for_request(error: OperationalError, alias: str, sql: str = "") -> Non
     statement can be skipped.
     """
     cause = error.__cause__
-    request, reason = current_request.get_forwardable(), Reason.NODE
+    request, reason = current_request.get_forwardable(), StopReason.NODE
     if isinstance(error, NotPrimaryError):
-        if cache_table.is_written_by(sql):
-            reason = Reason.CACHE
+        if _is_cache_write(sql):  # a replica skips it if it cannot forward the request
+            reason = StopReason.CACHE
             if request is not None and (request.skips_cache_writes or request.has_written):
                 request = None
-            if request is None and cache_table.must_not_fail(sql):
+            # The cache ignores errors of INSERT and UPDATE, but not of DELETE, which removes expired entries.
+            if request is None and sql.startswith("DELETE"):
                 return
     elif getattr(cause, "sqlite_errorname", None) == "SQLITE_BUSY_SNAPSHOT":
-        request, reason = current_request.get(), Reason.STALE_SNAPSHOT
+        request, reason = current_request.get(), StopReason.STALE_SNAPSHOT
         if request is not None and alias not in request.begun_without_lock:
             request = None
     elif not isinstance(cause, _FROM_NODE):
         request = None
     raise (error if request is None else request.stop(error, reason)) from cause
+
+
+def _is_cache_write(sql: str) -> bool:
+    """Return True if Django's database cache writes to its table with this statement."""
+    found = _WRITE.match(sql)
+    return found is not None and found[2] in _cache_tables()
+
+
+@lru_cache(maxsize=1)
+def _cache_tables() -> frozenset[str]:
+    # Importing this loads models, which need the database backend first.
+    from django.core.cache.backends.db import BaseDatabaseCache
+
+    return frozenset(
+        str(cache.get("LOCATION", ""))
+        for cache in settings.CACHES.values()
+        if issubclass(import_string(cache["BACKEND"]), BaseDatabaseCache)
+    )
+
+
+@receiver(setting_changed)
+def _forget(*, setting: str, **kwargs: object) -> None:
+    if setting == "CACHES":
+        _cache_tables.cache_clear()

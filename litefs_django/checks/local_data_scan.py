@@ -20,8 +20,8 @@ from django.utils.encoding import force_bytes
 
 from litefs_django import conf
 from litefs_django._litefs.mount_table import is_mounted
+from litefs_django.checks.caches_sessions_uploads import cache_warnings, session_warnings, upload_warnings
 from litefs_django.checks.configuration import engine_warnings, is_other_sqlite
-from litefs_django.checks.project import cache_warnings, session_warnings, upload_warnings
 
 SYSTEM_CRONTABS = Path("/etc/crontab"), Path("/etc/cron.d")
 

@@ -13,7 +13,7 @@ from litefs_django._litefs.file_lock import commit_lock_path
 from litefs_django._litefs.ltx import is_end_of_wal
 from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
-from litefs_django.db.backends.sqlite3.locks import open_lock
+from litefs_django.db.backends.sqlite3.write_locks import open_lock
 
 logger = logging.getLogger("litefs_django.db")
 
@@ -25,7 +25,7 @@ _SLOW_STANDBY = 5.0
 ROLE_LOST = "this node lost the primary role before another one had received it"
 
 
-class NotReceived(Exception):
+class NotOnStandby(Exception):
     """The standby will not confirm the transaction. The argument is the reason."""
 
 
@@ -50,18 +50,18 @@ def wait(database_file: DatabaseFile, is_received: Callable[[], bool]) -> None:
 
 
 def is_received(database_file: DatabaseFile, received: ReceivedFile, grant: int, txid: int) -> bool:
-    """Return True if each node that could be the next primary has the transaction. Raise NotReceived."""
+    """Return True if each node that could be the next primary has the transaction. Raise NotOnStandby."""
     # In a later grant, the TXID can belong to another transaction.
     if received.has_received(database_file.path.name, txid) and received.grant() == grant:
         return True
     if received.grant() != grant or not database_file.node_file.has_valid_lease():
-        raise NotReceived(ROLE_LOST)
+        raise NotOnStandby(ROLE_LOST)
     if received.state() is State.REFUSING:
-        raise NotReceived("no other node has received it, and none is connected")
+        raise NotOnStandby("no other node has received it, and none is connected")
     return False
 
 
-class Reads:
+class UnconfirmedReads:
     """The transactions that reads on the primary may see, from now until the first call of `are_received`.
 
     SQLite shows a transaction to readers before LiteFS has committed it, and before the standby has received it.
@@ -80,14 +80,14 @@ class Reads:
         return bool(self._grant) and not self._received.is_complete(self._grant)
 
     def are_received(self) -> bool:
-        """Return True if each node that could be the next primary has them. Raise NotReceived. May read the mount."""
+        """Return True if each node that could be the next primary has them. Raise NotOnStandby. May read the mount."""
         if not self.must_wait:
             return True
         try:
             if self._txid is None:
                 self._txid = self._find_txid()
             return self._txid is not None and is_received(self.database_file, self._received, self._grant, self._txid)
-        except NotReceived:
+        except NotOnStandby:
             if self.must_wait:
                 raise
             return True
@@ -102,9 +102,9 @@ class Reads:
             if not is_known and (is_known := not self._is_committing()):
                 txid = file.last_txid()
         except MountError as error:
-            raise NotReceived(str(error).rstrip(".")) from error
+            raise NotOnStandby(str(error).rstrip(".")) from error
         if self._received.grant() != self._grant or not file.node_file.has_valid_lease():
-            raise NotReceived(ROLE_LOST)
+            raise NotOnStandby(ROLE_LOST)
         return txid if is_known else None
 
     def _is_committing(self) -> bool:

@@ -25,8 +25,8 @@ from contextlib import suppress
 from time import thread_time
 from typing import TypeVar
 
-from litefs_django.db.backends.sqlite3.mounted import MountedConnection
 from litefs_django.db.backends.sqlite3.open_files import find_descriptor
+from litefs_django.db.backends.sqlite3.role_tracking import RoleTrackingConnection
 
 T = TypeVar("T")
 
@@ -51,10 +51,10 @@ _FRAME_HEADER_SIZE = 24
 _MAX_ROW_SIZE = 1 << 20  # bytes
 
 
-class Spilling:
+class SpillGuard:
     """Decides when a connection's transaction may spill, and prepares its COMMIT."""
 
-    def __init__(self, connection: MountedConnection) -> None:
+    def __init__(self, connection: RoleTrackingConnection) -> None:
         self._connection = connection
         self._is_forbidden = False
         self._has_rolled_back = False

@@ -8,14 +8,14 @@ from typing import Any
 
 from litefs_django._litefs.node_file import is_litefs_up
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile, Role
-from litefs_django.db.backends.sqlite3.errors import LiteFSUnavailable, StaleConnection
+from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable, StaleConnection
 from litefs_django.db.backends.sqlite3.read_lock import shared_read_lock
 
 # A generation that no supervisor ever writes.
 _STOPPED = -1
 
 
-class MountedConnection(sqlite3.Connection):
+class RoleTrackingConnection(sqlite3.Connection):
     """A connection, with the mount and the role that it was opened with.
 
     `device` is the mount's st_dev, `generation` the supervisor's number for it (None without a supervisor), and

@@ -13,16 +13,25 @@ from django.core.exceptions import ImproperlyConfigured
 from django.http import HttpRequest
 from django.http.response import HttpResponseBase
 
-from litefs_django import conf
+from litefs_django import conf, metrics
 from litefs_django._litefs.config.conflicts import forwarding_problems
 from litefs_django._litefs.threads import run_in_thread
-from litefs_django.db.backends.sqlite3.errors import raise_for_request
+from litefs_django.db.backends.sqlite3.error_handling import raise_for_request
 from litefs_django.exceptions import NotPrimaryError
 from litefs_django.forwarding import http_client, other_databases
+from litefs_django.forwarding.blocking_steps import (
+    Forward,
+    ReadBody,
+    ReadMount,
+    RunInThread,
+    RunSync,
+    RunView,
+    Sleep,
+    Step,
+)
 from litefs_django.forwarding.flow import handle
-from litefs_django.forwarding.steps import Forward, ReadBody, ReadMount, RunInThread, RunSync, RunView, Sleep, Step
 from litefs_django.forwarding.transport import OutgoingRequest, PrimaryResponse
-from litefs_django.monitoring import metrics, signal_sender
+from litefs_django.monitoring import signal_sender
 
 GetResponse = Callable[[HttpRequest], Any]
 

@@ -18,7 +18,7 @@ from django.core.files.storage import FileSystemStorage, default_storage, storag
 from django.db.models import FileField
 from django.utils.module_loading import import_string
 
-from litefs_django.checks.context import TAG, node_count
+from litefs_django.checks.base import TAG, node_count
 
 
 @register(TAG, "litefs_project", deploy=True)

@@ -12,23 +12,23 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 
-from litefs_django.db.backends.sqlite3.connection import Connection
+from litefs_django.db.backends.sqlite3.connection import GuardedConnection
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
-from litefs_django.db.backends.sqlite3.errors import StaleConnection
+from litefs_django.db.backends.sqlite3.error_handling import StaleConnection
 from litefs_django.db.backends.sqlite3.read_lock import is_serving
 
 _MAX_UNUSED = 10  # connections per database; others are closed
 
 # By process id, alias and path. A child process must not use its parent's connections: another thread can leave one
 # during the fork, and uWSGI forks without calling the functions of os.register_at_fork().
-_unused: dict[tuple[int, str, Path], list[Connection]] = {}
+_unused: dict[tuple[int, str, Path], list[GuardedConnection]] = {}
 
 
-def _unused_connections(database_file: DatabaseFile) -> list[Connection]:
+def _unused_connections(database_file: DatabaseFile) -> list[GuardedConnection]:
     return _unused.setdefault((os.getpid(), database_file.alias, database_file.path), [])
 
 
-def keep(connection: Connection) -> bool:
+def keep(connection: GuardedConnection) -> bool:
     """Keep the connection for `take`. Return False if it must be closed."""
     connections = _unused_connections(connection.database_file)
     if len(connections) >= _MAX_UNUSED or not is_serving() or connection.is_inherited or not _reset(connection):
@@ -37,7 +37,7 @@ def keep(connection: Connection) -> bool:
     return True
 
 
-def _reset(connection: Connection) -> bool:
+def _reset(connection: GuardedConnection) -> bool:
     """Return False if the next request could notice what this one did with the connection."""
     try:
         if connection.is_customized or connection.in_transaction or connection.cursors or connection.generation is None:
@@ -50,7 +50,7 @@ def _reset(connection: Connection) -> bool:
     return True
 
 
-def take(database_file: DatabaseFile) -> Connection | None:
+def take(database_file: DatabaseFile) -> GuardedConnection | None:
     """Return an open connection of the node's current role, or None."""
     connections = _unused_connections(database_file)
     with suppress(IndexError):  # there is none, or another thread has taken the last one
@@ -64,7 +64,7 @@ def take(database_file: DatabaseFile) -> Connection | None:
     return None
 
 
-def ignore_repeatable_changes(connection: Connection) -> None:
+def ignore_repeatable_changes(connection: GuardedConnection) -> None:
     """Allow reuse after changes by OPTIONS["init_command"] and receivers of connection_created.
 
     These changes are the same for each request. An attached database or a temporary table still prevents reuse: its

@@ -7,15 +7,15 @@ import time
 from django.http import HttpResponse
 from django.http.response import HttpResponseBase
 
-from litefs_django import node
+from litefs_django import metrics, node
 from litefs_django._litefs.config.settings import LiteFSSettings, Node
 from litefs_django._litefs.config.validators import redacted
-from litefs_django.forwarding import envelope, error_pages, marks, signing
+from litefs_django.forwarding import envelope, error_pages, read_or_write, signing
+from litefs_django.forwarding.blocking_steps import Forward, ReadBody, ReadMount, Sleep, Steps
 from litefs_django.forwarding.error_pages import Abort
-from litefs_django.forwarding.from_node import DISK_FULL_STATUS, VALUE_CHANGED_STATUS
 from litefs_django.forwarding.log import describe, logger, warn_rarely
 from litefs_django.forwarding.original_request import OriginalRequest
-from litefs_django.forwarding.steps import Forward, ReadBody, ReadMount, Sleep, Steps
+from litefs_django.forwarding.receiving import DISK_FULL_STATUS, VALUE_CHANGED_STATUS
 from litefs_django.forwarding.transport import (
     CONNECT_TIMEOUT,
     ConnectionLost,
@@ -25,7 +25,6 @@ from litefs_django.forwarding.transport import (
     close_resources,
 )
 from litefs_django.forwarding.waiting import OldPrimaryTimeout, Wait
-from litefs_django.monitoring import metrics
 
 # Seconds to connect that each attempt has at least, even if FORWARDING_TIMEOUT has passed.
 MIN_CONNECT_TIMEOUT = 0.1
@@ -171,7 +170,11 @@ class Forwarder:
             ),
             parts,
         )
-        length = [("Content-Length", str(body.length))] if body.length or parts.method not in marks.SAFE_METHODS else []
+        length = (
+            [("Content-Length", str(body.length))]
+            if body.length or parts.method not in read_or_write.SAFE_METHODS
+            else []
+        )
         return hop, OutgoingRequest(
             url=primary.url.rstrip("/"),
             method=parts.method,

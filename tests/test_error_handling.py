@@ -7,8 +7,8 @@ import sqlite3
 import pytest
 
 from litefs_django._litefs.config.settings import Node
-from litefs_django.current_request import Reason, track_request
-from litefs_django.db.backends.sqlite3.errors import raise_for_request
+from litefs_django.current_request import StopReason, track_request
+from litefs_django.db.backends.sqlite3.error_handling import raise_for_request
 from litefs_django.exceptions import ForwardRequest, NotPrimaryError
 
 
@@ -23,4 +23,4 @@ def test_write_is_forwarded_if_the_node_loses_its_role_after_the_transaction_got
             request.begun_without_lock.add("default")
         with pytest.raises(ForwardRequest):
             raise_for_request(error, "default")
-    assert (request.stopped_by, request.reason) == (error, Reason.NODE)
+    assert (request.stopped_by, request.reason) == (error, StopReason.NODE)

@@ -1,4 +1,4 @@
-"""Classification of SQL statements: does it read, write, begin or commit?
+"""Splits and classifies SQL without a database: does a statement read, write, begin or commit?
 
 The first keyword decides for most statements, and SQLite's own parser for PRAGMAs. `classify_sql` returns None for the
 rest: the caller asks SQLite with EXPLAIN (`explains_write`), but never for a PRAGMA, which EXPLAIN would run. In doubt
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 import sqlite3
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from enum import Enum
@@ -39,12 +39,28 @@ class StatementKind(Enum):
 
 
 # White space, comments, empty statements and byte order marks, which SQLite ignores before and between words.
-SKIPPED = r"(?:[\s;\ufeff]|--[^\n]*+|/\*.*?(?:\*/|\Z))*+"
-_NOTHING = re.compile(SKIPPED, re.DOTALL)
-_FIRST_WORDS = re.compile(f"{SKIPPED}([A-Za-z]+)(?:{SKIPPED}([A-Za-z]+))?", re.DOTALL)
+_SKIPPED = r"(?:[\s;\ufeff]|--[^\n]*+|/\*.*?(?:\*/|\Z))*+"
+_NOTHING = re.compile(_SKIPPED, re.DOTALL)
+_FIRST_WORDS = re.compile(f"{_SKIPPED}([A-Za-z]+)(?:{_SKIPPED}([A-Za-z]+))?", re.DOTALL)
 _ATTACH_PARAMETER = re.compile(r"ATTACH\s+(?:DATABASE\s+)?[?:@$]\w*\s+(?:AS\s+)?\S+\s*;?\s*\Z", re.IGNORECASE)
 _NAME = r"""(?:\w+|"[^"]*"|'[^']*'|`[^`]*`|\[[^\]]*\])"""
-_VACUUM_INTO = re.compile(f"VACUUM{SKIPPED}(?:{_NAME}{SKIPPED})?INTO\\b", re.IGNORECASE | re.DOTALL)
+_VACUUM_INTO = re.compile(f"VACUUM{_SKIPPED}(?:{_NAME}{_SKIPPED})?INTO\\b", re.IGNORECASE | re.DOTALL)
+
+# Semicolons with the blanks after them, and what can contain semicolons: comments and quoted text. An unclosed
+# comment or quote extends to the end.
+_TOKENS = re.compile(
+    r"""
+    ;[\s;]*+ | --[^\n]*+ | /\*.*?(?:\*/|\Z) |
+    '[^']*+(?:'|\Z) | "[^"]*+(?:"|\Z) | `[^`]*+(?:`|\Z) | \[[^\]]*+(?:\]|\Z)
+    """,
+    re.DOTALL | re.VERBOSE,
+)
+_CREATE_TRIGGER = re.compile(
+    f"{_SKIPPED}(?:EXPLAIN\\b{_SKIPPED}(?:QUERY\\b{_SKIPPED}PLAN\\b{_SKIPPED})?)?"
+    f"CREATE\\b{_SKIPPED}(?:TEMP(?:ORARY)?\\b{_SKIPPED})?TRIGGER\\b",
+    re.DOTALL | re.IGNORECASE,
+)
+_END = re.compile(f"{_SKIPPED}END{_SKIPPED}", re.DOTALL | re.IGNORECASE)
 
 _KINDS = {
     "SELECT": StatementKind.READ,
@@ -207,3 +223,25 @@ def explains_write(rows: Iterable[tuple[Any, ...]], *, ignores_temporary: bool =
     P1 is the number of the database. Temporary tables are in database 1, which `ignores_temporary` leaves out.
     """
     return any(row[1] == "Transaction" and row[3] != 0 and not (ignores_temporary and row[2] == 1) for row in rows)
+
+
+def split_script(script: str) -> Iterator[str]:
+    """Yield the statements of a script, each with its semicolon, as sqlite3_complete() finds them.
+
+    The statement of a trigger contains others: it ends with "; END;". The time is linear in the length of the script.
+    """
+    begin = previous = 0
+    is_trigger = None
+    for token in _TOKENS.finditer(script):
+        if script[token.start()] != ";":
+            continue
+        if is_trigger is None:
+            is_trigger = _CREATE_TRIGGER.match(script, begin, token.start()) is not None
+        is_end = not is_trigger or (previous > begin and _END.fullmatch(script, previous, token.start()))
+        previous = token.end()
+        if is_end:
+            if not is_empty(statement := script[begin : token.start() + 1]):
+                yield statement
+            begin, is_trigger = previous, None
+    if not is_empty(script[begin:]):
+        yield script[begin:]

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from litefs_django.db.backends.sqlite3.sql_classifier import (
+from litefs_django.db.backends.sqlite3.sql_parser import (
     UNSAFE_PRAGMAS,
     Pragma,
     StatementKind,
