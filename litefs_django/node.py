@@ -16,11 +16,11 @@ from litefs_django import conf
 from litefs_django._litefs import __version__
 from litefs_django._litefs.config.directories import free_space
 from litefs_django._litefs.config.settings import LiteFSSettings, Node
+from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.errors import MountError, SupervisorError
-from litefs_django._litefs.node_file import name_digest
 from litefs_django._litefs.peers.control import CATCH_UP_TIMEOUT, PROMOTE_TIMEOUT, ask
-from litefs_django._litefs.positions import Position
-from litefs_django._litefs.threads import run_in_thread
+from litefs_django._litefs.system.node_file import name_digest
+from litefs_django._litefs.system.threads import run_in_thread
 
 if TYPE_CHECKING:
     from litefs_django._litefs.diagnosis.results import NodeStatus

@@ -16,10 +16,10 @@ from django.test import Client
 from django.utils import timezone
 
 from litefs_django import conf, node
+from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.diagnosis.backup_report import BackupReport
 from litefs_django._litefs.diagnosis.results import NodeStatus, Problem
 from litefs_django._litefs.diagnosis.status import ClusterStatus, Event
-from litefs_django._litefs.positions import Position
 from tests.database import django_db_setup
 
 __all__ = ["django_db_setup"]

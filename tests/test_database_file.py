@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from litefs_django._litefs.config.parse import parse_settings
+from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.errors import MountError
-from litefs_django._litefs.mount import LiteFSMount
-from litefs_django._litefs.node_file import LeaseStatusWriter, NodeFile, NodeFileWriter, boottime_ns
 from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter
+from litefs_django._litefs.system.node_file import LeaseStatusWriter, NodeFile, NodeFileWriter, boottime_ns
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile, Role
 from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable
 from tests.machine import SECRET

@@ -16,14 +16,15 @@ from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
-from litefs_django._litefs import file_lock, unfinished_requests
+from litefs_django._litefs import unfinished_requests
 from litefs_django._litefs.election.process_config import LeaseProcessConfig
-from litefs_django._litefs.node_file import NodeFileWriter
 from litefs_django._litefs.peers.certificates import issue
 from litefs_django._litefs.raft import in_sync_file, raft_file
 from litefs_django._litefs.replication import unreplicated, unreplicated_saver
 from litefs_django._litefs.start import launch
 from litefs_django._litefs.supervisor.processes import on_primary
+from litefs_django._litefs.system import file_lock
+from litefs_django._litefs.system.node_file import NodeFileWriter
 from tests.machine import SECRET, CleanedUp, free_ports, wait_until
 from tests.released import FIRST, unpack
 

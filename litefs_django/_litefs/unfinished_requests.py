@@ -4,6 +4,8 @@ Django's sessions, for example, are saved in a transaction of their own, after t
 between, the request could neither continue nor run again.
 
 All processes of the application that have such requests share a lock on a file in RUN_PATH.
+
+Workers of earlier releases import this module at their first write, so it must keep its place.
 """
 
 from __future__ import annotations

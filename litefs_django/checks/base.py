@@ -6,7 +6,7 @@ from litefs_django import conf
 from litefs_django._litefs.config.directories import real_mount_path
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import SettingsError
-from litefs_django._litefs.mount_table import is_mounted
+from litefs_django._litefs.system.mount_table import is_mounted
 
 TAG = "litefs"
 

@@ -19,7 +19,7 @@ from django.core.checks import CheckMessage, Warning
 from django.utils.encoding import force_bytes
 
 from litefs_django import conf
-from litefs_django._litefs.mount_table import is_mounted
+from litefs_django._litefs.system.mount_table import is_mounted
 from litefs_django.checks.caches_sessions_uploads import cache_warnings, session_warnings, upload_warnings
 from litefs_django.checks.configuration import engine_warnings, is_other_sqlite
 

@@ -15,7 +15,7 @@ from django.http.response import HttpResponseBase
 
 from litefs_django import conf, metrics
 from litefs_django._litefs.config.conflicts import forwarding_problems
-from litefs_django._litefs.threads import run_in_thread
+from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.db.backends.sqlite3.error_handling import raise_for_request
 from litefs_django.exceptions import NotPrimaryError
 from litefs_django.forwarding import http_client, other_databases

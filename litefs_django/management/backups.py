@@ -94,7 +94,7 @@ def _make_aware(moment: datetime, text: str) -> datetime:
 def offering_another_moment() -> Iterator[None]:
     """Add a moment that can be restored to the error if this one is not in the backup."""
     # This module needs packages that only sites with a backup have.
-    from litefs_django._litefs.backup.restoring import NotInBackup
+    from litefs_django._litefs.backup.restore import NotInBackup
 
     try:
         yield

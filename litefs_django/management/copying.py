@@ -26,9 +26,9 @@ from django.core.management.base import CommandError
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.utils import ConnectionHandler, DatabaseError
 
+from litefs_django._litefs.databases.positions import Position
+from litefs_django._litefs.databases.wal import leave_wal_mode
 from litefs_django._litefs.errors import LiteFSError
-from litefs_django._litefs.positions import Position
-from litefs_django._litefs.sqlite_file import leave_wal_mode
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.open_files import find_descriptor
 from litefs_django.exceptions import CommitOutcomeUnknown

@@ -11,7 +11,7 @@ from django.db.migrations.executor import MigrationExecutor
 
 from litefs_django import conf
 from litefs_django._litefs.diagnosis.results import Finding
-from litefs_django._litefs.threads import call_for_each
+from litefs_django._litefs.system.threads import call_for_each
 
 if TYPE_CHECKING:
     from litefs_django.db.backends.sqlite3.base import DatabaseWrapper

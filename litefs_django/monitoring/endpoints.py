@@ -14,7 +14,7 @@ from django.utils.crypto import constant_time_compare
 from litefs_django import conf, node
 from litefs_django._litefs.config.settings import LiteFSSettings, MetricsConfig, Node
 from litefs_django._litefs.diagnosis.results import NodeStatus
-from litefs_django._litefs.node_file import NodeFile
+from litefs_django._litefs.system.node_file import NodeFile
 
 # Health checks and their query parameters.
 _CHECKS = {"primary": (), "replica": ("lag",), "readiness": ("lag",), "liveness": ()}

@@ -25,13 +25,13 @@ from litefs_django._litefs.diagnosis.backup_report import BackupReport, backup_r
 from litefs_django._litefs.diagnosis.in_sync_report import find_standby, out_of_sync_times
 from litefs_django._litefs.diagnosis.results import NodeStatus
 from litefs_django._litefs.errors import LiteFSError
-from litefs_django._litefs.file_lock import FileLock
-from litefs_django._litefs.part_file import PartFile
 from litefs_django._litefs.peers.clocks import clock_offsets
 from litefs_django._litefs.peers.control import ask
 from litefs_django._litefs.peers.litefs_api import LiteFSClient
 from litefs_django._litefs.peers.peers import peers_from_settings
-from litefs_django._litefs.threads import call_for_each
+from litefs_django._litefs.system.atomic_file import AtomicFile
+from litefs_django._litefs.system.file_lock import FileLock
+from litefs_django._litefs.system.threads import call_for_each
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -208,7 +208,7 @@ def _add_up(paths: list[Path], merged: Path) -> None:
     for path in paths:
         for key, value, *_ in MmapedDict.read_all_values_from_file(path):  # type: ignore[no-untyped-call]
             values[key] += value
-    with PartFile(merged) as part:
+    with AtomicFile(merged) as part:
         # Reserve the space: MmapedDict writes to a mapped file, which kills the process if the disk is full. The file
         # has a header of 8 bytes, and at most 28 bytes besides each key.
         part.path.write_bytes(bytes(8 + sum(len(key.encode()) + 28 for key in values)))

@@ -25,7 +25,7 @@ from litefs_django import conf, node
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.diagnosis.problems import node_problems
 from litefs_django._litefs.diagnosis.results import NodeStatus, Problem
-from litefs_django._litefs.file_lock import FileLock, signals_path
+from litefs_django._litefs.system.file_lock import FileLock, signals_path
 from litefs_django.signals import became_primary, became_replica, health_changed, primary_changed
 
 logger = logging.getLogger("litefs_django.signals")

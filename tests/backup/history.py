@@ -9,11 +9,11 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
-from litefs_django._litefs.backup.database_backup import DatabaseBackup, Owner, Snapshot
-from litefs_django._litefs.backup.restoring import restore_at
+from litefs_django._litefs.backup.database_backup import BackupOwner, DatabaseBackup, Snapshot
+from litefs_django._litefs.backup.litestream_format import Header
+from litefs_django._litefs.backup.restore import restore_at
 from litefs_django._litefs.backup.snapshot import EMPTY, page_checksum
 from litefs_django._litefs.backup.store import BackupStore
-from litefs_django._litefs.backup.transaction_file import Header
 
 PAGE_SIZE = 512
 KEEP = 30 * 86400.0
@@ -80,7 +80,7 @@ class History:
 
     def backup(self, store: BackupStore, node: str = "a", keep: float = KEEP) -> DatabaseBackup:
         """Return the backup after this node has taken it over, with a snapshot if it needs one."""
-        owner = Owner(node, "cluster", f"{node} {time.monotonic_ns()}")
+        owner = BackupOwner(node, "cluster", f"{node} {time.monotonic_ns()}")
         backup = DatabaseBackup(store, self.directory, owner, keep, self.snapshot)
         backup.take_over()
         if self.headers:

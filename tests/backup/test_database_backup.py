@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from litefs_django._litefs.backup import database_backup
-from litefs_django._litefs.backup.database_backup import DatabaseBackup, Owner
+from litefs_django._litefs.backup.database_backup import BackupOwner, DatabaseBackup
 from litefs_django._litefs.backup.overview import overview
-from litefs_django._litefs.backup.proof import prove
-from litefs_django._litefs.backup.restoring import NotInBackup, plan
+from litefs_django._litefs.backup.restore import NotInBackup, plan
 from litefs_django._litefs.backup.store import SNAPSHOTS, BackupError, BackupStore, Conflict, StoredFile
+from litefs_django._litefs.backup.trial_restore import prove
 from tests.backup.history import PAGE_SIZE, History, in_rollback_mode, restored
 
 SECOND = 1.0
@@ -225,7 +225,7 @@ def test_interrupted_snapshot(first: History, store: BackupStore, tmp_path: Path
     first.backup(store)
     write(first, 5)
     first.delete(until=13)
-    backup = DatabaseBackup(store, first.directory, Owner("a", "cluster", "new"), 86400, first.snapshot)
+    backup = DatabaseBackup(store, first.directory, BackupOwner("a", "cluster", "new"), 86400, first.snapshot)
     backup.take_over()
     assert backup.needs_snapshot
     write(first, 1)
@@ -265,7 +265,7 @@ def test_old_copy_of_the_database(first: History, store: BackupStore, tmp_path: 
 
 def test_another_cluster(first: History, store: BackupStore) -> None:
     first.backup(store)
-    other = DatabaseBackup(store, first.directory, Owner("a", "other", "token"), 86400, first.snapshot)
+    other = DatabaseBackup(store, first.directory, BackupOwner("a", "other", "token"), 86400, first.snapshot)
     with pytest.raises(BackupError, match="another cluster"):
         other.take_over()
 
@@ -371,7 +371,7 @@ def test_random_events(store: BackupStore, tmp_path: Path, seed: int, monkeypatc
                 backup.maintain()
             case 5:  # the process is killed before its first snapshot
                 backup = DatabaseBackup(
-                    store, history.directory, Owner("a", "cluster", str(number)), 1e9, history.snapshot
+                    store, history.directory, BackupOwner("a", "cluster", str(number)), 1e9, history.snapshot
                 )
                 backup.take_over()
             case _:

@@ -24,8 +24,8 @@ from pathlib import Path
 from statistics import quantiles
 from typing import Any
 
-from litefs_django._litefs.node_file import NodeFile
-from litefs_django._litefs.replication.incoming import litefs_events
+from litefs_django._litefs.replication.pending_transactions import litefs_events
+from litefs_django._litefs.system.node_file import NodeFile
 from tests.machine import fuse_problem, litefs
 
 ROOT = Path(__file__).parents[2]

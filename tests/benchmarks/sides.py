@@ -18,7 +18,7 @@ from django.db.backends.sqlite3.base import DatabaseWrapper
 from django.db.utils import ConnectionHandler
 
 from litefs_django._litefs.install import binary
-from litefs_django._litefs.node_file import NOT_WAITING
+from litefs_django._litefs.system.node_file import NOT_WAITING
 from tests.cluster.connections import create_tables, open_connection
 from tests.cluster.nodes import LiteFSNode, StaticCluster
 from tests.cluster.supervisor import Supervisor

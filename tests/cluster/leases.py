@@ -14,12 +14,12 @@ from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
-from litefs_django._litefs import unix_socket
 from litefs_django._litefs.config import generate
 from litefs_django._litefs.election.process_config import LeaseProcessConfig
-from litefs_django._litefs.node_file import NodeFileWriter, boottime_ns
 from litefs_django._litefs.peers.certificates import issue
 from litefs_django._litefs.peers.litefs_api import LiteFSClient
+from litefs_django._litefs.system import unix_socket
+from litefs_django._litefs.system.node_file import NodeFileWriter, boottime_ns
 from tests.cluster.nodes import Cluster, LiteFSNode, wait_for
 from tests.machine import SECRET, free_ports, wait_until
 

@@ -18,10 +18,10 @@ from urllib.request import Request, urlopen
 
 from litefs_django._litefs.config.generate import ConfigGenerator
 from litefs_django._litefs.config.parse import parse_settings
+from litefs_django._litefs.databases.mount import LiteFSMount
+from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.install import fusermount
-from litefs_django._litefs.mount import LiteFSMount
-from litefs_django._litefs.positions import Position
 from tests.cluster.consul import ConsulAgent
 from tests.machine import SESSION_VARIABLE, CleanedUp, free_ports, mount_points, unmount, wait_until
 

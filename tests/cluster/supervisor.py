@@ -5,9 +5,9 @@ from __future__ import annotations
 import threading
 from contextlib import closing
 
-from litefs_django._litefs.file_lock import FileLock, commit_lock_path
-from litefs_django._litefs.node_file import HEARTBEAT, NodeFileWriter
 from litefs_django._litefs.supervisor.commit_locks import CommitLocks
+from litefs_django._litefs.system.file_lock import FileLock, commit_lock_path
+from litefs_django._litefs.system.node_file import HEARTBEAT, NodeFileWriter
 from tests.cluster.nodes import DATABASE, LiteFSNode
 from tests.machine import wait_until
 

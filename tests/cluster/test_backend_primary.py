@@ -19,7 +19,7 @@ from django.db import IntegrityError, NotSupportedError, OperationalError, trans
 from django.db.utils import DatabaseError
 from pytest_django import DjangoDbBlocker
 
-from litefs_django._litefs.file_lock import FileLock, ShouldGiveUp
+from litefs_django._litefs.system.file_lock import FileLock, ShouldGiveUp
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.management.copying import open_plain_file
 from tests.cluster.conftest import StartPython

@@ -14,7 +14,7 @@ import pytest
 from django.db import transaction
 from django.db.backends.signals import connection_created
 
-from litefs_django._litefs.file_lock import FileLock, commit_lock_path
+from litefs_django._litefs.system.file_lock import FileLock, commit_lock_path
 from litefs_django.db.backends.sqlite3 import write_path
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.write_locks import WriteLocks

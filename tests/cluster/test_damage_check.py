@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs import page_checksums
 from litefs_django._litefs.backup import snapshot
+from litefs_django._litefs.databases import page_checksums
 from litefs_django._litefs.supervisor.watches import damaged_database
 from litefs_django._litefs.supervisor.watches.damaged_database import Verdict, check
 from tests.cluster.nodes import DATABASE, LiteFSNode, StaticCluster

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 from django.core.management.base import OutputWrapper
 
-from litefs_django._litefs.part_file import PartFile
+from litefs_django._litefs.system.atomic_file import AtomicFile
 from litefs_django.management.commands.litefs_export import copy_live
 from litefs_django.management.progress import InterruptibleProgress
 from tests.cluster.commands import Running, fail, run, succeed
@@ -220,7 +220,7 @@ def test_interrupted(cluster: StaticCluster, out: Path, number: int) -> None:
     grow(cluster, 60_000_000)
     node, file = cluster.nodes[1], out / "copy"
     file.write_text("precious")
-    part = PartFile(file).path
+    part = AtomicFile(file).path
     with Running(node, "litefs_export", "default", file, "--noinput") as export:
         export.wait_until(lambda: part.stat().st_size > 1_000_000, "part of the copy is there")
         export.signal(number)
@@ -239,7 +239,7 @@ def test_interrupted(cluster: StaticCluster, out: Path, number: int) -> None:
 def test_litefs_dies(cluster: StaticCluster, out: Path) -> None:
     grow(cluster, 60_000_000)
     node, file = cluster.nodes[1], out / "copy"
-    part = PartFile(file).path
+    part = AtomicFile(file).path
     with Running(node, "litefs_export", "default", file) as export:
         export.wait_until(lambda: part.exists(), "it has begun")
         node.kill()
@@ -249,7 +249,7 @@ def test_litefs_dies(cluster: StaticCluster, out: Path) -> None:
 
 
 def test_two_exports_to_one_file(cluster: StaticCluster, out: Path) -> None:
-    with PartFile(out / "copy"):
+    with AtomicFile(out / "copy"):
         refused(cluster.primary, out / "copy", f"{out / 'copy'}: another process is writing it.")
     succeed(cluster.primary, "litefs_export", "default", out / "copy")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from litefs_django._litefs.ltx import find_last_txid, ltx_files
+from litefs_django._litefs.databases.transaction_files import find_last_txid, ltx_files
 from tests.cluster.connections import DjangoConnections
 from tests.cluster.library import raw
 from tests.cluster.nodes import DATABASE, StaticCluster

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from litefs_django._litefs.errors import MountError
-from litefs_django._litefs.mount_table import abort_command, litefs_devices
-from litefs_django._litefs.threads import run_in_thread
+from litefs_django._litefs.system.mount_table import abort_command, litefs_devices
+from litefs_django._litefs.system.threads import run_in_thread
 from tests.cluster.nodes import DATABASE, StaticCluster
 from tests.machine import mount_points, wait_until
 

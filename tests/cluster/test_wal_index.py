@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from litefs_django._litefs.file_lock import FileLock, writer_lock_path
+from litefs_django._litefs.system.file_lock import FileLock, writer_lock_path
 from tests.cluster.connections import run_python
 from tests.cluster.nodes import DATABASE, StaticCluster
 

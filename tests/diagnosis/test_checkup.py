@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from litefs_django._litefs.config.parse import parse_settings
+from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.diagnosis import local_checkup
 from litefs_django._litefs.diagnosis.checkup import check_clocks
 from litefs_django._litefs.diagnosis.local_checkup import LocalState, check_mount, formatted_size, mount_state
 from litefs_django._litefs.errors import MountError
-from litefs_django._litefs.mount import LiteFSMount
 from litefs_django._litefs.peers.peers import Peers
 from tests.peers.test_litefs_api import dated, server
 

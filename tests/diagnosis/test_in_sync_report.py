@@ -15,7 +15,7 @@ from litefs_django._litefs.diagnosis.in_sync_report import (
     in_sync_problems,
     out_of_sync_times,
 )
-from litefs_django._litefs.raft.in_sync import InSync
+from litefs_django._litefs.raft.rules.in_sync import InSync
 from tests.machine import SECRET
 
 TIME = datetime(2026, 3, 14, 9, 26, 53, tzinfo=UTC)

@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 
 from litefs_django._litefs.config.parse import parse_settings
+from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.diagnosis.problems import cluster_problems, member_problems, node_problems
 from litefs_django._litefs.diagnosis.results import Lease, NodeStatus
-from litefs_django._litefs.node_file import NodeFileWriter
 from litefs_django._litefs.peers.litefs_api import NodeInfo
 from litefs_django._litefs.peers.peers import NodeReport
-from litefs_django._litefs.positions import Position
+from litefs_django._litefs.system.node_file import NodeFileWriter
 from tests.configuring import TWO_NODES
 from tests.machine import SECRET
 

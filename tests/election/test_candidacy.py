@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from litefs_django._litefs.databases.positions import Txids, is_behind
 from litefs_django._litefs.election.candidacy import should_wait
-from litefs_django._litefs.positions import Txids, is_behind
-from litefs_django._litefs.raft.member_list import NO_MEMBERS
-from litefs_django._litefs.raft.transport import Hello
+from litefs_django._litefs.raft.links.hello import Hello
+from litefs_django._litefs.raft.rules.member_list import NO_MEMBERS
 
 
 def hello(positions: Txids | None, grants: int = 1) -> Hello:

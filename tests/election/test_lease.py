@@ -17,21 +17,21 @@ from unittest.mock import AsyncMock
 import pytest
 from aiohttp.test_utils import make_mocked_request
 
+from litefs_django._litefs.databases.positions import Position, Txids
 from litefs_django._litefs.election import candidacy
 from litefs_django._litefs.election import lease as lease_module
 from litefs_django._litefs.election.candidacy import Candidacy
 from litefs_django._litefs.election.consul_api import ConsulApi
 from litefs_django._litefs.election.consul_protocol import ReadClusterId, ReadLease
 from litefs_django._litefs.election.lease import LeaseService, Outcome
-from litefs_django._litefs.positions import Position, Txids
 from litefs_django._litefs.raft import proposals
-from litefs_django._litefs.raft import state as states
-from litefs_django._litefs.raft.in_sync import NO_RECORD, InSync
-from litefs_django._litefs.raft.member import RaftMember
-from litefs_django._litefs.raft.member_list import MemberList
-from litefs_django._litefs.raft.state import Acquire, Barrier, Command, CommandResult, Release, State
-from litefs_django._litefs.raft.timing import LeaseTimes
-from litefs_django._litefs.raft.transport import Hello
+from litefs_django._litefs.raft.links.hello import Hello
+from litefs_django._litefs.raft.local_member import LocalMember
+from litefs_django._litefs.raft.rules import state as states
+from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync
+from litefs_django._litefs.raft.rules.member_list import MemberList
+from litefs_django._litefs.raft.rules.state import Acquire, Barrier, Command, CommandResult, Release, State
+from litefs_django._litefs.raft.rules.timing import LeaseTimes
 from tests.election.test_candidacy import hello
 
 TTL = 1.5
@@ -127,7 +127,7 @@ Scenario = Callable[[LeaseService, FakeMember], Awaitable[None]]
 def play(scenario: Scenario, positions: Txids | None = None) -> None:
     async def run() -> None:
         fake = FakeMember()
-        member = cast("RaftMember", fake)
+        member = cast("LocalMember", fake)
         candidacy = Candidacy(
             member,
             read_positions=lambda: {name: Position(txid, "ab") for name, txid in (positions or {}).items()},

@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from litefs_django._litefs.election.process_config import LeaseProcessConfig
-from litefs_django._litefs.node_file import NodeFileWriter
 from litefs_django._litefs.peers.certificates import issue
 from litefs_django._litefs.raft.raft_file import NAME
+from litefs_django._litefs.system.node_file import NodeFileWriter
 from tests.machine import SECRET, free_ports
 from tests.raft.members import ROOT
 

@@ -9,8 +9,8 @@ import pytest
 from django.test import RequestFactory
 
 from litefs_django._litefs.config.parse import parse_settings
+from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.diagnosis.results import NodeStatus
-from litefs_django._litefs.positions import Position
 from litefs_django.monitoring.endpoints import _problem, access_problem, find_endpoint
 from tests.configuring import TWO_NODES, Configure
 from tests.machine import SECRET

@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
+from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.peers import litefs_api
 from litefs_django._litefs.peers.litefs_api import LiteFSClient, NodeInfo
-from litefs_django._litefs.positions import Position
 from tests.local_server import LocalServer
 
 INFO = (

@@ -14,8 +14,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import cache
 
-from litefs_django._litefs.positions import Position, parse_positions
-from litefs_django._litefs.raft.in_sync import NO_RECORD, InSync
+from litefs_django._litefs.databases.positions import Position, parse_positions
+from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync
 
 NAMES = ("a", "b", "c")
 DATABASE = "db"

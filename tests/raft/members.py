@@ -18,9 +18,9 @@ from typing import Any
 
 from litefs_django._litefs.errors import LiteFSError
 from litefs_django._litefs.peers.certificates import issue
-from litefs_django._litefs.raft import member_change
-from litefs_django._litefs.raft.member import RaftMember
-from litefs_django._litefs.raft.state import Acquire, Barrier, Command, CommandResult, decode, encode
+from litefs_django._litefs.raft import add_or_remove
+from litefs_django._litefs.raft.local_member import LocalMember
+from litefs_django._litefs.raft.rules.state import Acquire, Barrier, Command, CommandResult, decode, encode
 from litefs_django._litefs.replication.relay import Relay
 from tests.machine import SECRET, CleanedUp, free_ports, wait_until
 
@@ -156,7 +156,7 @@ async def _run(config: dict[str, Any]) -> None:
     name, directory = config.pop("name"), Path(config.pop("directory"))
     identity = issue(name, tuple(config.pop("secrets")))
     addresses = config.pop("addresses")
-    member = RaftMember(name, addresses, **config, directory=directory)
+    member = LocalMember(name, addresses, **config, directory=directory)
     relay = Relay(
         identity,
         addresses,
@@ -175,7 +175,7 @@ async def _run(config: dict[str, Any]) -> None:
         await relay.close()
 
 
-def _serve(member: RaftMember) -> None:
+def _serve(member: LocalMember) -> None:
     for line in sys.stdin:
         request = json.loads(line)
         answer: Any = member.status() | {"state": asdict(member.state), "cluster_id": member.cluster_id}
@@ -183,7 +183,7 @@ def _serve(member: RaftMember) -> None:
             member._raft.forceLogCompaction()
             answer["first"] = member.log[0][1]
         if "change" in request:
-            answer = member_change.request(member, **request["change"])
+            answer = add_or_remove.request(member, **request["change"])
         if "propose" in request:
             answer = _propose(member, request["propose"], request["timeout"])
         sys.stdout.write(json.dumps(answer) + "\n")
@@ -191,7 +191,7 @@ def _serve(member: RaftMember) -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def _propose(member: RaftMember, text: str, timeout: float) -> dict[str, Any] | None:
+def _propose(member: LocalMember, text: str, timeout: float) -> dict[str, Any] | None:
     command = decode(text)
     assert command is not None
     results: queue.Queue[CommandResult | None] = queue.Queue()

@@ -16,11 +16,12 @@ import pysyncobj.syncobj
 import pytest
 
 from litefs_django._litefs.errors import LeaseError
-from litefs_django._litefs.raft import member, member_change, raft_file, sync_obj, transport
-from litefs_django._litefs.raft.connections import Message
-from litefs_django._litefs.raft.member import TICK, RaftMember
-from litefs_django._litefs.raft.member_list import MemberList
-from litefs_django._litefs.raft.state import Acquire, Barrier, CommandResult, Renew
+from litefs_django._litefs.raft import add_or_remove, local_member, raft_file
+from litefs_django._litefs.raft.links.connections import Message
+from litefs_django._litefs.raft.local_member import TICK, LocalMember
+from litefs_django._litefs.raft.pysyncobj_adapter import replicated_log, transport
+from litefs_django._litefs.raft.rules.member_list import MemberList
+from litefs_django._litefs.raft.rules.state import Acquire, Barrier, CommandResult, Renew
 from tests.raft.members import TTL
 
 logger = logging.getLogger(__name__)
@@ -37,7 +38,7 @@ class SimulatedCluster:
         self, count: int, members: Collection[str], directory: Path, random: Random, patch: pytest.MonkeyPatch
     ) -> None:
         self.names = {f"web{number}" for number in range(1, count + 1)}
-        self.nodes: dict[str, RaftMember] = {}
+        self.nodes: dict[str, LocalMember] = {}
         self.random = random
         # Called for each message. The message is lost if this returns True.
         self.loses: Callable[[str, str, Message], bool] = lambda sender, receiver, message: False
@@ -51,12 +52,17 @@ class SimulatedCluster:
         self._deadlines: dict[str, float] = {}
         patch.setattr(pysyncobj.syncobj, "monotonicTime", lambda: self._now)
         patch.setattr(pysyncobj.syncobj.random, "random", random.random)
-        for module, name in ((sync_obj, "monotonic"), (transport, "monotonic"), (member, "monotonic"), (member, "now")):
+        for module, name in (
+            (replicated_log, "monotonic"),
+            (transport, "monotonic"),
+            (local_member, "monotonic"),
+            (local_member, "now"),
+        ):
             patch.setattr(module, name, lambda: self._now)
-        for module in (sync_obj, member):
+        for module in (replicated_log, local_member):
             patch.setattr(module, "steady_time", lambda: self._now)
         patch.setattr(raft_file, "write_atomically", self._store)
-        patch.setattr(member, "NodeConnections", lambda name, others, wake: _Connections(self, name))
+        patch.setattr(local_member, "NodeConnections", lambda name, others, wake: _Connections(self, name))
         for name in sorted(self.names):
             file = raft_file.RaftFile(directory / name)
             file.update(has_vote_record=name in members, term=1, member_list=MemberList(names=tuple(members), term=1))
@@ -68,7 +74,7 @@ class SimulatedCluster:
 
     def start(self, name: str, nodes: Collection[str] = (), **options: Any) -> None:
         self._log(f"{name} starts")
-        self.nodes[name] = RaftMember(name, nodes or self.names, ttl=TTL, directory=self._directory / name, **options)
+        self.nodes[name] = LocalMember(name, nodes or self.names, ttl=TTL, directory=self._directory / name, **options)
         self._reconnect(name)
 
     def kill(self, name: str, *, loses_disk: bool = False) -> None:
@@ -137,8 +143,7 @@ class SimulatedCluster:
     def _work(self, name: str) -> None:
         node = self.nodes[name]
         try:
-            node._raft.doTick()
-            node._raft.check()
+            node._raft.tick()
             node._propose_due_commands()
         except LeaseError as error:
             self._log(f"{name}: {error}")
@@ -172,7 +177,7 @@ class SimulatedCluster:
 
     def change(self, name: str, **change: str) -> dict[str, str]:
         """Do one step of a change of the members on this node."""
-        result = member_change.request(self.nodes[name], **change)
+        result = add_or_remove.request(self.nodes[name], **change)
         if result:
             self._log(f"{name} {change}: {result}")
         return result

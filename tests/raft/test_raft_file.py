@@ -14,10 +14,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from litefs_django._litefs import part_file
 from litefs_django._litefs.errors import LeaseError
-from litefs_django._litefs.raft.member_list import MemberList
 from litefs_django._litefs.raft.raft_file import NAME, PersistentState, RaftFile
+from litefs_django._litefs.raft.rules.member_list import MemberList
+from litefs_django._litefs.system import atomic_file
 from tests.disks import disk_with_few_inodes
 from tests.machine import exhaust_disk, fill_disk, small_disk
 
@@ -97,7 +97,7 @@ def test_votes_on_a_full_disk(tmp_path: Path, make_disk: Callable[[Path], Abstra
 @pytest.mark.cluster
 def test_full_disk_that_cannot_swap_files_keeps_the_old_record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The error is a fake: tmpfs and ext4 can swap files."""
-    monkeypatch.setattr(part_file, "exchange_files", Mock(side_effect=OSError(errno.EINVAL, "Invalid argument")))
+    monkeypatch.setattr(atomic_file, "exchange_files", Mock(side_effect=OSError(errno.EINVAL, "Invalid argument")))
     disk = tmp_path / "disk"
     with small_disk(disk):
         file = RaftFile(disk)

@@ -8,9 +8,10 @@ import inspect
 import pytest
 from pysyncobj import syncobj
 
-from litefs_django._litefs.raft import connections, sync_obj
+from litefs_django._litefs.raft.links import connections
+from litefs_django._litefs.raft.pysyncobj_adapter import replicated_log
 from litefs_django._litefs.raft.steady_clock import MAX_STEP, SteadyClock
-from tests.raft.test_state import TTL, TimedState, acquire
+from tests.raft.rules.test_state import TTL, TimedState, acquire
 
 
 def test_jumps_count_as_one_step() -> None:
@@ -22,7 +23,7 @@ def test_jumps_count_as_one_step() -> None:
 
 def test_pysyncobj_uses_the_steady_clock() -> None:
     assert "monotonicTime() - self.__conf.leaderFallbackTimeout" in inspect.getsource(syncobj)
-    assert syncobj.monotonicTime is vars(sync_obj)["steady_time"]
+    assert syncobj.monotonicTime is vars(replicated_log)["steady_time"]
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from litefs_django._litefs.positions import Position
+from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.replication.stream import StreamParser
 from tests.replication.frames import HANDOFF, HEARTBEAT, READY, frame, transaction
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.ltx import LtxFiles, all_ltx_files, txids
-from litefs_django._litefs.part_file import PartFile
-from litefs_django._litefs.positions import Position
+from litefs_django._litefs.databases.positions import Position
+from litefs_django._litefs.databases.transaction_files import LtxFiles, all_ltx_files, txids
 from litefs_django._litefs.replication import unreplicated
+from litefs_django._litefs.system.atomic_file import AtomicFile
 
 
 @pytest.fixture
@@ -147,7 +147,7 @@ def test_unfinished_copy_is_deleted(data_path: Path) -> None:
     """The machine lost power during the copy."""
     save(data_path, {"a": 4})
     (saved,) = (data_path / unreplicated.DIRECTORY / "a").iterdir()
-    with PartFile(saved.with_suffix(".sqlite3")) as part:
+    with AtomicFile(saved.with_suffix(".sqlite3")) as part:
         unfinished = part.path.rename(saved.parent / "unfinished")
     unfinished.rename(part.path)
     unreplicated.dismiss(data_path)

@@ -13,9 +13,9 @@ from typing import Any, cast
 
 import pytest
 
+from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.peers.peers import Peers
-from litefs_django._litefs.positions import Position
-from litefs_django._litefs.raft.state import GrantStart, HeldLease, State
+from litefs_django._litefs.raft.rules.state import HeldLease, StartPositions, State
 from litefs_django._litefs.replication import unreplicated
 from litefs_django._litefs.replication.unreplicated_saver import FOLLOWED, OWN_START, UnreplicatedSaver
 from tests.replication.test_unreplicated import position, write_ltx
@@ -27,7 +27,8 @@ def state(grant: int, txid: int, *earlier: tuple[int, int]) -> State:
     """Return a state in which the other node holds the lease since `txid`. `earlier` are its grants before that."""
     lease = HeldLease(session=f"s{grant}", node="other", value="{}", ttl=3.0, grant=grant)
     starts = [
-        GrantStart(grant=it, node="other", positions={"a": str(position(at))}) for it, at in (*earlier, (grant, txid))
+        StartPositions(grant=it, node="other", positions={"a": str(position(at))})
+        for it, at in (*earlier, (grant, txid))
     ]
     return State(grants=grant, lease=lease, starts=tuple(starts))
 

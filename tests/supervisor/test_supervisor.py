@@ -20,7 +20,7 @@ from typing import Any
 
 import pytest
 
-from litefs_django._litefs.mount import LiteFSMount
+from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.peers.identity import Identity
 from litefs_django._litefs.supervisor.processes.application import ApplicationProcess
 from litefs_django._litefs.supervisor.processes.children import Backoff, ChildProcess, ProcessManager

@@ -15,8 +15,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import cache
 
-from litefs_django._litefs.positions import has_reached
-from litefs_django._litefs.raft.in_sync import InSync, Received
+from litefs_django._litefs.databases.positions import has_reached
+from litefs_django._litefs.raft.rules.in_sync import InSync, Receipt
 from litefs_django._litefs.synchronous.standby import required_nodes
 from tests.raft.in_sync_model import NAMES, History, parsed, positions
 
@@ -256,7 +256,7 @@ def _elect(cluster: Cluster, limits: Limits, mistake: str) -> Iterator[Cluster]:
         if not node.is_up or (node.has_data and node.applied != node.arrived and not _leads(cluster, name)):
             continue
         received = node.applied if mistake == "ignores what was received" else node.received
-        known = Received(str(node.id), parsed(received))
+        known = Receipt(str(node.id), parsed(received))
         if mistake == "anybody wins" or cluster.record.in_sync().allows(name, parsed(node.applied), known):
             grant = cluster.grants + 1
             record = cluster.record.granted(name)

@@ -11,16 +11,16 @@ from typing import Any
 
 import pytest
 
-from litefs_django._litefs.positions import Position, format_positions
-from litefs_django._litefs.raft.connections import Message
-from litefs_django._litefs.raft.member import RaftMember
-from litefs_django._litefs.raft.state import HeldLease, State
-from litefs_django._litefs.synchronous.receipts import IncomingData, Receipts
+from litefs_django._litefs.databases.positions import Position, format_positions
+from litefs_django._litefs.raft.links.connections import Message
+from litefs_django._litefs.raft.local_member import LocalMember
+from litefs_django._litefs.raft.rules.state import HeldLease, State
+from litefs_django._litefs.synchronous.receipts import ConnectionWatch, ReceiptSender
 from tests.replication.frames import READY, frame, transaction
 
 
 class Incoming:
-    """Ignores transactions: tests/replication/test_incoming.py has the real class."""
+    """Ignores transactions: tests/replication/test_pending_transactions.py has the real class."""
 
     def set_connected(self, is_connected: bool) -> None: ...
     def add(self, database: str, txid: int) -> None: ...
@@ -34,7 +34,7 @@ class Replica:
     """web2, which follows web1. The test sets what LiteFS has applied, and sends the primary's data."""
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.member = RaftMember("web2", ("web1", "web2"), ttl=3.0, directory=directory)
+        self.member = LocalMember("web2", ("web1", "web2"), ttl=3.0, directory=directory)
         self.member.peers["web1"] = replace(self.member.hello(), is_synchronous=True)
         self.member._applied.state = State(
             grants=4, lease=HeldLease(session="s", node="web1", value="", ttl=3.0, grant=4)
@@ -43,9 +43,9 @@ class Replica:
         monkeypatch.setattr(self.member.connections, "send", lambda node, message: self.sent.append(message))
         self.applied = at(5)
         incoming: Any = Incoming()
-        self.receipts = Receipts(self.member, incoming, directory / "data", lambda: self.applied)
+        self.receipts = ReceiptSender(self.member, incoming, directory / "data", lambda: self.applied)
 
-    async def connect(self, *transactions: int) -> IncomingData:
+    async def connect(self, *transactions: int) -> ConnectionWatch:
         """LiteFS connects, lacks these transactions, and applies them."""
         connection = self.receipts.open_connection()
         for txid in transactions:
@@ -61,7 +61,7 @@ class Replica:
                 await asyncio.sleep(0.01)
         return connection
 
-    def receive(self, connection: IncomingData, txid: int) -> None:
+    def receive(self, connection: ConnectionWatch, txid: int) -> None:
         connection.feed(frame(1, transaction("db", txid, "a" * 16, 100)))
 
     @property

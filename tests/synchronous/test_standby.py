@@ -8,10 +8,10 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from litefs_django._litefs.positions import Position
-from litefs_django._litefs.raft.in_sync import NO_RECORD, InSync
-from litefs_django._litefs.raft.member import RaftMember
-from litefs_django._litefs.raft.member_list import MemberList
+from litefs_django._litefs.databases.positions import Position
+from litefs_django._litefs.raft.local_member import LocalMember
+from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync
+from litefs_django._litefs.raft.rules.member_list import MemberList
 from litefs_django._litefs.synchronous.received_file import ReceivedFile, ReceivedFileWriter, State
 from litefs_django._litefs.synchronous.standby import Standby
 
@@ -23,7 +23,7 @@ class Primary:
     """web1 as the primary with grant 1, without LiteFS: the test sets its position and the other nodes' messages."""
 
     def __init__(self, directory: Path, *, is_strict: bool = False) -> None:
-        self.member = RaftMember("web1", NAMES, ttl=TTL, directory=directory / "raft")
+        self.member = LocalMember("web1", NAMES, ttl=TTL, directory=directory / "raft")
         self.record = NO_RECORD
         self.txid = 5
         self.lags: dict[str, float] = {}

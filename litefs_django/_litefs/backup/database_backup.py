@@ -23,7 +23,14 @@ from dataclasses import dataclass, replace
 from itertools import islice, pairwise
 from pathlib import Path
 
-from litefs_django._litefs.backup.chain_check import ChainCheck
+from litefs_django._litefs.backup.checksum_watch import ChecksumWatch
+from litefs_django._litefs.backup.litestream_format import (
+    Header,
+    Page,
+    merge,
+    read_litefs_header,
+    read_litefs_pages,
+)
 from litefs_django._litefs.backup.store import (
     IS_MOUNTED,
     MAX_TRANSACTIONS,
@@ -32,17 +39,10 @@ from litefs_django._litefs.backup.store import (
     BackupError,
     BackupStore,
     Conflict,
-    Mark,
+    OwnerMark,
     StoredFile,
 )
-from litefs_django._litefs.backup.transaction_file import (
-    Header,
-    Page,
-    merge,
-    read_litefs_header,
-    read_litefs_pages,
-)
-from litefs_django._litefs.ltx import LtxFiles
+from litefs_django._litefs.databases.transaction_files import LtxFiles
 
 logger = logging.getLogger(__name__)
 
@@ -70,7 +70,7 @@ Snapshot = tuple[Header, Iterator[Page]]
 
 
 @dataclass(frozen=True, slots=True)
-class Owner:
+class BackupOwner:
     """The node that writes the backup, and the last proof that it can be restored (Unix time and TXID).
 
     `token` differs for each process, because object storage compares contents.
@@ -87,7 +87,7 @@ class Owner:
         return json.dumps({"version": _VERSION, **values}).encode()
 
     @classmethod
-    def decode(cls, content: bytes, url: str) -> Owner:
+    def decode(cls, content: bytes, url: str) -> BackupOwner:
         """Raise BackupError."""
         try:
             values = json.loads(content)
@@ -98,10 +98,10 @@ class Owner:
         raise BackupError(f"{url} was written by a newer release of litefs-django. Upgrade this node.")
 
 
-def read_owner(store: BackupStore) -> Owner | None:
+def read_owner(store: BackupStore) -> BackupOwner | None:
     """Return the node that writes this backup; None if there is none. Raise BackupError."""
     mark = store.mark(_OWNER)
-    return None if mark is None else Owner.decode(mark.content, store.url)
+    return None if mark is None else BackupOwner.decode(mark.content, store.url)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -142,7 +142,7 @@ class DatabaseBackup:
         self,
         store: BackupStore,
         ltx: Path,
-        owner: Owner,
+        owner: BackupOwner,
         keep: float,
         take_snapshot: Callable[[], AbstractContextManager[Snapshot]],
     ) -> None:
@@ -151,11 +151,11 @@ class DatabaseBackup:
         self.needs_snapshot = True  # the last stored transactions cannot be restored yet
         self._store = store
         self._ltx = ltx
-        self._chain = ChainCheck(ltx)
+        self._chain = ChecksumWatch(ltx)
         self._skipped = 0  # the last TXID that was left out, because only a snapshot can contain it
         self._keep = keep
         self._take_snapshot = take_snapshot
-        self._mark: Mark | None = None
+        self._mark: OwnerMark | None = None
         self._mark_lock = threading.Lock()
         self._unmerged: dict[int, list[tuple[StoredFile, Header | None]]] = {}  # by level
         self._written: set[tuple[int, int]] = set()  # TXIDs of the files of level 0, for `_UPLOAD_TIME`
@@ -183,11 +183,11 @@ class DatabaseBackup:
         self.last = history.shared or history.newest
         self._taken_over_at, self._taken_over_after = time.monotonic(), history.end
 
-    def _find_owner(self) -> Mark | None:
+    def _find_owner(self) -> OwnerMark | None:
         """Return the mark of the former owner. Raise BackupError if this node must not continue its backup."""
         known = self._store.mark(_OWNER)
         if known is not None:
-            before = Owner.decode(known.content, self._store.url)
+            before = BackupOwner.decode(known.content, self._store.url)
             if None not in (before.cluster, self.owner.cluster) and before.cluster != self.owner.cluster:
                 raise BackupError(
                     f"{self._store.url} contains the backup of another cluster. It can be restored from there, but not "
@@ -230,7 +230,7 @@ class DatabaseBackup:
             newest=read_litefs_header(newest) if newest else None,
         )
 
-    def _replace_mark(self, known: Mark | None) -> None:
+    def _replace_mark(self, known: OwnerMark | None) -> None:
         with self._mark_lock:
             self._mark = self._store.replace_mark(_OWNER, self.owner.encode(), known)
             if self._mark is None:

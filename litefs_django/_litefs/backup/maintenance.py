@@ -7,9 +7,9 @@ import threading
 import time
 
 from litefs_django._litefs.backup.database_backup import DatabaseBackup
-from litefs_django._litefs.backup.proof import interval, prove
-from litefs_django._litefs.backup.restoring import NotInBackup
+from litefs_django._litefs.backup.restore import NotInBackup
 from litefs_django._litefs.backup.store import BackupError, BackupStore, Conflict, DamagedBackup
+from litefs_django._litefs.backup.trial_restore import interval, prove
 from litefs_django._litefs.errors import LiteFSError
 
 logger = logging.getLogger("litefs_django.backup")

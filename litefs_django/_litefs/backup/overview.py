@@ -10,7 +10,7 @@ from litefs_django._litefs.backup.store import MERGED, SNAPSHOTS, BackupStore, S
 
 
 @dataclass(frozen=True, slots=True)
-class Overview:
+class RestorableRange:
     """Any moment from `first` to `last` can be restored, except those in `gaps`. These are Unix times.
 
     `size` is in bytes. `node` writes the backup. `proved_at` is when it was last restored as a test.
@@ -24,7 +24,7 @@ class Overview:
     proved_at: float | None
 
 
-def overview(store: BackupStore) -> Overview | None:
+def overview(store: BackupStore) -> RestorableRange | None:
     """Return None if there is no backup. Raise BackupError."""
     snapshots = store.files(SNAPSHOTS)
     if not snapshots:
@@ -34,7 +34,7 @@ def overview(store: BackupStore) -> Overview | None:
     newest = store.files(0, after=max((file.last for file in merged), default=0))
     files = sorted([*merged, *newest])
     owner = read_owner(store)
-    return Overview(
+    return RestorableRange(
         first=store.header(snapshots[0]).time / 1000,
         last=max(store.header(file).time for file in (snapshots[-1], *files[-1:])) / 1000,
         gaps=list(_gaps(store, snapshots, files)),

@@ -14,18 +14,18 @@ from functools import partial
 from pathlib import Path
 from secrets import token_hex
 
-from litefs_django._litefs.backup.database_backup import DatabaseBackup, Owner, read_owner
+from litefs_django._litefs.backup.database_backup import BackupOwner, DatabaseBackup, read_owner
 from litefs_django._litefs.backup.maintenance import Maintenance
 from litefs_django._litefs.backup.process_config import BackupConfig
 from litefs_django._litefs.backup.snapshot import take_snapshot
 from litefs_django._litefs.backup.status import BackupStatus, StatusFile
 from litefs_django._litefs.backup.store import IS_MOUNTED, BackupError, BackupStore, Conflict, database_url
+from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.errors import LiteFSError, MountError
-from litefs_django._litefs.log_format import LevelFormatter
-from litefs_django._litefs.mount import LiteFSMount
-from litefs_django._litefs.node_file import NodeFile
-from litefs_django._litefs.part_file import write_atomically
 from litefs_django._litefs.peers.litefs_api import LiteFSClient
+from litefs_django._litefs.system.atomic_file import write_atomically
+from litefs_django._litefs.system.log_format import LevelFormatter
+from litefs_django._litefs.system.node_file import NodeFile
 
 logger = logging.getLogger("litefs_django.backup")
 
@@ -170,7 +170,7 @@ class _Database:
         backup = DatabaseBackup(
             store,
             ltx,
-            Owner(config.name, cluster, token_hex(8)),
+            BackupOwner(config.name, cluster, token_hex(8)),
             config.keep,
             partial(take_snapshot, config.litefs_url, self._name, ltx, config.data_path),
         )

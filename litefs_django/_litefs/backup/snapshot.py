@@ -18,10 +18,10 @@ from urllib.parse import quote, urlsplit
 import lz4.frame
 from fastcrc import crc64
 
-from litefs_django._litefs.backup.transaction_file import Header, Page, read_litefs_header
+from litefs_django._litefs.backup.litestream_format import Header, Page, read_litefs_header
 from litefs_django._litefs.config.directories import free_space, is_full
+from litefs_django._litefs.databases.transaction_files import LtxFiles
 from litefs_django._litefs.errors import LiteFSApiError
-from litefs_django._litefs.ltx import LtxFiles
 
 _TIMEOUT = 60.0  # seconds without any data
 EMPTY = 1 << 63  # the checksum of a database without pages

@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import Any
 
-from litefs_django._litefs.part_file import PartFile
+from litefs_django._litefs.system.atomic_file import AtomicFile
 
 NAME = "backup_status"
 
@@ -68,7 +68,7 @@ class StatusFile:
 
     def _write(self) -> None:
         content = json.dumps({name: asdict(each) for name, each in self._statuses.items()})
-        with PartFile(self._path) as part:
+        with AtomicFile(self._path) as part:
             part.path.write_text(content, "utf-8")
             part.path.rename(self._path)  # without a sync: the file is written every second, and short-lived
 

@@ -24,16 +24,16 @@ import obstore
 from obstore import exceptions
 from obstore.store import LocalStore, from_url
 
-from litefs_django._litefs.backup.transaction_file import (
+from litefs_django._litefs.backup.litestream_format import (
     HEADER_SIZE,
-    DamagedFile,
+    FormatError,
     Header,
     Page,
     decode,
     encode,
 )
 from litefs_django._litefs.errors import LiteFSError
-from litefs_django._litefs.part_file import sync
+from litefs_django._litefs.system.atomic_file import sync
 
 if TYPE_CHECKING:
     from obstore.store import ObjectStore
@@ -94,7 +94,7 @@ class StoredFile:
 
 
 @dataclass(frozen=True, slots=True)
-class Mark:
+class OwnerMark:
     """A small file of our own, and what identifies this version of it."""
 
     content: bytes
@@ -248,14 +248,14 @@ class BackupStore:
             paths = [each["path"] for objects in obstore.list(self._store, _LOST, chunk_size=1000) for each in objects]
         self._delete([path for path in paths if path.split("/")[1] < f"{before:.0f}"])
 
-    def mark(self, name: str) -> Mark | None:
+    def mark(self, name: str) -> OwnerMark | None:
         """Return a small file of our own; None if there is none."""
         with suppress(MissingFile), _errors(self.url, name):
             found = obstore.get(self._store, name)
-            return Mark(bytes(found.bytes()), {key: found.meta[key] for key in ("e_tag", "version")})
+            return OwnerMark(bytes(found.bytes()), {key: found.meta[key] for key in ("e_tag", "version")})
         return None
 
-    def replace_mark(self, name: str, content: bytes, known: Mark | None) -> Mark | None:
+    def replace_mark(self, name: str, content: bytes, known: OwnerMark | None) -> OwnerMark | None:
         """Replace the mark. Return None if another node has changed it since it was read."""
         mode: Any = "create" if known is None else {key: value for key, value in known.version.items() if value}
         if self._directory is not None:  # directories have no conditional writes
@@ -274,7 +274,7 @@ def _errors(url: str, path: str | None = None) -> Iterator[None]:
     """Turn errors of the storage into BackupError. `path` is the file that is read."""
     try:
         yield
-    except DamagedFile as error:
+    except FormatError as error:
         raise DamagedBackup(f"{path} in {url} is damaged: {error}.", path) from error
     except (exceptions.BaseError, NotImplementedError, OSError) as error:
         if isinstance(error, OSError) and error.errno:  # not in the backup

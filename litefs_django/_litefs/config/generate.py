@@ -11,8 +11,8 @@ from typing import Any
 import yaml
 
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.node_file import NodeFile
-from litefs_django._litefs.part_file import write_atomically
+from litefs_django._litefs.system.atomic_file import write_atomically
+from litefs_django._litefs.system.node_file import NodeFile
 
 # The lease's key in the lease process.
 LEASE_KEY = "litefs"

@@ -14,7 +14,7 @@ from litefs_django._litefs.config.settings import DatabaseConfig
 from litefs_django._litefs.config.validators import redacted
 from litefs_django._litefs.diagnosis.results import Finding
 from litefs_django._litefs.diagnosis.storage_errors import explain
-from litefs_django._litefs.threads import run_in_thread
+from litefs_django._litefs.system.threads import run_in_thread
 
 _TIMEOUT = 10.0  # seconds
 _SUBJECT = "backup"

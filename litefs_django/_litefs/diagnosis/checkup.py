@@ -30,13 +30,13 @@ from litefs_django._litefs.diagnosis.problems import replication_problems
 from litefs_django._litefs.diagnosis.results import Finding, Lease, Level
 from litefs_django._litefs.diagnosis.status import ask_supervisors, read_lease, supervisor_problems
 from litefs_django._litefs.errors import SupervisorError
-from litefs_django._litefs.node_file import NodeFile
 from litefs_django._litefs.peers.clocks import clock_offsets
 from litefs_django._litefs.peers.control import supervisor_pid
 from litefs_django._litefs.peers.peers import NodeReport, Peers, ask_all_nodes, peers_from_settings
 from litefs_django._litefs.start.joining import check_joining
 from litefs_django._litefs.start.listening import find_listener
-from litefs_django._litefs.threads import call_for_each
+from litefs_django._litefs.system.node_file import NodeFile
+from litefs_django._litefs.system.threads import call_for_each
 
 _CONNECT_TIMEOUT = 2.0  # seconds
 _MAX_ANSWER = 10_000  # bytes

@@ -83,7 +83,7 @@ def in_sync_problems(settings: LiteFSSettings, supervisors: Supervisors) -> Iter
 
 
 def _read(settings: LiteFSSettings, supervisors: Supervisors) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
-    """Return the status of this node's lease process, and the record in it (raft/in_sync.py). Both can be empty."""
+    """Return the status of this node's lease process, and the record in it (InSync). Both can be empty."""
     lease = supervisors[settings.cluster.this_name].get("lease") or {}
     return lease, lease.get("in_sync") or {}
 

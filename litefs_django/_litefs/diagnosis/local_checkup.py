@@ -15,15 +15,15 @@ from typing import Literal
 from litefs_django._litefs.config.changed_settings import as_text, changes
 from litefs_django._litefs.config.directories import real_mount_path
 from litefs_django._litefs.config.settings import LiteFSSettings
+from litefs_django._litefs.databases.mount import NAMESPACE_HINT, LiteFSMount
 from litefs_django._litefs.diagnosis.results import Finding
 from litefs_django._litefs.errors import MountError
-from litefs_django._litefs.mount import NAMESPACE_HINT, LiteFSMount
-from litefs_django._litefs.mount_table import is_mounted, unmount_command
-from litefs_django._litefs.node_file import ACCESS_HINT, NodeFile, is_litefs_up
 from litefs_django._litefs.start.launch import SUPERVISOR_CONFIG
 from litefs_django._litefs.start.listening import Listener, bind_problem, host_and_port
 from litefs_django._litefs.supervisor.watches.activity import is_stopped
-from litefs_django._litefs.threads import run_in_thread
+from litefs_django._litefs.system.mount_table import is_mounted, unmount_command
+from litefs_django._litefs.system.node_file import ACCESS_HINT, NodeFile, is_litefs_up
+from litefs_django._litefs.system.threads import run_in_thread
 
 MountState = Literal["none", "responds", "hangs", "stale", "forbidden"]
 

@@ -7,8 +7,8 @@ from collections.abc import Collection, Iterator, Sequence
 from litefs_django._litefs.config.directories import is_full
 from litefs_django._litefs.config.settings import LeaderElectionMode, LiteFSSettings
 from litefs_django._litefs.diagnosis.results import Lease, NodeStatus, Problem
-from litefs_django._litefs.node_file import NodeFile
 from litefs_django._litefs.peers.peers import NodeReport
+from litefs_django._litefs.system.node_file import NodeFile
 
 _NO_PRIMARY: dict[LeaderElectionMode, str] = {
     "static": 'Start the node in LITEFS["PRIMARY"].',

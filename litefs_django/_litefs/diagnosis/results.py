@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Literal
 
-from litefs_django._litefs.positions import Position
+from litefs_django._litefs.databases.positions import Position
 
 Role = Literal["primary", "replica", "witness"]
 Level = Literal["ok", "warning", "error"]

@@ -22,7 +22,7 @@ from litefs_django._litefs.peers.control import ask, ask_node
 from litefs_django._litefs.peers.peers import NodeReport, Peers, ask_all_nodes, peers_from_settings
 from litefs_django._litefs.replication import unreplicated
 from litefs_django._litefs.replication.unreplicated import UnreplicatedTransactions
-from litefs_django._litefs.threads import call_for_each, run_in_thread
+from litefs_django._litefs.system.threads import call_for_each, run_in_thread
 
 # Seconds for the answer of a supervisor, which itself waits 1 s each for LiteFS and the lease process.
 _ANSWER_TIMEOUT = 2.5

@@ -8,14 +8,14 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 
-from litefs_django._litefs.positions import Positions, Txids, is_behind
-from litefs_django._litefs.raft.in_sync import VERSIONS_OF_OTHERS, InSync, Received, refusal_without_record
-from litefs_django._litefs.raft.member import RaftMember, now
+from litefs_django._litefs.databases.positions import Positions, Txids, is_behind
+from litefs_django._litefs.raft.links.hello import Hello
+from litefs_django._litefs.raft.local_member import LocalMember, now
 from litefs_django._litefs.raft.proposals import propose
-from litefs_django._litefs.raft.state import AcceptDataLoss
-from litefs_django._litefs.raft.timing import ANSWER, RETRY
-from litefs_django._litefs.raft.transport import Hello
-from litefs_django._litefs.tasks import BackgroundTasks
+from litefs_django._litefs.raft.rules.in_sync import VERSIONS_OF_OTHERS, InSync, Receipt, refusal_without_record
+from litefs_django._litefs.raft.rules.state import AcceptDataLoss
+from litefs_django._litefs.raft.rules.timing import ANSWER, RETRY
+from litefs_django._litefs.system.async_tasks import BackgroundTasks
 
 logger = logging.getLogger(__name__)
 
@@ -54,11 +54,11 @@ class Candidacy:
 
     def __init__(
         self,
-        member: RaftMember,
+        member: LocalMember,
         *,
         read_positions: Callable[[], Positions | None],
         is_incomplete: Callable[[], bool],
-        received: Callable[[], Received | None] = lambda: None,
+        received: Callable[[], Receipt | None] = lambda: None,
     ) -> None:
         self.positions: Positions | None = None  # of this node's databases, when they were last read
         self._tasks = BackgroundTasks()
@@ -193,7 +193,7 @@ def should_wait(mine: Txids, peers: Iterable[Hello], grants: int) -> bool:
     return any(is_behind(mine, one) for one in best)
 
 
-async def accept_data_loss(member: RaftMember, node: str) -> dict[str, str]:
+async def accept_data_loss(member: LocalMember, node: str) -> dict[str, str]:
     """Let only this node become the primary, whatever data it has. Return why that is impossible or unknown."""
     state = member.state
     copies = {name: hello.copies for name, hello in member.peers.items()} | {member.name: member.copies}

@@ -27,10 +27,10 @@ from aiohttp import web
 from litefs_django._litefs.election import consul_protocol as consul
 from litefs_django._litefs.election.candidacy import Candidacy, accept_data_loss
 from litefs_django._litefs.election.lease import LeaseService, Outcome
-from litefs_django._litefs.raft import member_change
-from litefs_django._litefs.raft.member import RaftMember
-from litefs_django._litefs.raft.state import HeldLease
-from litefs_django._litefs.raft.timing import RETRY
+from litefs_django._litefs.raft import add_or_remove
+from litefs_django._litefs.raft.local_member import LocalMember
+from litefs_django._litefs.raft.rules.state import HeldLease
+from litefs_django._litefs.raft.rules.timing import RETRY
 
 # Attempts of LiteFS to find a primary that are answered at once. A change of primary needs several.
 _FAST_ATTEMPTS = 10
@@ -41,7 +41,7 @@ class ConsulApi:
 
     def __init__(
         self,
-        member: RaftMember,
+        member: LocalMember,
         candidacy: Candidacy,
         lease: LeaseService,
         *,
@@ -62,7 +62,7 @@ class ConsulApi:
             case "GET", "/litefs_django/status":
                 return web.json_response(self._status())
             case "PUT", "/litefs_django/members":
-                return web.json_response(member_change.request(self._member, **request.query))
+                return web.json_response(add_or_remove.request(self._member, **request.query))
             case "PUT", "/litefs_django/accept_data_loss":
                 return web.json_response(await accept_data_loss(self._member, request.query["node"]))
             case "PUT", "/litefs_django/left":

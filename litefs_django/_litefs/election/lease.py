@@ -14,12 +14,12 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any
 
+from litefs_django._litefs.databases.positions import Positions, format_positions
 from litefs_django._litefs.election.candidacy import Candidacy
-from litefs_django._litefs.positions import Positions, format_positions
-from litefs_django._litefs.raft.in_sync import NO_RECORD, InSync
-from litefs_django._litefs.raft.member import RaftMember, now
+from litefs_django._litefs.raft.local_member import LocalMember, now
 from litefs_django._litefs.raft.proposals import catch_up, propose, propose_and_confirm, wait_for_leader
-from litefs_django._litefs.raft.state import (
+from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync
+from litefs_django._litefs.raft.rules.state import (
     Acquire,
     CommandResult,
     HeldLease,
@@ -29,8 +29,8 @@ from litefs_django._litefs.raft.state import (
     TakeOver,
     UpdateInSync,
 )
-from litefs_django._litefs.raft.timing import ANSWER, RETRY
-from litefs_django._litefs.tasks import BackgroundTasks
+from litefs_django._litefs.raft.rules.timing import ANSWER, RETRY
+from litefs_django._litefs.system.async_tasks import BackgroundTasks
 
 logger = logging.getLogger(__name__)
 
@@ -74,7 +74,7 @@ class LeaseService:
 
     def __init__(
         self,
-        member: RaftMember,
+        member: LocalMember,
         candidacy: Candidacy,
         *,
         read_last: Callable[[], Positions],

@@ -16,28 +16,28 @@ from urllib.parse import urlsplit
 from aiohttp import web
 
 from litefs_django._litefs.config.settings import SynchronousMode
+from litefs_django._litefs.databases.positions import Position
+from litefs_django._litefs.databases.transaction_files import last_positions
 from litefs_django._litefs.election.candidacy import Candidacy
 from litefs_django._litefs.election.consul_api import ConsulApi
 from litefs_django._litefs.election.lease import LeaseService
+from litefs_django._litefs.election.pause_guard import PauseGuard
 from litefs_django._litefs.election.process_config import LeaseProcessConfig
-from litefs_django._litefs.election.role_check import RoleCheck
 from litefs_django._litefs.errors import LiteFSApiError, LiteFSError
-from litefs_django._litefs.log_format import LevelFormatter
-from litefs_django._litefs.ltx import last_positions
-from litefs_django._litefs.node_file import LEASE_HEARTBEAT, LeaseStatusWriter
 from litefs_django._litefs.peers.control import NAME as CONTROL
 from litefs_django._litefs.peers.litefs_api import LiteFSClient
 from litefs_django._litefs.peers.peers import Peers
-from litefs_django._litefs.positions import Position
-from litefs_django._litefs.raft.in_sync_keeper import InSyncKeeper
-from litefs_django._litefs.raft.member import RaftMember
-from litefs_django._litefs.replication.incoming import IncomingTransactions
+from litefs_django._litefs.raft.in_sync_tracker import InSyncTracker
+from litefs_django._litefs.raft.local_member import LocalMember
+from litefs_django._litefs.replication.pending_transactions import PendingTransactions
 from litefs_django._litefs.replication.relay import Relay
 from litefs_django._litefs.replication.unreplicated_saver import OWN_START, UnreplicatedSaver
-from litefs_django._litefs.synchronous.receipts import MESSAGE, Receipts
+from litefs_django._litefs.synchronous.receipts import MESSAGE, ReceiptSender
 from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter
 from litefs_django._litefs.synchronous.standby import Standby
-from litefs_django._litefs.tasks import BackgroundTasks, on_task_error
+from litefs_django._litefs.system.async_tasks import BackgroundTasks, on_task_error
+from litefs_django._litefs.system.log_format import LevelFormatter
+from litefs_django._litefs.system.node_file import LEASE_HEARTBEAT, LeaseStatusWriter
 
 logger = logging.getLogger(__name__)
 
@@ -61,10 +61,10 @@ def run(config: LeaseProcessConfig, synchronous_mode: SynchronousMode = False) -
 
 
 async def _run(config: LeaseProcessConfig, synchronous_mode: SynchronousMode) -> int:
-    return await _LeaseProcess(config, synchronous_mode).run()
+    return await _Services(config, synchronous_mode).run()
 
 
-class _LeaseProcess:
+class _Services:
     """All parts of the process, connected. Constructed and used in the event loop."""
 
     def __init__(self, config: LeaseProcessConfig, synchronous_mode: SynchronousMode) -> None:
@@ -75,7 +75,7 @@ class _LeaseProcess:
         self._tasks = BackgroundTasks()
         self._node_file = LeaseStatusWriter(config.run_path)
         self._litefs = LiteFSClient(config.litefs_url, timeout=_POSITIONS_TIMEOUT) if config.litefs_url else None
-        self._member = RaftMember(
+        self._member = LocalMember(
             config.name,
             config.nodes,
             ttl=config.ttl,
@@ -115,9 +115,9 @@ class _LeaseProcess:
             cut_replication=self._relay.cut,
         )
         self._api = ConsulApi(self._member, candidacy, self._lease, key=config.key, relays=self._relay.addresses)
-        self._role_check = RoleCheck(self._member, self._lease)
+        self._pause_guard = PauseGuard(self._member, self._lease)
         self._standby = self._make_standby() if config.litefs_url else None
-        self._in_sync = InSyncKeeper(
+        self._in_sync = InSyncTracker(
             self._member,
             config.urls,
             directory=config.directory,
@@ -129,9 +129,9 @@ class _LeaseProcess:
             reserved=[OWN_START],
         )
 
-    def _make_receipts(self, litefs_url: str) -> Receipts:
-        incoming = IncomingTransactions(self._node_file.set_waiting_since, litefs_url)
-        return Receipts(self._member, incoming, self._config.data_path, self._read_positions)
+    def _make_receipts(self, litefs_url: str) -> ReceiptSender:
+        incoming = PendingTransactions(self._node_file.set_waiting_since, litefs_url)
+        return ReceiptSender(self._member, incoming, self._config.data_path, self._read_positions)
 
     def _make_standby(self) -> Standby | None:
         """Return None without SYNCHRONOUS_MODE. Then no commit waits."""
@@ -205,7 +205,7 @@ class _LeaseProcess:
         """Return when the process has to end."""
         while not self._ended.done():
             self._node_file.beat()
-            self._node_file.set_confirmed(self._role_check.is_confirmed)
+            self._node_file.set_confirmed(self._pause_guard.is_confirmed)
             # Also without a change of the state: without a majority the lease expires, and nothing is applied.
             self._node_file.set_holder(self._member.holder)
             self._node_file.set_voting(self._member.is_voting or not self._member.is_member)
@@ -222,8 +222,8 @@ class _LeaseProcess:
         if self._standby is not None:
             self._standby.on_change()
         self._in_sync.on_change()
-        self._role_check.on_change()
-        self._node_file.set_confirmed(self._role_check.is_confirmed)
+        self._pause_guard.on_change()
+        self._node_file.set_confirmed(self._pause_guard.is_confirmed)
         self._node_file.set_holder(self._member.holder)
         if self._is_saver_active:
             self._saver.on_change(self._member.state)

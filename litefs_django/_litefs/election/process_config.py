@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from litefs_django._litefs.part_file import write_atomically
 from litefs_django._litefs.peers.identity import Identity
+from litefs_django._litefs.system.atomic_file import write_atomically
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.peers.peers import Peers
-from litefs_django._litefs.threads import call_for_each
+from litefs_django._litefs.system.threads import call_for_each
 
 
 def clock_offsets(peers: Peers, names: Iterable[str], timeout: float = 2.0) -> dict[str, tuple[float, float]]:

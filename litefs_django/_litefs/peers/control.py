@@ -27,11 +27,11 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from litefs_django._litefs import unix_socket
 from litefs_django._litefs.errors import LiteFSError, SupervisorError
 from litefs_django._litefs.peers.identity import CONTROL, peer_name
 from litefs_django._litefs.peers.peers import Peers
-from litefs_django._litefs.threads import Loop
+from litefs_django._litefs.system import unix_socket
+from litefs_django._litefs.system.threads import Loop
 
 logger = logging.getLogger(__name__)
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any
 
-from litefs_django._litefs.system_calls import create_memory_file
+from litefs_django._litefs.system.system_calls import create_memory_file
 
 # Protocols inside TLS, negotiated by ALPN (RFC 7301). An incompatible change needs a new name.
 REPLICATION = "litefs-django-relay/1"

@@ -13,9 +13,9 @@ from http.client import HTTPConnection, HTTPException, HTTPMessage, HTTPResponse
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
+from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.peers.identity import ACCESS_DENIED, API, Identity, peer_name
-from litefs_django._litefs.positions import Position
 
 T = TypeVar("T")
 

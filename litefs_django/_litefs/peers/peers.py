@@ -8,11 +8,11 @@ from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
 
 from litefs_django._litefs.config.settings import LiteFSSettings
+from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.errors import LiteFSApiError, SettingProblem
 from litefs_django._litefs.peers.identity import Identity
 from litefs_django._litefs.peers.litefs_api import LiteFSClient, NodeInfo, RelayEndpoint
-from litefs_django._litefs.positions import Position
-from litefs_django._litefs.threads import call_for_each
+from litefs_django._litefs.system.threads import call_for_each
 
 # setup.cfg has their versions.
 _EXTRAS = {"raft": ("aiohttp", "cryptography", "pysyncobj"), "backup": ("fastcrc", "lz4", "obstore")}

@@ -7,8 +7,8 @@ import logging
 from dataclasses import asdict
 from pathlib import Path
 
-from litefs_django._litefs.part_file import write_atomically
-from litefs_django._litefs.raft.in_sync import NO_RECORD, InSync
+from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync
+from litefs_django._litefs.system.atomic_file import write_atomically
 
 logger = logging.getLogger(__name__)
 

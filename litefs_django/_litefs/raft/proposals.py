@@ -5,22 +5,22 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from litefs_django._litefs.raft.member import RaftMember, now
-from litefs_django._litefs.raft.state import Acquire, Barrier, Command, CommandResult, Renew, TakeOver
-from litefs_django._litefs.raft.timing import ANSWER
+from litefs_django._litefs.raft.local_member import LocalMember, now
+from litefs_django._litefs.raft.rules.state import Acquire, Barrier, Command, CommandResult, Renew, TakeOver
+from litefs_django._litefs.raft.rules.timing import ANSWER
 
 # Seconds between two checks for a leader.
 _PAUSE = 0.01
 
 
-async def wait_for_leader(member: RaftMember, timeout: float = ANSWER / 2) -> None:
+async def wait_for_leader(member: LocalMember, timeout: float = ANSWER / 2) -> None:
     """Delay the answer while there is no leader: LiteFS retries at once and logs each failure."""
     until = now() + timeout
     while member.raft_leader is None and now() < until:
         await asyncio.sleep(_PAUSE)
 
 
-async def propose(member: RaftMember, command: Command, until: float) -> CommandResult | None:
+async def propose(member: LocalMember, command: Command, until: float) -> CommandResult | None:
     """Propose a command, and return its result; None if it is unknown at `until`."""
     loop = asyncio.get_running_loop()
     future: asyncio.Future[CommandResult | None] = loop.create_future()
@@ -40,7 +40,7 @@ async def propose(member: RaftMember, command: Command, until: float) -> Command
 
 
 async def propose_and_confirm(
-    member: RaftMember, command: Acquire | TakeOver | Renew, until: float
+    member: LocalMember, command: Acquire | TakeOver | Renew, until: float
 ) -> CommandResult | None:
     """Propose a command, and check with a Barrier that its result is still valid (election/DESIGN.md, invariant 3)."""
     result = await propose(member, command, until)
@@ -54,7 +54,7 @@ async def propose_and_confirm(
     return CommandResult(False, barrier.state)
 
 
-async def catch_up(member: RaftMember, timeout: float = ANSWER / 2) -> CommandResult | None:
+async def catch_up(member: LocalMember, timeout: float = ANSWER / 2) -> CommandResult | None:
     """Apply everything committed so far; None if that fails, or if there is no leader for `timeout` seconds."""
     await wait_for_leader(member, timeout)
     return await propose(member, Barrier(), now() + ANSWER / 2)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
-from litefs_django._litefs.node_file import boottime_ns
+from litefs_django._litefs.system.node_file import boottime_ns
 
 # Seconds that count between two readings, at most: the smallest margin of a lease.
 MAX_STEP = 0.2

@@ -18,7 +18,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
-from litefs_django._litefs import loopback
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.peers.identity import ACCESS_DENIED, API, CONTROL, RAFT, REPLICATION, Identity
 from litefs_django._litefs.replication.connection import (
@@ -29,8 +28,9 @@ from litefs_django._litefs.replication.connection import (
     detect_dead_peer,
     open_connection,
 )
-from litefs_django._litefs.tasks import BackgroundTasks
-from litefs_django._litefs.unix_socket import address_of
+from litefs_django._litefs.system import loopback
+from litefs_django._litefs.system.async_tasks import BackgroundTasks
+from litefs_django._litefs.system.unix_socket import address_of
 
 logger = logging.getLogger(__name__)
 
@@ -65,7 +65,7 @@ _Serve = Callable[[socket.socket, str], Coroutine[Any, Any, None]]
 ServeRaft = Callable[[str, asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 
-class Observer(Protocol):
+class ConnectionObserver(Protocol):
     """Gets the data of a connection to another node's LiteFS before this node's LiteFS receives it."""
 
     def feed(self, data: bytes) -> None: ...
@@ -97,7 +97,7 @@ class Relay:
         control: Path,
         holds: Callable[[str], bool],
         serve_raft: ServeRaft,
-        observe: Callable[[], Observer] | None = None,
+        observe: Callable[[], ConnectionObserver] | None = None,
         silence: float = SILENCE,
     ) -> None:
         self.addresses: dict[str, tuple[str, int]] = {}  # for this node's LiteFS, by node; set by `start`
@@ -342,7 +342,7 @@ class Relay:
                 observer.close()
 
     async def _carry(
-        self, holder: str, asking: Connection, answering: Connection, observer: Observer | None = None
+        self, holder: str, asking: Connection, answering: Connection, observer: ConnectionObserver | None = None
     ) -> None:
         """Forward data until one side ends the stream, or the answering side stops responding."""
         read = partial(self._read_litefs, answering.reader) if holder == self._name else answering.reader.read
@@ -355,7 +355,9 @@ class Relay:
         except* (OSError, EOFError):
             pass
 
-    async def _pump(self, read: _Read, writer: asyncio.StreamWriter, observer: Observer | None = None) -> None:
+    async def _pump(
+        self, read: _Read, writer: asyncio.StreamWriter, observer: ConnectionObserver | None = None
+    ) -> None:
         """Forward data in one direction until its end, then close the other side."""
         while chunk := await read(CHUNK):
             if observer is not None:

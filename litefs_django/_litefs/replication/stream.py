@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from typing import Protocol
 
-from litefs_django._litefs.positions import Position
+from litefs_django._litefs.databases.positions import Position
 
 _HEADER = 9  # bytes: length (3), type, flags, stream (4)
 _DATA = 0  # type of a frame
@@ -20,7 +20,7 @@ _MAX_BODIES = 4
 _Reader = Generator[int, bytes, None]
 
 
-class Observer(Protocol):
+class ResponseObserver(Protocol):
     """Observes one response."""
 
     def on_begin(self, database: str, txid: int) -> None:
@@ -36,7 +36,7 @@ class Observer(Protocol):
 class StreamParser:
     """The data of one connection. Call `feed` with each part of it. `observe` is called for each response."""
 
-    def __init__(self, observe: Callable[[], Observer]) -> None:
+    def __init__(self, observe: Callable[[], ResponseObserver]) -> None:
         self._observe = observe
         self._bodies: dict[int, _Body] = {}
         self._header = bytearray()
@@ -75,7 +75,7 @@ class StreamParser:
 class _Body:
     """The body of one response. The rest of one without LiteFS's frames is ignored."""
 
-    def __init__(self, observer: Observer) -> None:
+    def __init__(self, observer: ResponseObserver) -> None:
         self._observer = observer
         self._buffer = bytearray()
         self._reader: _Reader | None = self._read()

@@ -21,10 +21,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from litefs_django._litefs.config.directories import free_space
-from litefs_django._litefs.ltx import LtxFiles, checksum, checksum_before, ltx_files, txids
-from litefs_django._litefs.part_file import PartFile, sync
-from litefs_django._litefs.positions import Position, Positions
-from litefs_django._litefs.sqlite_file import leave_wal_mode
+from litefs_django._litefs.databases.positions import Position, Positions
+from litefs_django._litefs.databases.transaction_files import LtxFiles, checksum, checksum_before, ltx_files, txids
+from litefs_django._litefs.databases.wal import leave_wal_mode
+from litefs_django._litefs.system.atomic_file import AtomicFile, sync
 
 DIRECTORY = "unreplicated"
 # LiteFS's name and the modification time, because two histories may have the same TXIDs.
@@ -143,7 +143,7 @@ def copy_database(data_path: Path, last: Path, is_canceled: Callable[[], bool]) 
         # LiteFS needs as much again for the new primary's database.
         if free is not None and free < 2 * size:
             raise OSError(errno.ENOSPC, f"{2 * size / 1e6:,.1f} MB needed, {free / 1e6:,.1f} MB free")
-        with PartFile(target) as part, part.path.open("r+b", buffering=0) as copy:
+        with AtomicFile(target) as part, part.path.open("r+b", buffering=0) as copy:
             while os.sendfile(copy.fileno(), database.fileno(), None, _CHUNK):
                 if is_canceled():
                     return

@@ -22,14 +22,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
+from litefs_django._litefs.databases.positions import Position, Positions, format_positions, parse_positions
+from litefs_django._litefs.databases.transaction_files import all_ltx_files, history_contains
 from litefs_django._litefs.errors import LiteFSApiError
-from litefs_django._litefs.ltx import all_ltx_files, history_contains
-from litefs_django._litefs.part_file import write_atomically
 from litefs_django._litefs.peers.peers import Peers
-from litefs_django._litefs.positions import Position, Positions, format_positions, parse_positions
-from litefs_django._litefs.raft.state import GrantStart, HeldLease, State
+from litefs_django._litefs.raft.rules.state import HeldLease, StartPositions, State
 from litefs_django._litefs.replication import unreplicated
-from litefs_django._litefs.tasks import BackgroundTasks
+from litefs_django._litefs.system.async_tasks import BackgroundTasks
+from litefs_django._litefs.system.atomic_file import write_atomically
 
 logger = logging.getLogger(__name__)
 
@@ -109,7 +109,7 @@ class UnreplicatedSaver:
             return
         self._tasks.start(self._follow(lease, state.starts))
 
-    async def _follow(self, lease: HeldLease, starts: tuple[GrantStart, ...]) -> None:
+    async def _follow(self, lease: HeldLease, starts: tuple[StartPositions, ...]) -> None:
         """Save what may be unreplicated, allow replication, and compare afterwards."""
         await self._is_litefs_waiting.wait()  # until then, it may still apply transactions of the last primary
         pause, logged = _RETRY, ""
@@ -138,7 +138,7 @@ class UnreplicatedSaver:
     def _on_disk(self, work: Callable[..., T], *args: Any) -> asyncio.Future[T]:
         return asyncio.get_running_loop().run_in_executor(self._disk, work, *args)
 
-    def _save(self, lease: HeldLease, starts: tuple[GrantStart, ...]) -> list[Path]:
+    def _save(self, lease: HeldLease, starts: tuple[StartPositions, ...]) -> list[Path]:
         """Save what may be unreplicated. Return the last saved transaction of each database that has any."""
         files = all_ltx_files(self._data_path)
         if not any(ltx.last for ltx in files.values()):

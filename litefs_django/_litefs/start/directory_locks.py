@@ -12,8 +12,8 @@ from pathlib import Path
 
 from litefs_django._litefs.config.directories import owner_problem
 from litefs_django._litefs.errors import SupervisorError
-from litefs_django._litefs.mount_table import is_mounted, unmount_command
-from litefs_django._litefs.threads import run_in_thread
+from litefs_django._litefs.system.mount_table import is_mounted, unmount_command
+from litefs_django._litefs.system.threads import run_in_thread
 
 _EXIT_TIMEOUT = 2.0  # seconds for a LiteFS that was just killed to exit
 

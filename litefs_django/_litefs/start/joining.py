@@ -6,15 +6,15 @@ import time
 from pathlib import Path
 
 from litefs_django._litefs.config.settings import ClusterConfig, LiteFSSettings
+from litefs_django._litefs.databases.transaction_files import LtxFiles
 from litefs_django._litefs.errors import SupervisorError
-from litefs_django._litefs.ltx import LtxFiles
 from litefs_django._litefs.peers.control import ask_node
 from litefs_django._litefs.peers.identity import Identity
 from litefs_django._litefs.peers.peers import NodeReport, Peers, ask_all_nodes, peers_from_settings
-from litefs_django._litefs.threads import call_for_each
+from litefs_django._litefs.system.threads import call_for_each
 
 _TIMEOUT = 1.0  # seconds; nodes that do not answer are ignored
-# Seconds. After a power failure, the other nodes close their connections within 1.5 s (raft/connections.py).
+# Seconds. After a power failure, the other nodes close their connections within 1.5 s (raft/links/connections.py).
 _DISCONNECT_TIMEOUT = 5.0
 
 

@@ -11,7 +11,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import NoReturn
 
-from litefs_django._litefs import loopback, unfinished_requests, unix_socket
+from litefs_django._litefs import unfinished_requests
 from litefs_django._litefs.backup.process_config import BackupConfig
 from litefs_django._litefs.config.changed_settings import as_text
 from litefs_django._litefs.config.directories import real_mount_path
@@ -19,7 +19,6 @@ from litefs_django._litefs.config.generate import LEASE_KEY, ConfigGenerator
 from litefs_django._litefs.config.settings import LiteFSSettings, Node
 from litefs_django._litefs.election.process_config import LeaseProcessConfig
 from litefs_django._litefs.errors import LiteFSError, SupervisorError
-from litefs_django._litefs.file_lock import signals_path
 from litefs_django._litefs.install import binary, fusermount
 from litefs_django._litefs.install.requirements import missing_requirements
 from litefs_django._litefs.peers.control import ProgressCallback, ask_node
@@ -36,6 +35,8 @@ from litefs_django._litefs.start.listening import (
 from litefs_django._litefs.start.temporary_files import provide_temporary_directory
 from litefs_django._litefs.supervisor.supervisor_config import Command, LeaseCommand, SupervisorConfig
 from litefs_django._litefs.synchronous import received_file
+from litefs_django._litefs.system import loopback, unix_socket
+from litefs_django._litefs.system.file_lock import signals_path
 
 LITEFS_CONFIG = "litefs.yml"
 _REPLICA_CONFIG = "replica.yml"

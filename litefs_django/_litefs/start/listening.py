@@ -18,7 +18,7 @@ from litefs_django._litefs.config.generate import ConfigGenerator, parse
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.peers.litefs_api import LiteFSClient
-from litefs_django._litefs.threads import run_in_thread
+from litefs_django._litefs.system.threads import run_in_thread
 
 Address = IPv4Address | IPv6Address
 

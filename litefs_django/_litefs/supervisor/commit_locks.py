@@ -8,7 +8,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from litefs_django._litefs.file_lock import FileLock, commit_lock_path, migration_lock_path, writer_lock_path
+from litefs_django._litefs.system.file_lock import FileLock, commit_lock_path, migration_lock_path, writer_lock_path
 
 
 class CommitLocks:

@@ -15,11 +15,10 @@ from typing import Any
 from litefs_django._litefs import __version__
 from litefs_django._litefs.backup.status import read_json
 from litefs_django._litefs.config.directories import free_space
+from litefs_django._litefs.databases.positions import Position
+from litefs_django._litefs.databases.transaction_files import last_write_time
 from litefs_django._litefs.errors import LiteFSApiError, LiteFSError, SupervisorError
-from litefs_django._litefs.ltx import last_write_time
-from litefs_django._litefs.node_file import NodeFileWriter
 from litefs_django._litefs.peers.control import CATCH_UP_TIMEOUT, Handler, ProgressCallback, ask_node
-from litefs_django._litefs.positions import Position
 from litefs_django._litefs.supervisor.primary_change.coordinator import SwitchoverCoordinator
 from litefs_django._litefs.supervisor.processes.application import ApplicationProcess
 from litefs_django._litefs.supervisor.processes.lease_process import LeaseProcess
@@ -30,7 +29,8 @@ from litefs_django._litefs.supervisor.processes.output import Output
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watches.node_health import NodeHealth
 from litefs_django._litefs.synchronous.received_file import State
-from litefs_django._litefs.threads import run_in_thread
+from litefs_django._litefs.system.node_file import NodeFileWriter
+from litefs_django._litefs.system.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
 

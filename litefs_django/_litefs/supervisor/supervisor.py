@@ -12,11 +12,9 @@ import time
 from collections.abc import Callable, Generator
 from functools import partial
 
-from litefs_django._litefs import writes_file
 from litefs_django._litefs.errors import LiteFSError, SupervisorError
-from litefs_django._litefs.node_file import HEARTBEAT, NodeFileWriter
 from litefs_django._litefs.peers.control import ControlServer
-from litefs_django._litefs.replication.incoming import IncomingTransactions
+from litefs_django._litefs.replication.pending_transactions import PendingTransactions
 from litefs_django._litefs.supervisor.commit_locks import CommitLocks
 from litefs_django._litefs.supervisor.control_requests import ControlRequests
 from litefs_django._litefs.supervisor.os_signals import FORWARDED, STOP, SignalQueue
@@ -43,6 +41,8 @@ from litefs_django._litefs.supervisor.watches.litefs_deadlock import DeadlockWat
 from litefs_django._litefs.supervisor.watches.node_health import NodeHealth
 from litefs_django._litefs.synchronous.received_file import NAME as RECEIVED_FILE
 from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter
+from litefs_django._litefs.system import write_counters
+from litefs_django._litefs.system.node_file import HEARTBEAT, NodeFileWriter
 
 logger = logging.getLogger(__name__)
 
@@ -67,7 +67,7 @@ class Supervisor:
         self._litefs = LiteFSProcess(config, children, self._node_file, commit_locks, wake, self._lease)
         DeadlockWatch(config.urls[config.name], self._litefs.blocked_since, self._litefs.kill).start()
         if config.lease is None and config.others:
-            IncomingTransactions(self._node_file.set_waiting_since, config.urls[config.name], self._primary_url)
+            PendingTransactions(self._node_file.set_waiting_since, config.urls[config.name], self._primary_url)
         lease = config.lease or config.consul
         self._fence = self._make_fence(lease.ttl) if lease else None
         if config.consul:
@@ -80,7 +80,7 @@ class Supervisor:
         self._primary_history = PrimaryHistory(config.name)
         self._received = ReceivedFileWriter(config.run_path) if config.lease else None
         for database in config.databases:
-            writes_file.reset(writes_file.writes_path(config.run_path, database))
+            write_counters.reset(write_counters.writes_path(config.run_path, database))
         health = NodeHealth(config, self._litefs, self._received, lambda: self._run_files.problems())
         requests = ControlRequests(
             config=config,
@@ -140,8 +140,8 @@ class Supervisor:
 
         shared: dict[str, Callable[[], None]] = {self._node_file.path.name: self._node_file.create_again}
         for database in self._config.databases:
-            path = writes_file.writes_path(self._config.run_path, database)
-            shared[path.name] = partial(writes_file.reset, path)
+            path = write_counters.writes_path(self._config.run_path, database)
+            shared[path.name] = partial(write_counters.reset, path)
         if self._config.lease and self._lease and self._received:
             shared |= {
                 self._config.lease.path.name: self._lease.listen_again,

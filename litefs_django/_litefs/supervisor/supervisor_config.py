@@ -11,9 +11,9 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from litefs_django._litefs.config.settings import ConsulConfig
-from litefs_django._litefs.part_file import write_atomically
 from litefs_django._litefs.peers.identity import Identity
 from litefs_django._litefs.peers.peers import Peers
+from litefs_django._litefs.system.atomic_file import write_atomically
 
 Command = tuple[str, ...]
 

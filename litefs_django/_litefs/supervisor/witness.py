@@ -9,7 +9,6 @@ from collections.abc import Mapping
 from typing import Any
 
 from litefs_django._litefs.errors import SupervisorError
-from litefs_django._litefs.node_file import HEARTBEAT, NodeFileWriter
 from litefs_django._litefs.peers.control import ControlServer, ProgressCallback, ask_primary
 from litefs_django._litefs.supervisor.os_signals import STOP, SignalQueue
 from litefs_django._litefs.supervisor.processes.children import ProcessManager
@@ -18,6 +17,7 @@ from litefs_django._litefs.supervisor.processes.output import Output
 from litefs_django._litefs.supervisor.run_files import RunFiles
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watches.failing_disk import FailingDiskWatch
+from litefs_django._litefs.system.node_file import HEARTBEAT, NodeFileWriter
 
 logger = logging.getLogger(__name__)
 

@@ -8,14 +8,14 @@ from collections.abc import Callable
 from pathlib import Path
 from time import monotonic
 
-from litefs_django._litefs.ltx import history_contains
-from litefs_django._litefs.positions import Position, Positions, format_positions
-from litefs_django._litefs.raft.in_sync import Received
-from litefs_django._litefs.raft.member import RaftMember
-from litefs_django._litefs.raft.state import HeldLease
-from litefs_django._litefs.replication.incoming import IncomingTransactions
+from litefs_django._litefs.databases.positions import Position, Positions, format_positions
+from litefs_django._litefs.databases.transaction_files import history_contains
+from litefs_django._litefs.raft.local_member import LocalMember
+from litefs_django._litefs.raft.rules.in_sync import Receipt
+from litefs_django._litefs.raft.rules.state import HeldLease
+from litefs_django._litefs.replication.pending_transactions import PendingTransactions
 from litefs_django._litefs.replication.stream import StreamParser
-from litefs_django._litefs.tasks import BackgroundTasks
+from litefs_django._litefs.system.async_tasks import BackgroundTasks
 
 MESSAGE = "received"
 
@@ -25,7 +25,7 @@ _PROGRESS_INTERVAL = 0.5
 _RETRY, _MAX_RETRY = 0.01, 0.5
 
 
-class Receipts:
+class ReceiptSender:
     """Runs on replicas, in the event loop.
 
     `received` is what LiteFS has applied or will apply. The primary counts on it if this node confirms transactions.
@@ -34,12 +34,12 @@ class Receipts:
 
     def __init__(
         self,
-        member: RaftMember,
-        incoming: IncomingTransactions,
+        member: LocalMember,
+        incoming: PendingTransactions,
         data_path: Path,
         read_positions: Callable[[], Positions | None],
     ) -> None:
-        self.received = Received(secrets.token_hex(8), {})
+        self.received = Receipt(secrets.token_hex(8), {})
         self.incoming = incoming
         self._member = member
         self._data_path = data_path
@@ -52,9 +52,9 @@ class Receipts:
     def lease(self) -> HeldLease | None:
         return self._member.state.lease
 
-    def open_connection(self) -> IncomingData:
+    def open_connection(self) -> ConnectionWatch:
         """Return the observer of a new connection to the primary's LiteFS."""
-        return IncomingData(self)
+        return ConnectionWatch(self)
 
     def begin(self, stream: Stream) -> None:
         """Confirm nothing until `start`. LiteFS can also give up a stream and begin another one on its connection."""
@@ -74,7 +74,7 @@ class Receipts:
         if applied is None or stream is not self._stream:
             return
         # LiteFS may have lost what it had not read from the last stream. That kept this node from becoming the primary.
-        self.received = Received(self.received.id, {**applied, **stream.received})
+        self.received = Receipt(self.received.id, {**applied, **stream.received})
         stream.is_confirmed = True
         self._send(self.received.id)
 
@@ -92,20 +92,20 @@ class Receipts:
         )
         return applied if has_applied else None
 
-    def stop(self, connection: IncomingData | None = None) -> None:
+    def stop(self, connection: ConnectionWatch | None = None) -> None:
         """Tell the primary not to wait for confirmations: LiteFS has lost its stream, or this connection."""
         if self._stream is not None and connection in (None, self._stream.connection):
             self._send("")
             self._stream = None
 
-    def confirm(self, connection: IncomingData) -> None:
+    def confirm(self, connection: ConnectionWatch) -> None:
         """Send the primary what has arrived. While a large transaction arrives, repeat that regularly."""
         stream = self._stream
         if stream is None or stream.connection is not connection or not stream.is_confirmed:
             return
         if stream.has_new or monotonic() > self._next_message:
             stream.has_new = False
-            self.received = Received(self.received.id, {**self.received.positions, **stream.received})
+            self.received = Receipt(self.received.id, {**self.received.positions, **stream.received})
             self._send(self.received.id)
 
     def _send(self, id: str) -> None:
@@ -119,10 +119,10 @@ class Receipts:
             self._member.connections.send(stream.primary, message)
 
 
-class IncomingData:
+class ConnectionWatch:
     """The data of one connection, before this node's LiteFS gets it."""
 
-    def __init__(self, receipts: Receipts) -> None:
+    def __init__(self, receipts: ReceiptSender) -> None:
         self._receipts = receipts
         self._parser = StreamParser(lambda: Stream(receipts, self))
 
@@ -139,7 +139,7 @@ class IncomingData:
 class Stream:
     """The transactions of one response, which LiteFS reads until the primary changes or the connection is lost."""
 
-    def __init__(self, receipts: Receipts, connection: IncomingData) -> None:
+    def __init__(self, receipts: ReceiptSender, connection: ConnectionWatch) -> None:
         lease = receipts.lease
         self.primary = lease.node if lease else ""
         self.grant = lease.grant if lease else 0

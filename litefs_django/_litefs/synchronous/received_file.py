@@ -20,7 +20,7 @@ import os
 from enum import IntEnum
 from pathlib import Path
 
-from litefs_django._litefs.node_file import name_digest
+from litefs_django._litefs.system.node_file import name_digest
 
 NAME = "received"
 FORMAT = 0x4C46_444A_0001_0052

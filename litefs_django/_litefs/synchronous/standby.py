@@ -11,9 +11,9 @@ from dataclasses import replace
 from time import monotonic
 from typing import Any
 
-from litefs_django._litefs.positions import Positions, format_positions, has_reached, parse_positions
-from litefs_django._litefs.raft.in_sync import InSync, Received
-from litefs_django._litefs.raft.member import RaftMember
+from litefs_django._litefs.databases.positions import Positions, format_positions, has_reached, parse_positions
+from litefs_django._litefs.raft.local_member import LocalMember
+from litefs_django._litefs.raft.rules.in_sync import InSync, Receipt
 from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter, State
 
 logger = logging.getLogger(__name__)
@@ -29,7 +29,7 @@ _ENTRY_TIMEOUT = 0.5
 
 
 def required_nodes(primary: str, others: Collection[str], records: Iterable[InSync]) -> set[tuple[str, str]]:
-    """Return names and `Received.id`s of the nodes that must have a write before the primary acknowledges it.
+    """Return names and `Receipt.id`s of the nodes that must have a write before the primary acknowledges it.
 
     `others` are the other nodes with data, `records` the valid record and those that may replace it.
     """
@@ -57,7 +57,7 @@ class Standby:
 
     def __init__(
         self,
-        member: RaftMember,
+        member: LocalMember,
         nodes: Collection[str],
         file: ReceivedFileWriter,
         *,
@@ -76,9 +76,9 @@ class Standby:
         self._read_positions = read_positions
         self._lag = lag
         self._grant = 0
-        self._reports: dict[str, Received] = {}
+        self._reports: dict[str, Receipt] = {}
         self._heard: dict[str, float] = {}  # the time of each node's last message
-        self._entering: tuple[str, str] | None = None  # name and Received.id of the next standby
+        self._entering: tuple[str, str] | None = None  # name and Receipt.id of the next standby
         self._is_waiting = False  # for it to receive everything
         self._missing_since: float | None = None
         self._is_refusing = False
@@ -107,7 +107,7 @@ class Standby:
             return
         known = self._reports.pop(name, None)
         if message["id"]:
-            self._reports[name] = report = Received(message["id"], parse_positions(message["positions"]))
+            self._reports[name] = report = Receipt(message["id"], parse_positions(message["positions"]))
             self._heard[name] = monotonic()
             self._publish(report.positions)
         if self._is_waiting or known is None or known.id != message["id"]:
@@ -174,7 +174,7 @@ class Standby:
         return any(name in waiting and hello.in_sync is not None for name, hello in self._member.peers.items())
 
     def _candidates(self, record: InSync) -> list[tuple[str, str]]:
-        """Return names and `Received.id`s of the nodes that are receiving, the best standby first.
+        """Return names and `Receipt.id`s of the nodes that are receiving, the best standby first.
 
         The best is the current one, then the most advanced one. But a long read there delays a failover, and LiteFS
         lets the primary send only 4 MB ahead. So a node without one is better.
@@ -233,7 +233,7 @@ class Standby:
     async def _replace(self, standby: dict[str, str], **fields: Any) -> bool:
         """Replace the record. Return True once the new one is valid.
 
-        `standby` contains the standby's name and `Received.id`, if there is one.
+        `standby` contains the standby's name and `Receipt.id`, if there is one.
         """
         records = self._records()
         missing = records[0].out_of_sync_since.items()

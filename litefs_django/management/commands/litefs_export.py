@@ -8,10 +8,17 @@ from pathlib import Path
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from litefs_django._litefs.config.directories import visited_paths
-from litefs_django._litefs.ltx import LtxFiles, checksum, checksum_before, read_sizes, stream_pages, txids
-from litefs_django._litefs.part_file import PartFile
-from litefs_django._litefs.positions import Position
-from litefs_django._litefs.sqlite_file import leave_wal_mode
+from litefs_django._litefs.databases.positions import Position
+from litefs_django._litefs.databases.transaction_files import (
+    LtxFiles,
+    checksum,
+    checksum_before,
+    read_sizes,
+    stream_pages,
+    txids,
+)
+from litefs_django._litefs.databases.wal import leave_wal_mode
+from litefs_django._litefs.system.atomic_file import AtomicFile
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.management.copying import (
     CopyError,
@@ -85,7 +92,7 @@ def _export(database: DatabaseWrapper, target: Path, progress: InterruptibleProg
     if database_file.mount.device() is not None and not database_file.path.exists():
         raise CopyError(f"Node {database_file.settings.cluster.this_name!r} does not have {name} yet.")
     connect(database)
-    with PartFile(target) as part:
+    with AtomicFile(target) as part:
         lag = database_file.mount.lag()
         position = copy_live(database, part.path, progress)
         if position is None:

@@ -12,9 +12,9 @@ from pathlib import Path
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import DatabaseError
 
+from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.errors import LiteFSError
-from litefs_django._litefs.part_file import PartFile
-from litefs_django._litefs.positions import Position
+from litefs_django._litefs.system.atomic_file import AtomicFile
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.database_file import Role
 from litefs_django.db.backends.sqlite3.large_transactions import extend
@@ -133,11 +133,13 @@ def _file_size(database: DatabaseWrapper, file: Path) -> int:
     return status.st_size
 
 
-def _part(directory: Path, database: DatabaseWrapper, purpose: str) -> PartFile:
-    return PartFile(directory / f"{database.database_file.path.name}-{purpose}")
+def _part(directory: Path, database: DatabaseWrapper, purpose: str) -> AtomicFile:
+    return AtomicFile(directory / f"{database.database_file.path.name}-{purpose}")
 
 
-def _copy_and_check(database: DatabaseWrapper, file: Path, part: PartFile, progress: InterruptibleProgress) -> _Content:
+def _copy_and_check(
+    database: DatabaseWrapper, file: Path, part: AtomicFile, progress: InterruptibleProgress
+) -> _Content:
     """Make a checked copy of FILE, which is then imported. Raise CopyError if it cannot be."""
     _copy_file(file, part.path, progress)
     progress.step(f"Checking {file.name}")

@@ -16,10 +16,10 @@ from django.db import DatabaseError, OperationalError, connections
 
 from litefs_django import conf
 from litefs_django._litefs.config.settings import ClusterConfig
+from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.errors import LiteFSApiError, MountError, SettingsError
-from litefs_django._litefs.file_lock import migration_lock_path
-from litefs_django._litefs.mount import LiteFSMount
 from litefs_django._litefs.peers.peers import Peers, peers_from_settings
+from litefs_django._litefs.system.file_lock import migration_lock_path
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.database_file import Role
 from litefs_django.db.backends.sqlite3.write_locks import open_lock

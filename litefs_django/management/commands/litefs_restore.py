@@ -6,7 +6,7 @@ from pathlib import Path
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
-from litefs_django._litefs.part_file import PartFile
+from litefs_django._litefs.system.atomic_file import AtomicFile
 from litefs_django.management.backups import (
     add_url_argument,
     find_file,
@@ -37,7 +37,7 @@ class Command(BaseCommand):
         moment = parse_moment(at) if at is not None else None
         base = find_url(url)
         # These need packages that only sites with a backup have.
-        from litefs_django._litefs.backup.restoring import restore_at
+        from litefs_django._litefs.backup.restore import restore_at
         from litefs_django._litefs.backup.store import BackupStore, database_url
 
         if output.exists() or output.is_symlink():
@@ -49,7 +49,7 @@ class Command(BaseCommand):
             InterruptibleProgress(self.stdout, verbosity) as progress,
         ):
             store = BackupStore(database_url(base, file), mkdir=False)
-            with PartFile(output.absolute()) as part:
+            with AtomicFile(output.absolute()) as part:
                 chosen = restore_at(
                     store,
                     moment.timestamp() if moment else None,

@@ -12,7 +12,7 @@ from threading import Thread
 
 import pytest
 
-from litefs_django._litefs.backup.database_backup import Owner
+from litefs_django._litefs.backup.database_backup import BackupOwner
 from litefs_django._litefs.backup.store import BackupStore
 from litefs_django._litefs.diagnosis import backup_checkup
 from litefs_django._litefs.peers.certificates import issue
@@ -133,7 +133,7 @@ def test_directories(node: SupervisedNode, tmp_path: Path) -> None:
 
 def test_backup_of_another_cluster(node: SupervisedNode, tmp_path: Path) -> None:
     url = f"file://{tmp_path}/backup"
-    owner = Owner("web9", "LFSC0000000000000009", "token")
+    owner = BackupOwner("web9", "LFSC0000000000000009", "token")
     BackupStore(f"{url}/{DATABASE}").replace_mark("litefs_django.json", owner.encode(), None)
     assert check(node, url)[0] == "warning"
     node.data.mkdir(parents=True)

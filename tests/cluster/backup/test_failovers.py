@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.backup.restoring import plan, restore
+from litefs_django._litefs.backup.restore import plan, restore
 from litefs_django._litefs.backup.status import BackupStatus, read
 from litefs_django._litefs.backup.store import BackupStore
 from tests.cluster.backup.litestream import litestream

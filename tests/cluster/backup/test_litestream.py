@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from litefs_django._litefs.backup import database_backup
-from litefs_django._litefs.backup.restoring import plan, restore
+from litefs_django._litefs.backup.restore import plan, restore
 from litefs_django._litefs.backup.store import BackupStore, database_url
 from tests.backup.history import History, in_rollback_mode, split
 from tests.cluster.backup.litestream import litestream

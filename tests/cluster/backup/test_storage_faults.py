@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from litefs_django._litefs.backup.overview import overview
-from litefs_django._litefs.backup.restoring import NotInBackup
+from litefs_django._litefs.backup.restore import NotInBackup
 from litefs_django._litefs.backup.status import BackupStatus, read
 from litefs_django._litefs.backup.store import BackupStore, database_url
 from tests.backup.history import restored

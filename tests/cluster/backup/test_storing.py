@@ -14,10 +14,10 @@ from pathlib import Path
 import pytest
 
 from litefs_django._litefs.backup import snapshot
-from litefs_django._litefs.backup.database_backup import DatabaseBackup, Owner
-from litefs_django._litefs.backup.proof import prove
+from litefs_django._litefs.backup.database_backup import BackupOwner, DatabaseBackup
 from litefs_django._litefs.backup.snapshot import NoSnapshot, take_snapshot
 from litefs_django._litefs.backup.store import BackupStore, Conflict
+from litefs_django._litefs.backup.trial_restore import prove
 from tests.backup.history import restored
 from tests.cluster.nodes import DATABASE, LiteFSNode, StaticCluster
 from tests.cluster.plain import write
@@ -36,7 +36,7 @@ def backup_of(node: LiteFSNode, store: BackupStore) -> DatabaseBackup:
     """Return the backup after this node has taken it over."""
     ltx = node.data / "dbs" / DATABASE / "ltx"
     take = partial(take_snapshot, f"http://127.0.0.1:{node.http_port}", DATABASE, ltx, node.data)
-    backup = DatabaseBackup(store, ltx, Owner(node.name, None, f"{time.monotonic_ns()}"), 86400, take)
+    backup = DatabaseBackup(store, ltx, BackupOwner(node.name, None, f"{time.monotonic_ns()}"), 86400, take)
     backup.take_over()
     return backup
 

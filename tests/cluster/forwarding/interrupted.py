@@ -24,7 +24,7 @@ from django.urls import path
 from django.views.decorators.csrf import csrf_exempt
 
 from litefs_django import conf
-from litefs_django._litefs.node_file import NodeFile
+from litefs_django._litefs.system.node_file import NodeFile
 from litefs_django.db.backends.sqlite3.connection import GuardedConnection
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile, Role
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind

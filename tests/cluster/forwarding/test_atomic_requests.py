@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.file_lock import FileLock, writer_lock_path
+from litefs_django._litefs.system.file_lock import FileLock, writer_lock_path
 from tests.cluster.forwarding.site import SERVERS, Site
 from tests.cluster.forwarding.test_errors import Meanwhile
 from tests.cluster.nodes import DATABASE, StaticCluster

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from litefs_django._litefs.threads import run_in_thread
+from litefs_django._litefs.system.threads import run_in_thread
 from tests.cluster.forwarding.site import SERVERS, SiteNode, environment
 from tests.cluster.forwarding.test_errors import Meanwhile
 from tests.cluster.forwarding.visitors import Visitors

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 import psutil
 import pytest
 
-from litefs_django._litefs.file_lock import commit_lock_path, find_holder
+from litefs_django._litefs.system.file_lock import commit_lock_path, find_holder
 from tests.cluster.raft.cluster import RaftCluster
 from tests.cluster.run.nodes import DATABASE, SupervisedNode
 from tests.machine import wait_until

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.positions import Position
+from litefs_django._litefs.databases.positions import Position
 from tests.cluster.run.nodes import DATABASE, SupervisedNode, primary_of, raft_nodes
 
 pytestmark = [pytest.mark.cluster, pytest.mark.raft, pytest.mark.timeout(900)]

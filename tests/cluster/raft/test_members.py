@@ -6,8 +6,8 @@ import signal
 
 import pytest
 
-from litefs_django._litefs.raft.member_list import MemberList
 from litefs_django._litefs.raft.raft_file import RaftFile
+from litefs_django._litefs.raft.rules.member_list import MemberList
 from litefs_django._litefs.start.launch import RAFT_DIRECTORY
 from tests.cluster.raft.cluster import RaftCluster
 from tests.cluster.raft.conftest import MakeCluster

@@ -9,7 +9,7 @@ import time
 
 import pytest
 
-from litefs_django._litefs.node_file import name_digest
+from litefs_django._litefs.system.node_file import name_digest
 from tests.cluster.raft.cluster import RaftCluster
 from tests.cluster.raft.conftest import asynchronous
 from tests.cluster.raft.network import Network

@@ -18,11 +18,11 @@ from typing import Any, Self
 
 import psutil
 
+from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.errors import MountError
-from litefs_django._litefs.mount import LiteFSMount
-from litefs_django._litefs.node_file import NodeFile, is_litefs_up
 from litefs_django._litefs.peers.control import ask
 from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
+from litefs_django._litefs.system.node_file import NodeFile, is_litefs_up
 from tests.cluster.run.applications import IDLE, python
 from tests.machine import SECRET, free_ports, mount_points, unmount, wait_until
 

@@ -13,7 +13,7 @@ import pytest
 from django.contrib.auth.models import Group
 from django.db import transaction
 
-from litefs_django._litefs.node_file import NOT_WAITING
+from litefs_django._litefs.system.node_file import NOT_WAITING
 from tests.cluster.run.conftest import running_consul
 from tests.cluster.run.connections import connection_to
 from tests.cluster.run.nodes import SupervisedNode, elected_nodes, primary_of, raft_nodes, static_nodes, wait_equal

@@ -16,7 +16,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from litefs_django._litefs.file_lock import FileLock, commit_lock_path, writer_lock_path
+from litefs_django._litefs.system.file_lock import FileLock, commit_lock_path, writer_lock_path
 from tests.cluster.nodes import search_path
 from tests.cluster.run.applications import IDLE, READER, WRITERS, WRITTEN, python
 from tests.cluster.run.conftest import StartNodes

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.file_lock import FileLock, commit_lock_path
+from litefs_django._litefs.system.file_lock import FileLock, commit_lock_path
 from tests.cluster.run.applications import WRITTEN, python
 from tests.cluster.run.nodes import DATABASE, SupervisedNode, primary_of, raft_nodes
 

@@ -19,7 +19,7 @@ import pytest
 from django.contrib.auth.models import Group
 from django.db import transaction
 
-from litefs_django._litefs.ltx import LtxFiles, checksum, checksum_before
+from litefs_django._litefs.databases.transaction_files import LtxFiles, checksum, checksum_before
 from litefs_django._litefs.peers.control import ask
 from litefs_django._litefs.replication import unreplicated
 from litefs_django._litefs.replication.unreplicated_saver import OWN_START

@@ -12,7 +12,7 @@ from contextlib import closing
 
 import pytest
 
-from litefs_django._litefs.file_lock import FileLock, commit_lock_path
+from litefs_django._litefs.system.file_lock import FileLock, commit_lock_path
 from tests.cluster.run.applications import IDLE, WRITERS, WRITTEN, python
 from tests.cluster.run.conftest import StartNodes
 from tests.cluster.run.nodes import DATABASE, SupervisedNode, wait_equal

@@ -17,8 +17,8 @@ from django.db import transaction
 from pytest_django import DjangoDbBlocker
 
 from litefs_django._litefs.errors import SupervisorError
-from litefs_django._litefs.file_lock import FileLock, commit_lock_path
 from litefs_django._litefs.peers.control import ask
+from litefs_django._litefs.system.file_lock import FileLock, commit_lock_path
 from tests.cluster.connections import create_tables
 from tests.cluster.consul import ConsulAgent
 from tests.cluster.models import Author

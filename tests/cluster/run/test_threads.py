@@ -1,4 +1,4 @@
-"""Errors in the threads and tasks of running nodes. tests/test_threads.py checks that there are no others."""
+"""Errors in the threads and tasks of running nodes. tests/system/test_threads.py checks that there are no others."""
 
 from __future__ import annotations
 
@@ -37,15 +37,15 @@ LOOPS = {
 }
 TASKS = {
     "Candidacy._announce",
-    "InSyncKeeper.run",
+    "InSyncTracker.run",
     "LeaseService._propose_renewal",
     "NodeConnections.run",
-    "RaftMember.run",
+    "LocalMember.run",
     "Receipts._start",
     "Relay._accept",
     "Standby.run",
     "UnreplicatedSaver._follow",
-    "_LeaseProcess._activate_saver",
+    "_Services._activate_saver",
 }
 
 

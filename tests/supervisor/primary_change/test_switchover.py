@@ -15,12 +15,13 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs import file_lock, unfinished_requests
+from litefs_django._litefs import unfinished_requests
 from litefs_django._litefs.errors import SupervisorError
-from litefs_django._litefs.file_lock import FileLock, commit_lock_path
 from litefs_django._litefs.supervisor.commit_locks import CommitLocks
 from litefs_django._litefs.supervisor.primary_change.switchover import Switchover, SwitchoverTimeouts
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django._litefs.system import file_lock
+from litefs_django._litefs.system.file_lock import FileLock, commit_lock_path
 from tests.local_server import LocalServer
 from tests.machine import wait_until
 

@@ -15,14 +15,14 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
-from litefs_django._litefs import unix_socket
 from litefs_django._litefs.errors import SupervisorError
-from litefs_django._litefs.node_file import LeaseStatusWriter, NodeFileWriter, boottime_ns
 from litefs_django._litefs.supervisor.processes import lease_process
 from litefs_django._litefs.supervisor.processes.children import ProcessManager
 from litefs_django._litefs.supervisor.processes.lease_process import LeaseProcess
 from litefs_django._litefs.supervisor.processes.output import Output
 from litefs_django._litefs.supervisor.supervisor_config import LeaseCommand
+from litefs_django._litefs.system import unix_socket
+from litefs_django._litefs.system.node_file import LeaseStatusWriter, NodeFileWriter, boottime_ns
 from tests.machine import wait_until
 
 SLEEP = "import time; time.sleep(60)"

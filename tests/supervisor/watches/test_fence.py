@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.file_lock import FileLock, commit_lock_path
-from litefs_django._litefs.node_file import LeaseStatusWriter, NodeFileWriter, boottime_ns
-from litefs_django._litefs.raft.timing import LeaseTimes
+from litefs_django._litefs.raft.rules.timing import LeaseTimes
 from litefs_django._litefs.supervisor.commit_locks import CommitLocks
 from litefs_django._litefs.supervisor.watches.fence import Fence
+from litefs_django._litefs.system.file_lock import FileLock, commit_lock_path
+from litefs_django._litefs.system.node_file import LeaseStatusWriter, NodeFileWriter, boottime_ns
 from tests.machine import wait_until
 
 TTL = 1.5

@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 
 from litefs_django._litefs import unfinished_requests
-from litefs_django._litefs.file_lock import FileLock, writer_lock_path
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watches import hanging_application
 from litefs_django._litefs.supervisor.watches.hanging_application import ApplicationWatch
+from litefs_django._litefs.system.file_lock import FileLock, writer_lock_path
 from tests.local_server import LocalServer
 
 DATABASE = "db"

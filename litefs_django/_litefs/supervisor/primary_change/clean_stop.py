@@ -10,16 +10,16 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
+from litefs_django._litefs.databases.mount import LiteFSMount
+from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.errors import LiteFSApiError, LiteFSError
-from litefs_django._litefs.mount import LiteFSMount
-from litefs_django._litefs.node_file import HEARTBEAT
 from litefs_django._litefs.peers.peers import Peers
-from litefs_django._litefs.positions import Position
 from litefs_django._litefs.supervisor.commit_locks import CommitLocks
 from litefs_django._litefs.supervisor.primary_change.coordinator import SwitchoverCoordinator
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
-from litefs_django._litefs.threads import run_in_thread
+from litefs_django._litefs.system.node_file import HEARTBEAT
+from litefs_django._litefs.system.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
 

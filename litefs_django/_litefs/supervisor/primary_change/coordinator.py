@@ -16,7 +16,7 @@ from litefs_django._litefs.supervisor.primary_change.switchover import Switchove
 from litefs_django._litefs.supervisor.processes.lease_process import LeaseProcess
 from litefs_django._litefs.supervisor.processes.on_primary import OnPrimaryCommands
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
-from litefs_django._litefs.threads import call_for_each
+from litefs_django._litefs.system.threads import call_for_each
 
 logger = logging.getLogger(__name__)
 

@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from litefs_django._litefs import unfinished_requests
+from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.errors import LiteFSApiError, SupervisorError
 from litefs_django._litefs.peers.control import CATCH_UP_TIMEOUT
 from litefs_django._litefs.peers.litefs_api import LiteFSClient, NodeInfo
-from litefs_django._litefs.positions import Position
 from litefs_django._litefs.supervisor.commit_locks import CommitLocks
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.synchronous.received_file import ReceivedFile, ReceivedFileWriter

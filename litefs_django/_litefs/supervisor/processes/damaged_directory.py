@@ -7,8 +7,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from litefs_django._litefs.config.directories import free_space
-from litefs_django._litefs.ltx import LtxFiles
-from litefs_django._litefs.part_file import sync, write_atomically
+from litefs_django._litefs.databases.transaction_files import LtxFiles
+from litefs_django._litefs.system.atomic_file import sync, write_atomically
 
 DIRECTORY = "damaged"
 

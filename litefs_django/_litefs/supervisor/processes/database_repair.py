@@ -16,7 +16,7 @@ from litefs_django._litefs.peers.control import ask_node
 from litefs_django._litefs.supervisor.processes.damaged_directory import DamagedDirectory, find_invalid_header
 from litefs_django._litefs.supervisor.processes.mount_watch import MountReport
 from litefs_django._litefs.supervisor.supervisor_config import Command, SupervisorConfig
-from litefs_django._litefs.threads import Loop, call_for_each
+from litefs_django._litefs.system.threads import Loop, call_for_each
 
 logger = logging.getLogger(__name__)
 

@@ -12,7 +12,7 @@ from litefs_django._litefs.peers.peers import Peers
 from litefs_django._litefs.supervisor.processes.lease_process import LeaseProcess
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
-from litefs_django._litefs.threads import Loop
+from litefs_django._litefs.system.threads import Loop
 
 _INTERVAL = 1.0  # seconds between two requests, and their timeout
 _NO_PRIMARY = "a primary"

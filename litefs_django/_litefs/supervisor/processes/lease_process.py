@@ -12,14 +12,14 @@ from http.client import HTTPConnection, HTTPException
 from typing import Any
 from urllib.parse import urlencode
 
-from litefs_django._litefs import unix_socket
 from litefs_django._litefs.errors import SupervisorError
-from litefs_django._litefs.node_file import NodeFileWriter, boottime_ns
 from litefs_django._litefs.peers.control import ProgressCallback
-from litefs_django._litefs.raft.timing import StallDetector
+from litefs_django._litefs.raft.rules.timing import StallDetector
 from litefs_django._litefs.supervisor.processes.children import Backoff, ChildProcess, ProcessManager
 from litefs_django._litefs.supervisor.supervisor_config import LeaseCommand
-from litefs_django._litefs.threads import Loop
+from litefs_django._litefs.system import unix_socket
+from litefs_django._litefs.system.node_file import NodeFileWriter, boottime_ns
+from litefs_django._litefs.system.threads import Loop
 
 logger = logging.getLogger(__name__)
 

@@ -9,16 +9,16 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 
-from litefs_django._litefs import system_calls, unix_socket
 from litefs_django._litefs.errors import SupervisorError
-from litefs_django._litefs.mount_table import abort_command, is_mounted, unmount_command
-from litefs_django._litefs.node_file import NodeFileWriter
 from litefs_django._litefs.supervisor.commit_locks import CommitLocks
 from litefs_django._litefs.supervisor.processes.children import Backoff, ChildProcess, ProcessManager
 from litefs_django._litefs.supervisor.processes.database_repair import DatabaseRepair
 from litefs_django._litefs.supervisor.processes.lease_process import LeaseProcess
 from litefs_django._litefs.supervisor.processes.mount_watch import MountReport, MountWatch
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django._litefs.system import system_calls, unix_socket
+from litefs_django._litefs.system.mount_table import abort_command, is_mounted, unmount_command
+from litefs_django._litefs.system.node_file import NodeFileWriter
 
 logger = logging.getLogger(__name__)
 

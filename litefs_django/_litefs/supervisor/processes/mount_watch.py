@@ -8,9 +8,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.errors import MountError
-from litefs_django._litefs.mount import LiteFSMount
-from litefs_django._litefs.threads import Loop
+from litefs_django._litefs.system.threads import Loop
 
 _SILENCE = 2.0  # seconds; a primary sends a message every second
 _INTERVAL = 0.2  # seconds

@@ -22,7 +22,7 @@ from litefs_django._litefs.peers.control import ask_node
 from litefs_django._litefs.supervisor.processes.children import Backoff, ChildProcess, ProcessManager
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.supervisor_config import Command, SupervisorConfig
-from litefs_django._litefs.threads import run_in_thread
+from litefs_django._litefs.system.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
 

@@ -21,8 +21,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 
-from litefs_django._litefs.log_format import LevelFormatter
-from litefs_django._litefs.threads import Loop
+from litefs_django._litefs.system.log_format import LevelFormatter
+from litefs_django._litefs.system.threads import Loop
 
 _MAX_LINE = 65536  # longer lines are split, to bound memory
 _OWN = "litefs_run"

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from litefs_django._litefs.raft.timing import StallDetector
+from litefs_django._litefs.raft.rules.timing import StallDetector
 
 TIMEOUT = 6.0  # seconds without progress after which work hangs
 INTERVAL = 0.25  # seconds between two calls of `is_hanging`

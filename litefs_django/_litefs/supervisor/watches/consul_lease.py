@@ -17,10 +17,10 @@ from urllib.parse import quote, unquote, urlsplit
 from urllib.request import Request, urlopen
 
 from litefs_django._litefs.config.settings import ConsulConfig
-from litefs_django._litefs.node_file import NodeFileWriter, boottime_ns
-from litefs_django._litefs.raft.timing import LeaseTimes
+from litefs_django._litefs.raft.rules.timing import LeaseTimes
 from litefs_django._litefs.supervisor.processes.mount_watch import MountReport
-from litefs_django._litefs.threads import Loop
+from litefs_django._litefs.system.node_file import NodeFileWriter, boottime_ns
+from litefs_django._litefs.system.threads import Loop
 
 logger = logging.getLogger(__name__)
 

@@ -9,15 +9,15 @@ from enum import Enum, auto
 from functools import partial
 from pathlib import Path
 
+from litefs_django._litefs.databases.page_checksums import PageChecksums, read_transaction
+from litefs_django._litefs.databases.positions import Position
+from litefs_django._litefs.databases.transaction_files import LtxFiles
 from litefs_django._litefs.errors import LiteFSApiError, SupervisorError
-from litefs_django._litefs.ltx import LtxFiles
-from litefs_django._litefs.page_checksums import PageChecksums, read_transaction
-from litefs_django._litefs.positions import Position
 from litefs_django._litefs.supervisor.primary_change.coordinator import SwitchoverCoordinator
 from litefs_django._litefs.supervisor.processes.database_repair import DatabaseRepair, reports_damage
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watches.switchover_watch import SwitchoverWatch
-from litefs_django._litefs.threads import Loop, call_for_each
+from litefs_django._litefs.system.threads import Loop, call_for_each
 
 _MIN_PAUSE = 10.0  # seconds between two checks of a database
 # The pause as a multiple of the last check's processor time: normally, and after LiteFS has failed to send a snapshot.

@@ -11,7 +11,7 @@ from tempfile import TemporaryFile
 from typing import IO
 
 from litefs_django._litefs.supervisor.watches import activity
-from litefs_django._litefs.threads import Loop
+from litefs_django._litefs.system.threads import Loop
 
 logger = logging.getLogger(__name__)
 

@@ -8,16 +8,16 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
 
-from litefs_django._litefs import writes_file
 from litefs_django._litefs.errors import LiteFSApiError
-from litefs_django._litefs.file_lock import FileLock, commit_lock_path, find_holder, writer_lock_path
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watches import activity
 from litefs_django._litefs.supervisor.watches.activity import HangDetector
 from litefs_django._litefs.supervisor.watches.failing_disk import FailingDiskWatch
-from litefs_django._litefs.threads import Loop
-from litefs_django._litefs.writes_file import Writes
+from litefs_django._litefs.system import write_counters
+from litefs_django._litefs.system.file_lock import FileLock, commit_lock_path, find_holder, writer_lock_path
+from litefs_django._litefs.system.threads import Loop
+from litefs_django._litefs.system.write_counters import WriteCounts
 
 logger = logging.getLogger(__name__)
 
@@ -44,10 +44,10 @@ class FailingWritesWatch:
         self._disk = disk
         self._give_up = give_up
         self._client = config.peers.client(config.name, _API_INTERVAL)
-        self._path = writes_file.writes_path(config.run_path, database)
+        self._path = write_counters.writes_path(config.run_path, database)
         self._writer_lock = writer_lock_path(config.run_path, database)
         self._commit_lock = commit_lock_path(config.run_path, database)
-        self._writes = Writes()
+        self._writes = WriteCounts()
         self._stopped_holder: int | None = None  # of either lock
         self._holder: int | None = None  # of the writer lock, while it has one transaction open
         self._foreign: int | None = None  # the TXID at which a program without that lock has a transaction open
@@ -84,9 +84,9 @@ class FailingWritesWatch:
 
     def check(self) -> None:
         previous, report = self._writes, self._litefs.mount_report
-        self._writes = writes = writes_file.read(self._path)
+        self._writes = writes = write_counters.read(self._path)
         if report.is_up and not report.is_primary and report.has_primary and writes.failures:
-            writes_file.reset(self._path)
+            write_counters.reset(self._path)
         is_quiet = report.is_primary and writes.transactions == previous.transactions
         self._holder = _find_holder(self._writer_lock) if is_quiet else None
         if is_quiet or not report.is_primary:  # transactions still begin while the commit lock is taken
@@ -101,14 +101,14 @@ class FailingWritesWatch:
 
     def _has_recovered(self, generation: int) -> bool:
         """Return True if LiteFS was restarted, or writes have continued, since the beginning of `check`."""
-        writes = writes_file.read(self._path)
+        writes = write_counters.read(self._path)
         has_continued = writes.transactions != self._writes.transactions and not writes.failures
         return generation != self._litefs.generation or (has_continued and not self._is_still_stopped())
 
     def _is_still_stopped(self) -> bool:
         return self._stopped_holder is not None and activity.is_stopped(self._stopped_holder)
 
-    def _find_reason(self, writes: Writes, *, is_primary: bool) -> str:
+    def _find_reason(self, writes: WriteCounts, *, is_primary: bool) -> str:
         """Return why this node has to give up its role; "" if it need not. Call this regularly."""
         holder, name = self._holder, self._database
         sleep = activity.find_sleep(holder, writes.thread) if holder and writes.thread else None
@@ -123,7 +123,7 @@ class FailingWritesWatch:
             return f"a write to {name} has made no progress for {activity.TIMEOUT:g} s"
         return f"writes to {name} have been failing for {activity.TIMEOUT:g} s" if is_failing else ""
 
-    def _has_failed(self, writes: Writes) -> bool:
+    def _has_failed(self, writes: WriteCounts) -> bool:
         return bool(writes.failures) and writes.generation == self._litefs.generation
 
     def _count_bytes(self) -> int:

@@ -11,10 +11,10 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from litefs_django._litefs.node_file import NodeFileWriter, boottime_ns
-from litefs_django._litefs.raft.timing import LeaseTimes
+from litefs_django._litefs.raft.rules.timing import LeaseTimes
 from litefs_django._litefs.supervisor.commit_locks import CommitLocks
-from litefs_django._litefs.threads import Loop, run_in_thread
+from litefs_django._litefs.system.node_file import NodeFileWriter, boottime_ns
+from litefs_django._litefs.system.threads import Loop, run_in_thread
 
 logger = logging.getLogger(__name__)
 

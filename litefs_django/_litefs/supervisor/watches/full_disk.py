@@ -6,7 +6,7 @@ from litefs_django._litefs.config.directories import is_disk_full, is_full
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.peers.control import ask_node
 from litefs_django._litefs.supervisor.watches.switchover_watch import SwitchoverWatch
-from litefs_django._litefs.threads import call_for_each
+from litefs_django._litefs.system.threads import call_for_each
 
 _ANSWER_TIMEOUT = 3.0
 

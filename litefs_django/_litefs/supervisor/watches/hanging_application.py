@@ -24,12 +24,12 @@ from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from litefs_django._litefs import unfinished_requests
 from litefs_django._litefs.config.settings import endpoint
 from litefs_django._litefs.errors import SupervisorError
-from litefs_django._litefs.file_lock import find_holder, writer_lock_path
 from litefs_django._litefs.supervisor.primary_change.coordinator import SwitchoverCoordinator
 from litefs_django._litefs.supervisor.processes.children import ChildProcess
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watches.switchover_watch import SwitchoverWatch
-from litefs_django._litefs.threads import call_for_each
+from litefs_django._litefs.system.file_lock import find_holder, writer_lock_path
+from litefs_django._litefs.system.threads import call_for_each
 
 # Seconds without an answer after which the application hangs.
 TIMEOUT = 8.0

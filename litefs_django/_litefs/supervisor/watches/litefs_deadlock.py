@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.peers.litefs_api import LiteFSClient
-from litefs_django._litefs.threads import Loop
+from litefs_django._litefs.system.threads import Loop
 
 logger = logging.getLogger(__name__)
 

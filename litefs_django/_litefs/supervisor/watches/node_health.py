@@ -11,7 +11,7 @@ from litefs_django._litefs.supervisor.watches.damaged_database import DamageWatc
 from litefs_django._litefs.supervisor.watches.failing_disk import FailingDiskWatch
 from litefs_django._litefs.supervisor.watches.failing_writes import FailingWritesWatch
 from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter, State
-from litefs_django._litefs.threads import call_for_each, failing_loops
+from litefs_django._litefs.system.threads import call_for_each, failing_loops
 
 # Seconds without LiteFS, in which another node takes over. With Consul, the lease of a killed LiteFS has to expire.
 _PAUSE = 2.0

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from litefs_django._litefs.errors import LiteFSError
 from litefs_django._litefs.supervisor.primary_change.coordinator import SwitchoverCoordinator
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
-from litefs_django._litefs.threads import Loop
+from litefs_django._litefs.system.threads import Loop
 
 logger = logging.getLogger(__name__)
 

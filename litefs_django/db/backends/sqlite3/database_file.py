@@ -14,12 +14,12 @@ from litefs_django import metrics
 from litefs_django._litefs.config.directories import is_disk_full
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.config.validators import database_name_problem
+from litefs_django._litefs.databases.mount import WRITABLE, LiteFSMount
+from litefs_django._litefs.databases.transaction_files import find_last_txid
 from litefs_django._litefs.errors import MountError
-from litefs_django._litefs.ltx import find_last_txid
-from litefs_django._litefs.mount import WRITABLE, LiteFSMount
-from litefs_django._litefs.node_file import NodeFile, is_litefs_up
 from litefs_django._litefs.synchronous.received_file import ReceivedFile
-from litefs_django._litefs.writes_file import WritesFile, writes_path
+from litefs_django._litefs.system.node_file import NodeFile, is_litefs_up
+from litefs_django._litefs.system.write_counters import WriteCounters, writes_path
 from litefs_django.db.backends.sqlite3.error_handling import DiskFull, LiteFSUnavailable
 from litefs_django.exceptions import NotPrimaryError
 
@@ -35,8 +35,8 @@ def _open_received_file(run_path: Path, generation: int | None) -> ReceivedFile:
 
 
 @lru_cache(maxsize=64)
-def _open_writes_file(run_path: Path, database: str, generation: int | None) -> WritesFile:
-    return WritesFile(writes_path(run_path, database))
+def _open_writes_file(run_path: Path, database: str, generation: int | None) -> WriteCounters:
+    return WriteCounters(writes_path(run_path, database))
 
 
 class Role(Enum):
@@ -96,7 +96,7 @@ class DatabaseFile:
         except OSError as error:
             raise LiteFSUnavailable(f"Nothing was written: cannot read the state of the standby: {error}") from error
 
-    def writes_file(self, generation: int | None) -> WritesFile:
+    def writes_file(self, generation: int | None) -> WriteCounters:
         """Return the file in which writers report to the supervisor, in this generation of the mount. Raise OSError."""
         return _open_writes_file(self.settings.run_path, self.path.name, generation)
 

@@ -27,8 +27,8 @@ import django
 
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import LiteFSApiError
-from litefs_django._litefs.node_file import NodeFile
-from litefs_django._litefs.threads import Loop
+from litefs_django._litefs.system.node_file import NodeFile
+from litefs_django._litefs.system.threads import Loop
 from litefs_django.db.backends.sqlite3.role_tracking import RoleTrackingConnection
 from litefs_django.exceptions import ReadCanceled
 

@@ -11,7 +11,7 @@ from typing import Any
 from urllib.parse import quote
 
 from litefs_django._litefs.errors import MountError
-from litefs_django._litefs.node_file import ACCESS_HINT, is_litefs_up
+from litefs_django._litefs.system.node_file import ACCESS_HINT, is_litefs_up
 from litefs_django.db.backends.sqlite3.connection import GuardedConnection
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile, Role
 from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable, is_storage_error

@@ -7,7 +7,7 @@ their own. So each process has an additional connection that is in a read transa
 SQLite also shares the -shm file. While the additional connection is open, others open in half of the time.
 
 On a replica, LiteFS applies transactions only while no process reads. So readers release the lock and pause while the
-node file reports a waiting transaction (`_litefs/replication/incoming.py`).
+node file reports a waiting transaction (`_litefs/replication/pending_transactions.py`).
 
 Once per second, all processes of the machine release the lock for 50 ms. Otherwise SQLite could never reset the WAL on
 the primary: for that, no read transaction may be open during a commit.
@@ -27,8 +27,8 @@ from urllib.parse import quote
 
 from django.core.signals import request_started
 
-from litefs_django._litefs.mount import WRITABLE
-from litefs_django._litefs.node_file import NOT_WAITING, NodeFile, boottime_ns
+from litefs_django._litefs.databases.mount import WRITABLE
+from litefs_django._litefs.system.node_file import NOT_WAITING, NodeFile, boottime_ns
 
 logger = logging.getLogger("litefs_django.db")
 

@@ -6,7 +6,7 @@ import os
 import sqlite3
 from typing import Any
 
-from litefs_django._litefs.node_file import is_litefs_up
+from litefs_django._litefs.system.node_file import is_litefs_up
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile, Role
 from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable, StaleConnection
 from litefs_django.db.backends.sqlite3.read_lock import shared_read_lock

@@ -8,10 +8,10 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
 
+from litefs_django._litefs.databases.transaction_files import is_end_of_wal
 from litefs_django._litefs.errors import MountError
-from litefs_django._litefs.file_lock import commit_lock_path
-from litefs_django._litefs.ltx import is_end_of_wal
 from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
+from litefs_django._litefs.system.file_lock import commit_lock_path
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.backends.sqlite3.write_locks import open_lock
 

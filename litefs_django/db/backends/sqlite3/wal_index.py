@@ -11,8 +11,8 @@ import time
 from contextlib import closing, suppress
 from urllib.parse import quote
 
-from litefs_django._litefs import wal
-from litefs_django._litefs.file_lock import writer_lock_path
+from litefs_django._litefs.databases import wal
+from litefs_django._litefs.system.file_lock import writer_lock_path
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.backends.sqlite3.open_files import find_descriptor
 from litefs_django.db.backends.sqlite3.write_locks import open_lock

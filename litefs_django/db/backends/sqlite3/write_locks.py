@@ -13,7 +13,7 @@ from typing import Protocol, TypeVar
 from weakref import WeakSet
 
 from litefs_django import metrics
-from litefs_django._litefs.file_lock import FileLock, ShouldGiveUp, commit_lock_path, writer_lock_path
+from litefs_django._litefs.system.file_lock import FileLock, ShouldGiveUp, commit_lock_path, writer_lock_path
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 
 T = TypeVar("T")

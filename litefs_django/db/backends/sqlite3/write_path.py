@@ -24,8 +24,8 @@ from typing import Any, TypeVar
 
 from litefs_django import current_request, metrics
 from litefs_django._litefs.errors import MountError
-from litefs_django._litefs.node_file import boottime_ns
 from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
+from litefs_django._litefs.system.node_file import boottime_ns
 from litefs_django.db.backends.sqlite3 import standby_wait
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile, Role
 from litefs_django.db.backends.sqlite3.error_handling import (

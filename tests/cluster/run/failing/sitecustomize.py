@@ -22,7 +22,7 @@ def fail_once(name: str) -> None:
 
 
 def break_loops() -> None:
-    from litefs_django._litefs.threads import Loop
+    from litefs_django._litefs.system.threads import Loop
 
     create = Loop.__init__
 
@@ -33,10 +33,10 @@ def break_loops() -> None:
 
 
 def break_tasks() -> None:
-    from litefs_django._litefs.raft.member import RaftMember
-    from litefs_django._litefs.tasks import BackgroundTasks
+    from litefs_django._litefs.raft.local_member import LocalMember
+    from litefs_django._litefs.system.async_tasks import BackgroundTasks
 
-    start, run = BackgroundTasks.start, RaftMember.run
+    start, run = BackgroundTasks.start, LocalMember.run
 
     unspent = threading.Lock()
 
@@ -54,15 +54,15 @@ def break_tasks() -> None:
             raise
         return await work
 
-    def run_failing(member: RaftMember) -> None:
-        fail_alone("RaftMember.run")
+    def run_failing(member: LocalMember) -> None:
+        fail_alone("LocalMember.run")
         run(member)
 
     def start_failing(tasks: BackgroundTasks, work: Coroutine[Any, Any, Any], *, is_vital: bool = True) -> Any:
         return start(tasks, failing(work) if is_vital else work, is_vital=is_vital)
 
     BackgroundTasks.start = start_failing  # type: ignore[method-assign,assignment]
-    RaftMember.run = run_failing  # type: ignore[method-assign,assignment]
+    LocalMember.run = run_failing  # type: ignore[method-assign,assignment]
 
 
 if "litefs_django._litefs.supervisor" in sys.orig_argv:

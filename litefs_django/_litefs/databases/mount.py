@@ -1,0 +1,117 @@
+"""Read this node's role, primary, lag and positions from LiteFS's special files.
+
+Every call reads from LiteFS, which responds within microseconds, but blocks while its process is stopped.
+Source: LiteFS v0.5.14, fuse/primary_node.go, lag_node.go, pos_node.go and database_node.go.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from pathlib import Path
+
+from litefs_django._litefs.databases.positions import Position
+from litefs_django._litefs.errors import MountError
+from litefs_django._litefs.system.mount_table import litefs_devices
+from litefs_django._litefs.system.node_file import ACCESS_HINT, NodeFile, is_litefs_up
+
+_MAX_SIZE = 4096  # bytes; each special file is smaller
+
+# With such an option, a systemd unit has mounts that other processes do not see (systemd.exec(5)).
+NAMESPACE_HINT = (
+    "litefs_run is running, but this process does not see its mount. If the systemd unit contains PrivateTmp=, "
+    "ProtectSystem= or PrivateMounts=, run the command with the script mysite-manage (see 'Run a node with systemd' in "
+    "the documentation). Otherwise, check MOUNT_PATH."
+)
+
+# Mode bits that LiteFS sets on the primary.
+WRITABLE = stat.S_IWUSR | stat.S_IWGRP | stat.S_IWOTH
+
+
+class LiteFSMount:
+    """A directory on which LiteFS may be mounted. Only `missing_hint` uses `run_path`."""
+
+    def __init__(self, mount_path: Path, run_path: Path | None = None) -> None:
+        self.mount_path = mount_path
+        self._run_path = run_path
+
+    def missing_hint(self) -> str:
+        """Return the fix if LiteFS is not mounted for this process."""
+        generation = NodeFile(self._run_path).generation() if self._run_path else None
+        return NAMESPACE_HINT if is_litefs_up(generation) else "start it with 'manage.py litefs_run'."
+
+    def device(self) -> int | None:
+        """Return the st_dev of the LiteFS mount, or None if LiteFS is not mounted there (by the kernel's list)."""
+        try:
+            device = os.stat(self.mount_path).st_dev
+        except OSError:
+            return None
+        return device if device in litefs_devices() else None
+
+    def check_access(self) -> None:
+        """Raise MountError if this user has no access. Even root has none to the mount of another user."""
+        try:
+            os.stat(self.mount_path)
+        except PermissionError as error:
+            raise self._unreadable(error) from error
+        except OSError:
+            pass  # not mounted, or LiteFS has crashed
+
+    def is_primary(self, database: str) -> bool:
+        """Return True if this node may write to the database now. Raise MountError if LiteFS does not respond.
+
+        LiteFS reports mode 0666 on the primary and 0444 on replicas. Before the database exists, a node is the
+        primary if `.primary` is missing and the lag is 0.
+        """
+        try:
+            return bool(os.stat(self.mount_path / database).st_mode & WRITABLE)
+        except FileNotFoundError:
+            return self.primary_name() is None and self.lag() == 0.0
+        except OSError as error:
+            raise self._unreadable(error) from error
+
+    def primary_name(self) -> str | None:
+        """Return the name of the node that this replica follows. None on the primary, and without a primary.
+
+        LiteFS writes the name before it connects, so that node may be down.
+        """
+        try:
+            return self._read(".primary").strip() or None
+        except FileNotFoundError:
+            return None
+
+    def lag(self) -> float | None:
+        """Return the seconds since the primary's last message. 0.0 on the primary, None if there never was one.
+
+        This compares the clocks of two machines.
+        """
+        try:
+            milliseconds = int(self._read(".lag"))
+        except FileNotFoundError:
+            raise MountError(f"LiteFS is not mounted at {self.mount_path}: {self.missing_hint()}") from None
+        return None if milliseconds == 2147483647 else milliseconds / 1000
+
+    def position(self, database: str) -> Position | None:
+        """Return the database's position, or None if this node does not have it."""
+        try:
+            return Position.parse(self._read(f"{database}-pos"))
+        except FileNotFoundError:
+            return None
+
+    def _read(self, name: str) -> str:
+        # Path.read_text() makes more calls to LiteFS and takes twice as long (0.6 ms).
+        try:
+            descriptor = os.open(self.mount_path / name, os.O_RDONLY | os.O_CLOEXEC)
+            try:
+                return os.read(descriptor, _MAX_SIZE).decode()
+            finally:
+                os.close(descriptor)
+        except FileNotFoundError:
+            raise
+        except OSError as error:
+            raise self._unreadable(error) from error
+
+    def _unreadable(self, error: OSError) -> MountError:
+        if isinstance(error, PermissionError):
+            return MountError(f"User {os.geteuid()} has no access to {self.mount_path}. {ACCESS_HINT}")
+        return MountError(f"LiteFS does not respond on {self.mount_path}: {error.strerror}.")

@@ -1,0 +1,74 @@
+"""Finds commits in SQLite's write-ahead log (https://sqlite.org/fileformat2.html#walformat).
+
+`wal` is a descriptor of the file. A frame belongs to the log if it has the header's salt, and if its checksum continues
+that of the frame before it. SQLite overwrites the file, so older frames can follow the last one.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+from collections.abc import Sequence
+from pathlib import Path
+
+_HEADER = struct.Struct(">I4xI4x8s8s")  # magic, page size, salt, checksum
+_FRAME = struct.Struct(">4xI8s8s")  # size of the database if the frame is a commit, salt, checksum
+
+
+def count_frames(size: int, page_size: int) -> int:
+    """Return the number of frames in the first `size` bytes."""
+    return (size - _HEADER.size) // (_FRAME.size + page_size)
+
+
+def read_salt(wal: int) -> bytes | None:
+    """Return the salt, which changes each time SQLite begins to overwrite the file. None if the file is empty."""
+    header = os.pread(wal, _HEADER.size, 0)
+    return _HEADER.unpack(header)[2] if len(header) == _HEADER.size else None
+
+
+def has_frame_after(wal: int, frames: int) -> bool:
+    """Return False if the log surely ends after this number of frames. Takes two microseconds."""
+    header = os.pread(wal, _HEADER.size, 0)
+    if len(header) < _HEADER.size:
+        return False
+    _, page_size, salt, _ = _HEADER.unpack(header)
+    return bool(os.pread(wal, 8, _HEADER.size + frames * (_FRAME.size + page_size) + 8) == salt)
+
+
+def has_commit_after(wal: int, frames: int) -> bool:
+    """Return True if a commit follows this number of frames, even if its last page is not written yet."""
+    header = os.pread(wal, _HEADER.size, 0)
+    if len(header) < _HEADER.size:
+        return False
+    magic, page_size, salt, previous = _HEADER.unpack(header)
+    step = _FRAME.size + page_size
+    offset = _HEADER.size + frames * step
+    frame = os.pread(wal, step, offset)
+    if len(frame) < step or frame[8:16] != salt:
+        return False
+    # The frames of a transaction that was rolled back have the same salt. The next commit breaks their checksums.
+    previous = os.pread(wal, 8, offset - step + 16) if frames else previous
+    words = struct.unpack(f"{'>' if magic & 1 else '<'}{2 + page_size // 4}I", frame[:8] + frame[_FRAME.size :])
+    if len(previous) < 8 or checksum(words, *struct.unpack(">2I", previous)) != struct.unpack(">2I", frame[16:24]):
+        return False
+    while len(frame) >= _FRAME.size and frame[8:16] == salt:
+        if _FRAME.unpack_from(frame)[0]:
+            return True
+        offset += step
+        frame = os.pread(wal, _FRAME.size, offset)
+    return False
+
+
+def checksum(words: Sequence[int], first: int = 0, second: int = 0) -> tuple[int, int]:
+    """Return the checksum of an even number of 32-bit words, continued from `first` and `second`."""
+    for word, next_word in zip(words[::2], words[1::2], strict=True):
+        first = (first + word + second) & 0xFFFFFFFF
+        second = (second + next_word + first) & 0xFFFFFFFF
+    return first, second
+
+
+def leave_wal_mode(path: Path) -> None:
+    """Turn off WAL mode in a database file that no process has open (https://sqlite.org/fileformat2.html, 1.3.3)."""
+    with path.open("r+b") as file:
+        file.seek(18)
+        file.write(b"\x01\x01")

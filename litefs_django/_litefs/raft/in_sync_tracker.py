@@ -1,0 +1,247 @@
+"""Keeps the record of the in-sync nodes (in_sync.py): stores it on each node, and updates it on the primary."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from litefs_django._litefs.config.directories import is_disk_full
+from litefs_django._litefs.databases.positions import Positions, format_positions, has_reached, parse_positions
+from litefs_django._litefs.databases.transaction_files import history_contains
+from litefs_django._litefs.raft.in_sync_file import InSyncFile
+from litefs_django._litefs.raft.local_member import LocalMember
+from litefs_django._litefs.raft.raft_file import NAME as RAFT_FILE
+from litefs_django._litefs.raft.rules.in_sync import InSync
+from litefs_django._litefs.system.atomic_file import reserve_space
+
+logger = logging.getLogger(__name__)
+
+# Seconds between two reports of a node's positions.
+INTERVAL = 1.0
+# Seconds in which a node that could enter the set has to show that it has everything, and between two requests.
+_ANSWER_TIMEOUT = 0.5
+_PAUSE = 0.01
+# Seconds after which a connected node that lags leaves the set. A read can hold up replication for a while.
+MAX_LAG = 10.0
+# Seconds between two records that differ only in their positions: each one is written to the disks of all nodes.
+SETTLE_INTERVAL = 10.0
+
+
+class FollowerWatch:
+    """Compares the positions that other nodes report with this primary's own. The caller provides the time.
+
+    The own positions of the last seconds are targets. A node's lag is the age of the newest one that it has reached.
+    """
+
+    def __init__(self, data_path: Path, now: float) -> None:
+        self._data_path = data_path
+        self._started = now
+        self._targets: deque[tuple[float, Positions]] = deque()
+        self._copies: dict[str, Positions] = {}  # the last ones that are part of this primary's history
+        self._reached: dict[str, float] = {}  # time of the newest target that each node has reached
+
+    def observe(self, own: Positions, reports: Mapping[str, Positions], now: float) -> None:
+        """Record this node's positions and the reported ones, by node. Blocks."""
+        self._targets.append((now, own))
+        while self._targets[0][0] < now - MAX_LAG - INTERVAL:
+            self._targets.popleft()
+        for name, copies in reports.items():
+            if self._is_shared(copies, own):
+                self._copies[name] = copies
+            else:
+                self._copies.pop(name, None)
+        for name, copies in self._copies.items():
+            for at, target in reversed(self._targets):
+                if has_reached(copies, target):
+                    self._reached[name] = at
+                    break
+
+    def _is_shared(self, copies: Positions, own: Positions) -> bool:
+        """Return True if all these positions are in this node's history, compared by checksum."""
+        return all(
+            name in copies and (copies[name] == position or history_contains(self._data_path, name, copies[name]))
+            for name, position in own.items()
+        )
+
+    def is_current(self, name: str) -> bool:
+        """Return True if the node has reached the newest target."""
+        return self._reached.get(name) == self._targets[-1][0]
+
+    def lag(self, name: str) -> float:
+        """Return the seconds since the newest target that the node has reached; without one, since the start."""
+        return self._targets[-1][0] - self._reached.get(name, self._started)
+
+    @property
+    def age(self) -> float:
+        """Seconds since this node became the primary."""
+        return self._targets[-1][0] - self._started
+
+    def common(self, names: Collection[str], settled: Positions) -> Positions:
+        """Return the newest target that all these nodes have reached; `settled` if that is newer."""
+        if self._reached.keys() >= set(names):
+            oldest = min((self._reached[name] for name in names), default=self._targets[-1][0])
+            for at, target in reversed(self._targets):
+                if at <= oldest:
+                    return target if has_reached(target, settled) else settled
+        return settled
+
+
+class InSyncTracker:
+    """Runs on every node. `nodes` are the names of those with data.
+
+    `read_positions` returns the positions of a node's databases; None if LiteFS does not answer, and for nodes that
+    cannot become the primary. `update` proposes a record while this node is the primary, and returns True once it is
+    valid. If `is_synchronous`, only `synchronous/standby.py` adds and removes nodes. `reserved` are the names of
+    other files in `directory` that an election writes: they get space for a full disk, too.
+    """
+
+    def __init__(
+        self,
+        member: LocalMember,
+        nodes: Collection[str],
+        *,
+        directory: Path,
+        data_path: Path,
+        read_positions: Callable[[str], Positions | None],
+        is_primary: Callable[[], bool],
+        update: Callable[[InSync], Awaitable[bool]],
+        is_synchronous: bool = False,
+        reserved: Collection[str] = (),
+    ) -> None:
+        self._member = member
+        self._is_synchronous = is_synchronous
+        self._others = set(nodes) - {member.name}
+        self._data_path = data_path
+        self._file = InSyncFile(directory)
+        self._reserved = [self._file.path, *(directory / name for name in (RAFT_FILE, *reserved))]
+        self._read_positions = read_positions
+        self._is_primary = is_primary
+        self._update = update
+        self._has_changed = asyncio.Event()
+        self._watch: FollowerWatch | None = None
+        self._updated_at = 0.0
+        self._problem = ""
+        member.stored_in_sync = self._file.record
+
+    def on_change(self) -> None:
+        """Call this after each change of the replicated state."""
+        if self._member.state.in_sync.version > self._file.record.version:
+            self._has_changed.set()
+
+    async def run(self) -> None:
+        next_report = 0.0
+        while True:
+            await self._store()
+            if time.monotonic() >= next_report:
+                next_report = time.monotonic() + INTERVAL
+                await asyncio.to_thread(self._check_disk)
+                await self._report()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._has_changed.wait(), max(0.0, next_report - time.monotonic()))
+            self._has_changed.clear()
+
+    def _check_disk(self) -> None:
+        """Note whether the disk is full. Reserve space that is missing: it may have been full before. Blocks."""
+        self._member.is_disk_full = is_disk_full(self._data_path)
+        for path in self._reserved:
+            reserve_space(path)
+
+    async def _store(self) -> None:
+        # Never one that is only on other nodes' disks: a new disk must not seem to have been there before.
+        record, lease = self._member.state.in_sync, self._member.state.lease
+        primary = self._member.peers.get(lease.node) if lease else None
+        if primary is not None and primary.in_sync is None and self._member.in_sync.nodes:
+            # The primary runs a release that does not update the record.
+            record = InSync(version=self._member.in_sync.version + 1)
+        if record.version > self._file.record.version:
+            try:
+                await asyncio.to_thread(self._file.write, record)
+                self._problem = ""
+            except OSError as error:
+                if self._problem != (problem := str(error)):
+                    self._problem = problem
+                    logger.error("Cannot write %s: %s", self._file.path, problem)
+            self._member.stored_in_sync = self._file.record
+
+    async def _report(self) -> None:
+        own = await asyncio.to_thread(self._read_positions, self._member.name)
+        if own is not None:
+            self._member.copies = format_positions(own)
+        if own is None or not self._is_primary():
+            self._watch = None  # LiteFS may be busy: after a gap, all nodes would seem to lag
+            return
+        now = time.monotonic()
+        watch = self._watch or FollowerWatch(self._data_path, now)
+        reports = {
+            name: parse_positions(hello.copies)
+            for name, hello in self._member.peers.items()
+            if name in self._others and hello.copies is not None
+        }
+        await asyncio.to_thread(watch.observe, own, reports, now)
+        self._watch = watch
+        await asyncio.to_thread(self._ask_candidates, watch)
+        await self._update_record(watch)
+
+    def lag(self, name: str) -> float:
+        """Return how many seconds a node is behind this primary; 0.0 if that is unknown."""
+        return self._watch.lag(name) if self._watch is not None else 0.0
+
+    @property
+    def _other_members(self) -> set[str]:
+        """The other nodes that could become the primary."""
+        return {name for name in self._others if self._member.may_get_lease(name)}
+
+    def _ask_candidates(self, watch: FollowerWatch) -> None:
+        """Wait for a moment until the nodes that could enter the set have everything that this node has now."""
+        candidates = self._other_members.intersection(self._member.peers).difference(self._member.in_sync.nodes)
+        waiting = {name for name in candidates if not watch.is_current(name) and watch.lag(name) <= MAX_LAG}
+        if not waiting or (own := self._read_positions(self._member.name)) is None:
+            return
+        reports = {}
+        until = time.monotonic() + _ANSWER_TIMEOUT
+        while waiting and time.monotonic() < until:
+            time.sleep(_PAUSE)
+            for name in list(waiting):
+                if (copies := self._read_positions(name)) is not None and has_reached(copies, own):
+                    waiting.remove(name)
+                    reports[name] = copies
+        watch.observe(own, reports, time.monotonic())
+
+    async def _update_record(self, watch: FollowerWatch) -> None:
+        old, now = self._member.in_sync, time.time()
+        settled = parse_positions(old.settled)
+        members = self._other_members
+        followers = {name for name in members if self._is_in_sync(watch, name, old)}
+        connected = members.intersection(self._member.peers)
+        if not old.nodes and (self._is_synchronous or (len(followers) < len(connected) and watch.age < MAX_LAG)):
+            return  # until there is a record, every node may become the primary
+        nodes = set(old.nodes) if self._is_synchronous else {self._member.name, *followers}
+        common = watch.common(nodes - {self._member.name}, settled)
+        new = replace(
+            old,
+            nodes=tuple(sorted(nodes)),
+            settled=format_positions(common),
+            out_of_sync_since={name: old.out_of_sync_since.get(name, now) for name in members - followers},
+            stored_by=self._member.find_storing(old),
+            receivers=old.receivers if self._is_synchronous else {},
+            alone_since=old.alone_since if self._is_synchronous else 0.0,
+        )
+        is_due = time.monotonic() >= self._updated_at + SETTLE_INTERVAL
+        if (new.nodes, new.stored_by) == (old.nodes, old.stored_by) and (new == old or not is_due):
+            return
+        if await self._update(replace(new, version=old.version + 1)):
+            self._updated_at = time.monotonic()
+            for name in sorted(set(old.nodes) ^ set(new.nodes)):
+                logger.info("%s is %s", name, "in sync" if name in new.nodes else "no longer in sync")
+
+    def _is_in_sync(self, watch: FollowerWatch, name: str, record: InSync) -> bool:
+        if name in record.nodes or (self._is_synchronous and name not in record.out_of_sync_since):
+            # A node that is away remains in sync until the first write without it.
+            return watch.lag(name) <= (MAX_LAG if name in self._member.peers else 0.0)
+        return watch.is_current(name)

@@ -1,0 +1,81 @@
+"""The message with which nodes greet each other, and the settings that they must agree on."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from litefs_django._litefs.databases.positions import Txids
+from litefs_django._litefs.raft.links.connections import Message
+from litefs_django._litefs.raft.rules.in_sync import InSync
+from litefs_django._litefs.raft.rules.member_list import MemberList, known_fields
+
+# The version of this release's messages, and the oldest version that it supports.
+VERSION = OLDEST_VERSION = 1
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Hello:
+    """A node's settings and state, which it sends to all others.
+
+    - `nodes`: the names in NODES; `ttl`: LEASE_TTL in seconds
+    - `term`: from the Raft file; `has_vote_record`: False if that file may be lost
+    - `positions`: of its databases; None if its LiteFS does not answer
+    - `grants`: State.grants when the positions were read; -1 before that
+    - `in_sync`: the newest record that it has stored; None if its release has none
+    - `copies`: positions ("TXID/checksum") of its databases, about once per second; None for a node that cannot become
+      the primary, or leaves that to another one (LocalMember.gives_way)
+    - `is_synchronous`: True if it needs confirmations while it is the primary (synchronous/receipts.py)
+    - `is_disk_full`: True if it has no space for transactions
+    - `lease_left`: seconds until the deadline of its last lease
+    """
+
+    nodes: Sequence[str]
+    member_list: MemberList
+    ttl: float
+    cluster_id: str
+    term: int
+    has_vote_record: bool
+    positions: Txids | None = None
+    grants: int = -1
+    in_sync: InSync | None = None
+    copies: Mapping[str, str] | None = None
+    is_synchronous: bool = False
+    is_disk_full: bool = False
+    lease_left: float = field(default=0.0, compare=False)
+    version: int = VERSION
+    oldest_version: int = OLDEST_VERSION
+    type: str = field(default="hello", init=False)
+
+    @classmethod
+    def read(cls, message: Message) -> Hello:
+        """Return the hello in a message. Raise ValueError, TypeError or LookupError."""
+        content = known_fields(cls, message)
+        content["member_list"] = MemberList.read(message["member_list"])
+        content["lease_left"] = float(content.get("lease_left", 0.0))
+        if content.get("in_sync") is not None:
+            content["in_sync"] = InSync.read(content["in_sync"])
+        return cls(**content)
+
+
+def disagreement(this: str, ours: Hello, other: str, theirs: Hello) -> str:
+    """Return why the nodes `this` and `other` must not connect, and the fix; "" if they may."""
+    if theirs.ttl != ours.ttl:
+        return (
+            f'LITEFS["LEASE_TTL"] is {theirs.ttl:g} s on {other}, but {ours.ttl:g} s on {this}. '
+            "Set the same value on all nodes."
+        )
+    if theirs.cluster_id and ours.cluster_id and theirs.cluster_id != ours.cluster_id:
+        return (
+            f"{other} belongs to the LiteFS cluster {theirs.cluster_id}, but {this} to {ours.cluster_id}. "
+            "Use different SECRETs, or empty the DATA_PATH of one of the two."
+        )
+    if not (theirs.member_list.names or ours.member_list.names):
+        pairs = ((this, ours.nodes, other, theirs.nodes), (other, theirs.nodes, this, ours.nodes))
+        for name, nodes, shorter, others in pairs:
+            if missing := sorted(set(nodes).difference(others)):
+                return (
+                    f'LITEFS["NODES"] contains {", ".join(missing)} on {name}, but not on {shorter}. '
+                    "Set the same NODES on all nodes for the first start."
+                )
+    return ""

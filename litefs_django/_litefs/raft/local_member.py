@@ -1,0 +1,382 @@
+"""This node's part in Raft, which replicates the state of the lease among the nodes."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import asdict, replace
+from pathlib import Path
+from time import monotonic
+from typing import Any
+
+from litefs_django._litefs.databases.positions import Txids
+from litefs_django._litefs.raft.links.connections import NodeConnections
+from litefs_django._litefs.raft.links.hello import Hello
+from litefs_django._litefs.raft.pysyncobj_adapter.replicated_log import AppliedState, ReplicatedLog, ResultCallback
+from litefs_django._litefs.raft.pysyncobj_adapter.transport import Entry
+from litefs_django._litefs.raft.raft_file import RaftFile
+from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync, newest
+from litefs_django._litefs.raft.rules.member_list import MemberList
+from litefs_django._litefs.raft.rules.state import Barrier, Command, CommandResult, SetClusterId, State
+from litefs_django._litefs.raft.rules.timing import (
+    RETRY,
+    ExpiryTimer,
+    LeaseTimes,
+    VotePermission,
+    VoteReason,
+    VoteStatus,
+)
+from litefs_django._litefs.raft.steady_clock import steady_time
+from litefs_django._litefs.system.node_file import boottime_ns
+
+logger = logging.getLogger(__name__)
+
+# Seconds that a tick waits for messages, at most.
+TICK = 0.025
+
+
+def now() -> float:
+    """Return the seconds of CLOCK_BOOTTIME."""
+    return boottime_ns() / 1e9
+
+
+class LocalMember:
+    """This node in the Raft cluster. `run` does all work and calls all callbacks; the other methods are thread-safe.
+
+    `nodes` are the names in NODES, `name` is this one's. `ttl` is LEASE_TTL in seconds, `directory` is for the Raft
+    file, `is_synchronous` is as in Hello. `on_change` is called after each change of `state` or `peers`. The caller
+    must also run `connections`. Raise LeaseError if it cannot start.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        nodes: Collection[str],
+        *,
+        ttl: float,
+        directory: Path,
+        is_bootstrap: bool = False,
+        is_synchronous: bool = False,
+        on_change: Callable[[], None] = lambda: None,
+    ) -> None:
+        self.name = name
+        self.times = LeaseTimes(ttl)
+        self.nodes = frozenset(nodes)
+        self.peers: dict[str, Hello] = {}  # the last hello of each connected node
+        # Set by InSyncTracker, and sent with each hello.
+        self.stored_in_sync = NO_RECORD
+        self.copies: Mapping[str, str] | None = None
+        self.is_disk_full = False
+        self.own_deadline = 0.0  # of this node's last lease, by `now`; set by LeaseService
+        self._file = RaftFile(directory)
+        self._on_change = on_change
+        self._timer = ExpiryTimer()
+        others = self.nodes - {name}
+        self._vote_permission = VotePermission(
+            self.times,
+            others,
+            has_vote_record=self._file.record.has_vote_record,
+            is_bootstrap=is_bootstrap,
+            started=steady_time(),
+        )
+        self._txids: Txids | None = None
+        self._txids_at_grants = -1
+        self._retry_at: dict[type, float] = {}
+        self._logged_status: VoteStatus | None = None
+        self._is_stopping = False
+        self._is_bootstrap = is_bootstrap
+        self._is_synchronous = is_synchronous
+        self._wanted_list: MemberList | None = None
+        self._applied = AppliedState(self._on_state_change)
+        self.connections = NodeConnections(name, others, wake=lambda: self._raft.wake())
+        self._raft = ReplicatedLog(self, name, others, file=self._file, applied=self._applied)
+        if is_bootstrap and (lost := set(self.member_list.names) - self.nodes):
+            names = ", ".join(sorted(lost))
+            logger.warning('Removing %s from the members, with all data that only they have: not in "NODES"', names)
+            self._store_list(self.member_list.changed(self.nodes.intersection(self.member_list.names) or self.nodes))
+        self._use_list()
+
+    @property
+    def state(self) -> State:
+        """The state as far as this node has applied it."""
+        return self._applied.state
+
+    @property
+    def holder(self) -> str | None:
+        """Name of the node that holds the lease; None if no node does, or if it has expired by this node's clock."""
+        state = self.state
+        return state.lease.node if state.lease and self._timer.seconds_left(state, steady_time()) else None
+
+    @property
+    def cluster_id(self) -> str:
+        """LiteFS's cluster id; "" while this node knows none."""
+        return self.state.cluster_id or self._file.record.cluster_id
+
+    @property
+    def raft_leader(self) -> str | None:
+        """Name of the Raft leader; None if this node knows none or is not connected to it."""
+        leader = self._raft.leader
+        return leader if leader == self.name or leader in self.peers else None
+
+    def status(self) -> dict[str, Any]:
+        """Return this node's view of the cluster, for litefs_status and litefs_check."""
+        vote_status = self._vote_permission.status(steady_time())
+        return {
+            "leader": self.raft_leader,
+            "term": self._raft.term,
+            "members": self.member_list.names,
+            "reachable": sorted({self.name, *self.peers}),
+            "left": self._timer.seconds_left(self.state, steady_time()),
+            "votes": vote_status.is_voting,
+            "vote_status": vote_status.text,
+            "refused": self._raft.hello.disagreements,
+            "in_sync": None if self.lost_records else asdict(self.in_sync),
+        }
+
+    def propose(self, command: Command, on_result: ResultCallback = lambda result: None) -> None:
+        """Propose a command. `on_result` is called in any thread, or never.
+
+        The command may be applied at any later time, even after `on_result(None)`.
+        """
+        if self.raft_leader is None or self._is_stopping:
+            on_result(None)  # PySyncObj would wait for a leader that it cannot reach
+            return
+        self._raft.propose(command, on_result)
+
+    @property
+    def member_list(self) -> MemberList:
+        """The newest member list that this node has received."""
+        return self._file.record.member_list
+
+    @property
+    def is_member(self) -> bool:
+        return self.name in self.member_list.names
+
+    @property
+    def is_voting(self) -> bool:
+        return self._vote_permission.is_admitted
+
+    @property
+    def is_list_stored(self) -> bool:
+        """Return True if a majority of the members has stored the list that this node has.
+
+        Nodes in a later term do not count: they may have voted for a leader with an older list.
+        """
+        current = self.member_list
+        hellos = {**self.peers, self.name: self.hello()}.items()
+        return current.has_majority(
+            [name for name, hello in hellos if hello.member_list == current and hello.term <= current.term]
+        )
+
+    def request_list(self, wanted: MemberList) -> None:
+        """Ask the leader to replace `member_list`. The new list may add or remove one name.
+
+        The request can get lost: repeat it until `member_list` has changed.
+        """
+        if self.raft_leader == self.name:
+            self.on_wanted_list(wanted)
+        elif self.raft_leader is not None:
+            self.connections.send(self.raft_leader, {"type": "members", **asdict(wanted)})
+
+    def announce(self, txids: Txids | None, grants: int) -> None:
+        """Send all nodes the TXIDs of this node's databases, read when State.grants was `grants`."""
+        self._txids, self._txids_at_grants = txids, grants
+        self._raft.transport.say_hello()
+        self._raft.wake()
+
+    @property
+    def in_sync(self) -> InSync:
+        """The newest record of the in-sync nodes that this node knows (in_sync.py).
+
+        The record is valid without `lost_records`, and cannot change while no node holds the lease.
+        """
+        # After a restart of all nodes, the record is only on their disks.
+        records = [hello.in_sync for hello in self.peers.values() if hello.in_sync is not None]
+        return newest(self.state.in_sync, self.stored_in_sync, *records)
+
+    @property
+    def lost_records(self) -> list[str]:
+        """The members that may have a newer record than `in_sync`, and newer data; none if a majority is known.
+
+        These members have new disks, or are not connected. With --bootstrap, they are lost for good.
+        """
+        record = self.in_sync
+        if self.state.in_sync.version or self._is_bootstrap:
+            return []
+        if not record.stored_by:
+            names = [self.name, *self.peers]
+            return [] if self.member_list.has_majority(names) else sorted(set(self.member_list.names).difference(names))
+        stored = {name for name, hello in self.peers.items() if hello.in_sync is not None and hello.in_sync.version}
+        missing = set(record.stored_by) - stored - ({self.name} if self.stored_in_sync.version else set())
+        return sorted(missing) if 2 * len(missing) >= len(record.stored_by) else []
+
+    @property
+    def gives_way(self) -> bool:
+        """True if this node's disk is full, and a replica with free space could be the standby or the next primary."""
+        lease = self.state.lease
+        return self.is_disk_full and any(
+            hello.copies is not None and not hello.is_disk_full
+            for name, hello in self.peers.items()
+            if name in self.member_list.names and (lease is None or lease.node != name)
+        )
+
+    def find_storing(self, record: InSync) -> tuple[str, ...]:
+        """Return the members that store records: those with an older release do not. `record` is the last one."""
+        storing = {name for name, hello in self.peers.items() if hello.in_sync is not None}
+        return tuple(name for name in self.member_list.names if name in {self.name, *storing, *record.stored_by})
+
+    def run(self) -> None:
+        """Take part in the cluster until `stop`. Raise LeaseError if the process has to be restarted."""
+        try:
+            while not self._is_stopping:
+                self._raft.tick(TICK)
+                self._log_vote_status()
+                self._propose_due_commands()
+        finally:
+            self._is_stopping = True
+            self._raft.close()
+
+    def stop(self) -> None:
+        """Make `run` return soon."""
+        self._is_stopping = True
+        self._raft.wake()
+
+    # transport.MemberCallbacks, called in the thread of `run`.
+
+    @property
+    def log(self) -> Sequence[Entry]:
+        return self._raft.log
+
+    def hello(self) -> Hello:
+        return Hello(
+            nodes=sorted(self.nodes),
+            member_list=self.member_list,
+            ttl=self.times.ttl,
+            cluster_id=self.cluster_id,
+            term=self._file.record.term,
+            has_vote_record=self._file.record.has_vote_record,
+            positions=self._txids,
+            grants=self._txids_at_grants,
+            in_sync=self.stored_in_sync,
+            copies=None if self.gives_way else self.copies,
+            is_disk_full=self.is_disk_full,
+            is_synchronous=self._is_synchronous,
+            lease_left=max(0.0, self.own_deadline - now()),
+        )
+
+    def on_hello(self, name: str, hello: Hello) -> None:
+        self._vote_permission.on_hello(name, hello.term, has_vote_record=hello.has_vote_record)
+        self._store_cluster_id(hello.cluster_id)
+        if self.state.lease is not None and self.state.lease.node == name:
+            self._timer.postpone(self.state, steady_time(), hello.lease_left)
+        if hello.member_list.order > self.member_list.order:
+            self._raft.stop_leading()  # the votes for this node were based on the old list
+            self._store_list(hello.member_list)
+        elif hello.term > self._raft.term and self._raft.is_leader:
+            # The other node ignores leaders in lower terms. Only a member would end that, with a campaign.
+            self._raft.stop_leading(hello.term)
+        if self.peers.get(name) != hello:
+            self.peers = {**self.peers, name: hello}
+            self._on_change()
+
+    def on_wanted_list(self, wanted: MemberList) -> None:
+        if wanted != self._wanted_list:  # _change_list compares the object, so a repeated request must not replace it
+            self._wanted_list = wanted
+
+    def may_get_lease(self, name: str) -> bool:
+        """Return True for members, unless their removal has begun."""
+        wanted = self._wanted_list
+        return name in self.member_list.names and (wanted is None or name in wanted.names)
+
+    def on_disconnect(self, name: str) -> None:
+        self.peers = {peer: hello for peer, hello in self.peers.items() if peer != name}
+        self._on_change()
+
+    def try_to_admit(self) -> bool:
+        if not self._vote_permission.may_vote(steady_time()):
+            return False
+        if not self.member_list.names:
+            # At the first start of a cluster, all nodes have the same NODES (transport.disagreement).
+            self._store_list(MemberList(names=tuple(sorted(self.nodes)), version=1))
+        if not self._file.record.has_vote_record:
+            # Without its Raft file the node may have voted in any term up to the highest of all members.
+            self._file.update(has_vote_record=True)
+            self._raft.skip_votes_until(self._vote_permission.term)
+        return True
+
+    def _store_cluster_id(self, cluster_id: str) -> None:
+        """Store the id, because the log is lost when all nodes restart."""
+        if cluster_id and not self._file.record.cluster_id:
+            self._file.update(cluster_id=cluster_id)
+
+    def _store_list(self, member_list: MemberList) -> None:
+        self._file.update(member_list=member_list)
+        self._use_list()
+        self._raft.transport.say_hello()
+
+    def _use_list(self) -> None:
+        if names := self.member_list.names:
+            self._raft.set_members(names)
+            self._vote_permission.is_member = self.is_member
+            self._vote_permission.is_only_member = names == (self.name,)
+
+    def _update_list(self) -> None:
+        """Do the leader's part of a change (../DESIGN.md, "Changing the members")."""
+        current, wanted = self.member_list, self._wanted_list
+        if current.term < self._raft.term:
+            self._store_list(replace(current, term=self._raft.term))
+        elif wanted is not None and self._is_retry_due(MemberList):
+            self.propose(Barrier(), lambda result: self._change_list(wanted) if result else None)
+
+    def _change_list(self, wanted: MemberList) -> None:
+        """Store the wanted list. Call this once everything that a removed node has proposed is applied."""
+        if wanted is not self._wanted_list:
+            return
+        self._wanted_list = None
+        lease = self.state.lease
+        if (
+            not self._raft.is_leader
+            or wanted.order != (self.member_list.term, self.member_list.version + 1)
+            or not self.is_list_stored
+            or (lease and lease.node not in wanted.names)
+        ):
+            return  # the request is outdated, or has to be repeated
+        if self.name in wanted.names:
+            self._store_list(wanted)
+        else:
+            self._raft.hand_over()  # the next leader removes this node
+
+    def _on_state_change(self, *, is_restored: bool) -> None:
+        self._timer.observe(self.state, steady_time(), is_restored=is_restored)
+        self._store_cluster_id(self.state.cluster_id)
+        self._on_change()
+
+    def _log_vote_status(self) -> None:
+        status = self._vote_permission.status(steady_time())
+        is_about_to_vote = status.reason is VoteReason.NOT_CONNECTED and self.peers
+        if status != self._logged_status and not is_about_to_vote:
+            logger.info(status.text)
+            self._logged_status = status
+
+    def _propose_due_commands(self) -> None:
+        if self.raft_leader is None:
+            return
+        if self._raft.is_leader:
+            self._update_list()
+        if expire := self._timer.expire_command(self.state, steady_time()):
+            self.propose(expire)
+        if self._vote_permission.needs_catch_up and self._is_retry_due(Barrier):
+            self.propose(Barrier(), self._on_caught_up)
+        cluster_id = self._file.record.cluster_id
+        if cluster_id and not self.state.cluster_id and self._raft.is_leader and self._is_retry_due(SetClusterId):
+            self.propose(SetClusterId(cluster_id=cluster_id))
+
+    def _on_caught_up(self, result: CommandResult | None) -> None:
+        if result:
+            self._vote_permission.on_caught_up()
+
+    def _is_retry_due(self, command: type) -> bool:
+        if monotonic() < self._retry_at.get(command, 0.0):
+            return False
+        self._retry_at[command] = monotonic() + RETRY
+        return True

@@ -1,0 +1,259 @@
+"""PySyncObj 0.3.17 with the guards that the lease needs (DESIGN.md, "PySyncObj").
+
+The private names of PySyncObj are those of 0.3.17, which setup.cfg pins and test_pysyncobj.py checks.
+"""
+
+from __future__ import annotations
+
+import _socket
+import json
+import socket
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
+from time import monotonic
+
+from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, syncobj
+from pysyncobj.config import SERIALIZER_STATE
+from pysyncobj.journal import MemoryJournal
+from pysyncobj.node import Node
+from pysyncobj.syncobj import _RAFT_STATE
+
+from litefs_django._litefs.errors import LeaseError
+from litefs_django._litefs.raft.links.connections import MAX_MESSAGE_SIZE
+from litefs_django._litefs.raft.pysyncobj_adapter.transport import (
+    APPLIED_STATE_LOST,
+    Entry,
+    LeaseTransport,
+    MemberCallbacks,
+)
+from litefs_django._litefs.raft.raft_file import RaftFile
+from litefs_django._litefs.raft.rules import state as states
+from litefs_django._litefs.raft.rules.state import Command, CommandResult, State
+from litefs_django._litefs.raft.rules.timing import STALL_TIMEOUT, StallDetector
+from litefs_django._litefs.raft.steady_clock import steady_time
+
+# PySyncObj replaces this function by one for Windows, on every system.
+socket.inet_ntop = _socket.inet_ntop
+# With PySyncObj's own clock, a leader would take a clock jump for silence of the other nodes, and step down.
+syncobj.monotonicTime = steady_time
+
+# Seconds without a leader until a node campaigns: at least, and at most.
+ELECTION_TIMEOUT = (0.3, 0.6)
+# Bytes of log entries per message, with room for JSON. PySyncObj splits longer entries, but members reject the parts.
+MAX_ENTRIES_SIZE = MAX_MESSAGE_SIZE // 4
+# Consecutive messages of a leader that a node may refuse. An idle leader sends 13 per second.
+MAX_REFUSALS = 100
+
+# Takes the result of a command; None if the outcome is unknown.
+ResultCallback = Callable[[CommandResult | None], None]
+
+
+class AppliedState:
+    """The replicated state. `on_change` is called after each change, with `is_restored=True` for a snapshot."""
+
+    def __init__(self, on_change: Callable[..., None]) -> None:
+        self.state = State()
+        self._notify = on_change
+
+    def apply(self, command: str | bytes) -> CommandResult:
+        result = states.apply(self.state, command)
+        if result.state != self.state:
+            self.state = result.state
+            self._notify(is_restored=False)
+        return result
+
+    def restore(self, state: State) -> None:
+        self.state = state
+        self._notify(is_restored=True)
+
+
+class Snapshot:
+    """The last snapshot of the state, with the last two entries that it contains.
+
+    PySyncObj's own Serializer would unpickle the leader's snapshots.
+    """
+
+    def __init__(self, applied: AppliedState) -> None:
+        self._applied = applied
+        self._text = ""
+        self._last_index: int | None = None  # of a snapshot that PySyncObj has not asked for yet
+
+    def serialize(self, data: tuple[object, Entry, Entry, object], last_index: int) -> None:
+        _, last, previous, _ = data
+        state = states.encode_state(self._applied.state)
+        self._text = json.dumps({"state": state, "entries": [previous, last]}, default=bytes.decode)
+        self._last_index = last_index
+
+    def checkSerializing(self) -> tuple[int, int | None]:  # noqa: N802
+        last_index, self._last_index = self._last_index, None
+        return SERIALIZER_STATE.NOT_SERIALIZING if last_index is None else SERIALIZER_STATE.SUCCESS, last_index
+
+    def getTransmissionData(self, node: Node) -> tuple[str, bool, bool]:  # noqa: N802
+        return self._text, True, True  # the first part, and the last one
+
+    def setTransmissionData(self, data: tuple[str, bool, bool]) -> bool:  # noqa: N802
+        self._text = data[0]
+        return True
+
+    def cancelTransmisstion(self, node: Node) -> None:  # noqa: N802
+        pass
+
+    def restore(self) -> list[Entry]:
+        """Restore the state, and return the entries. Raise LeaseError if the snapshot is unreadable."""
+        try:
+            content = json.loads(self._text)
+            state = states.decode_state(content["state"])
+            entries: list[Entry] = [
+                (str(command), int(index), int(term)) for command, index, term in content["entries"]
+            ]
+        except (ValueError, TypeError, LookupError, AttributeError) as error:
+            raise LeaseError("Cannot read the leader's snapshot. Run the same release on all nodes.") from error
+        self._applied.restore(state)
+        self._last_index = None
+        return entries
+
+
+class Journal(MemoryJournal):
+    """The Raft log in memory. Term and vote are stored in the Raft file before they take effect."""
+
+    def __init__(self, file: RaftFile, sync_obj: SyncObj) -> None:
+        super().__init__()
+        self._file = file
+        self._sync_obj = sync_obj
+        super().setCurrentTerm(file.record.term, file.record.vote)
+
+    def setCurrentTerm(self, term: int, voted_for: str | None) -> None:  # noqa: N802
+        self._file.update(term=term, vote=voted_for)
+        super().setCurrentTerm(term, voted_for)
+
+    def deleteEntriesFrom(self, first: int) -> None:  # noqa: N802
+        """Raise LeaseError if this node has applied one of the entries."""
+        if self[first][1] <= self._sync_obj.raftLastApplied:
+            raise LeaseError(APPLIED_STATE_LOST)
+        super().deleteEntriesFrom(first)
+
+
+class ReplicatedLog(SyncObj):
+    """One member of the Raft cluster. `owner` decides when it may vote."""
+
+    def __init__(
+        self,
+        owner: MemberCallbacks,
+        name: str,
+        peers: Iterable[str],
+        *,
+        file: RaftFile,
+        applied: AppliedState,
+    ) -> None:
+        self.owner = owner
+        self._applied = applied
+        self._journal = Journal(file, self)
+        self._ticked_at = monotonic()
+        self._stall_detector = StallDetector(STALL_TIMEOUT)
+        conf = SyncObjConf(
+            autoTick=False,
+            raftMinTimeout=ELECTION_TIMEOUT[0],
+            raftMaxTimeout=ELECTION_TIMEOUT[1],
+            appendEntriesPeriod=0.075,
+            leaderFallbackTimeout=ELECTION_TIMEOUT[1],
+            appendEntriesUseBatch=False,
+            appendEntriesBatchSizeBytes=MAX_ENTRIES_SIZE,
+            commandsWaitLeader=False,
+            useFork=False,
+        )
+        super().__init__(name, list(peers), conf, nodeClass=Node, transportClass=LeaseTransport)
+        # Members that are not in this node's NODES have no entry.
+        self._SyncObj__raftMatchIndex: dict[Node, int] = defaultdict(int)
+        self._SyncObj__lastResponseTime: dict[Node, float] = defaultdict(float)
+        self._snapshot = self._SyncObj__serializer = Snapshot(applied)
+        self._journal.add(*self._SyncObj__raftLog[0])
+        self._SyncObj__raftLog: Sequence[Entry] = self._journal
+        self._SyncObj__raftCurrentTerm, self._SyncObj__votedForNodeId = file.record.term, file.record.vote
+
+    @property
+    def transport(self) -> LeaseTransport:
+        transport: LeaseTransport = self._SyncObj__transport
+        return transport
+
+    @property
+    def log(self) -> Journal:
+        return self._journal
+
+    @property
+    def term(self) -> int:
+        return int(self.raftCurrentTerm)
+
+    @property
+    def leader(self) -> str | None:
+        """Name of the last known leader, which may be disconnected."""
+        return getattr(self._getLeader(), "id", None)
+
+    @property
+    def is_leader(self) -> bool:
+        return bool(self._isLeader())
+
+    def wake(self) -> None:
+        """End the current tick early. Thread-safe."""
+        with suppress(BlockingIOError):  # the pipe is full, so the tick ends anyway
+            self._SyncObj__pipeNotifier.notify()
+
+    def propose(self, command: Command, on_result: ResultCallback) -> None:
+        """Propose a command. Thread-safe."""
+        self._applyCommand(
+            states.encode(command), lambda result, error: on_result(result if error == FAIL_REASON.SUCCESS else None)
+        )
+
+    def set_members(self, names: Collection[str]) -> None:
+        """Set the nodes that vote. The others only replicate the log."""
+        # A member that is not in this node's NODES is never connected, but counts for the majority.
+        members = {Node(name) for name in names if name != self.selfNode.id}
+        self._SyncObj__readonlyNodes = (self.otherNodes | self.readonlyNodes) - members
+        self._SyncObj__otherNodes = members
+
+    def stop_leading(self, term: int = 0) -> None:
+        """End this node's leadership or campaign. Continue in `term`, if that is higher."""
+        if self._isLeader():
+            self._SyncObj__raftLeader = None
+        self._SyncObj__raftState = _RAFT_STATE.FOLLOWER
+        if term > self._SyncObj__raftCurrentTerm:
+            self._SyncObj__setCurrentTerm(term, None)
+
+    def skip_votes_until(self, term: int) -> None:
+        """Never vote in terms up to this one."""
+        if term := max(term, self._SyncObj__raftCurrentTerm):
+            self._SyncObj__setCurrentTerm(term, "nobody")
+
+    hand_over = SyncObj.transferLeadership
+    close = SyncObj.destroy
+
+    def tick(self, timeout: float = 0.0) -> None:
+        """Process messages and timers. Raise LeaseError for a state from which PySyncObj does not recover."""
+        self.doTick(timeout)
+        applied = self.raftLastApplied
+        if self._stall_detector.is_stalled(applied, monotonic(), is_due=applied < self.raftCommitIndex):
+            raise LeaseError("Committed Raft entries are not being applied. Restarting.")
+        if self.transport.refused > MAX_REFUSALS:
+            raise LeaseError("The leader's log does not match this node's. Restarting with an empty log.")
+
+    def _SyncObj__doApplyCommand(self, command: str | bytes) -> CommandResult:  # noqa: N802
+        """Apply an entry of the log. PySyncObj would unpickle it."""
+        return self._applied.apply(command)
+
+    def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:  # noqa: N802, N803
+        """Restore the leader's snapshot. PySyncObj would unpickle it, and confirm an unreadable one."""
+        entries = self._snapshot.restore()
+        self._journal.clear()
+        for entry in entries:
+            self._journal.add(*entry)
+        self._SyncObj__raftLastApplied = entries[-1][1]
+
+    def _onTick(self, timeToWait: float = 0.0) -> None:  # noqa: N802, N803
+        """Postpone the next campaign while this node has no chance to win: a needless campaign deposes the leader."""
+        ticked_at, self._ticked_at = self._ticked_at, monotonic()
+        was_stopped = self._ticked_at > ticked_at + ELECTION_TIMEOUT[0]
+        is_alone = self.otherNodes and self.otherNodes.isdisjoint(self.transport.greeted)
+        if was_stopped or is_alone or not self.owner.try_to_admit():
+            self._SyncObj__raftElectionDeadline = steady_time() + self._SyncObj__generateRaftTimeout()
+        super()._onTick(timeToWait)
+        self.transport.exchange_messages()

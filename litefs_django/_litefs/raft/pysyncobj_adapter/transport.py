@@ -1,0 +1,203 @@
+"""The transport between PySyncObj and the connections to the other nodes, with guards against PySyncObj's bugs.
+
+Nodes exchange other messages only after a hello with the same settings. All messages are JSON, and are never
+unpickled.
+
+Changes to the messages of pysyncobj 0.3.17:
+
+Replication of the log
+- A snapshot does not commit anything: the receiver's own log has not been compared yet (syncobj.py:1022).
+- Entries that are in the log already are not deleted and added again (syncobj.py:991). The node would not have them
+  for a moment, although it has confirmed or applied them.
+- A node that refuses a message names the end of its committed log, which is the same on all nodes. PySyncObj goes
+  back by one entry per message, and to the end again for each message on its way (syncobj.py:978). On a slow network it
+  would never finish.
+- An answer has a term, and is ignored in later terms: entries that it confirms may be deleted by then.
+- Entries are never split into parts, which PySyncObj would unpickle (syncobj.py:977).
+
+Elections
+- A node neither requests nor gives votes before it may vote (timing.VotePermission).
+- A node votes only for candidates whose member list is not older than its own.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict
+from time import monotonic
+from typing import Any, Protocol
+
+from pysyncobj.node import Node
+from pysyncobj.transport import Transport
+
+from litefs_django._litefs.errors import LeaseError
+from litefs_django._litefs.raft.links.connections import Message, NodeConnections
+from litefs_django._litefs.raft.links.hello import OLDEST_VERSION, VERSION, Hello, disagreement
+from litefs_django._litefs.raft.rules import state as states
+from litefs_django._litefs.raft.rules.member_list import MemberList
+
+logger = logging.getLogger(__name__)
+
+APPLIED_STATE_LOST = "The cluster has lost entries that this node has applied. Restarting with an empty log."
+
+# Seconds between two hellos.
+KEEPALIVE = 0.25
+
+# Command, index and term of a log entry.
+Entry = tuple[str | bytes, int, int]
+
+
+def _remove_known_entries(message: dict[str, Any], log: Sequence[Entry]) -> bool:
+    """Remove what the log has already from a leader's message. Return False if the message can be ignored.
+
+    Entries with the same index and term are equal, and so are all entries before them (Raft's log matching property).
+    If the log ends with the message's last entry, the message remains as a heartbeat.
+    """
+    if "prevLogIdx" not in message:
+        message["commit_index"] = 0
+    entries: Sequence[Entry] = message.get("entries", ())
+    known = 0
+    for _, index, term in entries:
+        place = index - log[0][1]
+        if not 0 <= place < len(log) or log[place][2] != term:
+            break
+        known += 1
+    if known:
+        _, message["prevLogIdx"], message["prevLogTerm"] = entries[known - 1]
+        message["entries"] = entries[known:]
+    return not known or known < len(entries) or message["prevLogIdx"] == log[-1][1]
+
+
+def _lacks_applied_entry(message: Mapping[str, Any], log: Sequence[Entry], applied: int) -> bool:
+    """Return True if the leader's log has another entry in a place that this node has applied."""
+    before: int | None = message.get("prevLogIdx")
+    if before is None or not log[0][1] <= before <= applied:
+        return False
+    return bool(log[before - log[0][1]][2] != message["prevLogTerm"])
+
+
+class MemberCallbacks(Protocol):
+    """The methods of LocalMember that the transport calls."""
+
+    name: str
+    connections: NodeConnections
+
+    @property
+    def log(self) -> Sequence[Entry]: ...
+
+    @property
+    def member_list(self) -> MemberList: ...
+
+    def hello(self) -> Hello: ...
+    def on_hello(self, name: str, hello: Hello) -> None: ...
+    def on_wanted_list(self, wanted: MemberList) -> None: ...
+    def may_get_lease(self, name: str) -> bool: ...
+    def on_disconnect(self, name: str) -> None: ...
+    def try_to_admit(self) -> bool: ...
+
+
+class LeaseTransport(Transport):
+    """All methods run in the thread that calls `doTick`, but `say_hello` is thread-safe. A node's id is its name."""
+
+    def __init__(self, sync_obj: Any, self_node: Node, other_nodes: set[Node]) -> None:
+        super().__init__(sync_obj, self_node, other_nodes)
+        self.greeted: set[Node] = set()  # connected, with a valid hello
+        self.refused = 0  # messages of the leader since the last accepted one
+        self._sync_obj = sync_obj
+        self._owner: MemberCallbacks = sync_obj.owner
+        self._nodes = {node.id: node for node in other_nodes}
+        self._disagreements: dict[Node, str] = {}
+        self._next_hello = 0.0
+
+    def send(self, node: Node, message: Message) -> bool:
+        if node not in self.greeted or (message["type"] == "request_vote" and not self._owner.try_to_admit()):
+            return False
+        if message["type"] == "request_vote":
+            message["member_list"] = self._owner.member_list.order
+        if message["type"] == "next_node_idx":
+            message["term"] = self._sync_obj.raftCurrentTerm
+            self.refused = self.refused + 1 if message["reset"] else 0
+            if message["reset"]:
+                message["next_node_idx"] = max(self._sync_obj.raftCommitIndex, self._sync_obj.raftLastApplied) + 1
+        self._owner.connections.send(node.id, message)
+        return True
+
+    def say_hello(self) -> None:
+        """Send a hello to all nodes with the next tick."""
+        self._next_hello = 0.0
+
+    def exchange_messages(self) -> None:
+        """Process all received messages, and send the hellos that are due."""
+        received = self._owner.connections.received
+        while received:
+            name, message = received.popleft()
+            if message is None:
+                self._disagreements.pop(self._nodes[name], None)
+                self._on_lost(self._nodes[name])
+                self.say_hello()
+            else:
+                self._on_message(self._nodes[name], message)
+        if monotonic() >= self._next_hello:
+            self._next_hello = monotonic() + KEEPALIVE
+            hello = asdict(self._owner.hello())
+            for name in self._nodes:
+                self._owner.connections.send(name, hello)
+
+    @property
+    def disagreements(self) -> dict[str, str]:
+        """The problems of refused nodes, by name."""
+        return {node.id: problem for node, problem in list(self._disagreements.items()) if problem}
+
+    def _on_lost(self, node: Node) -> None:
+        if node in self.greeted:
+            self.greeted.discard(node)
+            self.refused = 0
+            self._onNodeDisconnected(node)
+            self._owner.on_disconnect(node.id)
+
+    def _on_message(self, node: Node, message: Message) -> None:
+        if message["type"] == "hello":
+            self._on_hello(node, message)
+        elif node in self.greeted and message["type"] == "members":
+            self._owner.on_wanted_list(MemberList.read(message))
+        elif node in self.greeted and self._accepts(node, message):
+            self._onMessageReceived(node, message)
+
+    def _accepts(self, node: Node, message: Message) -> bool:
+        if message["type"] == "request_vote":
+            return self._owner.try_to_admit() and tuple(message["member_list"]) >= self._owner.member_list.order
+        if message["type"] == "apply_command" and not self._owner.may_get_lease(node.id):
+            # A removed node may not have received the new list yet.
+            return not isinstance(states.decode(message["command"]), states.Acquire | states.TakeOver)
+        if message["type"] == "next_node_idx":
+            return bool(message["term"] == self._sync_obj.raftCurrentTerm)
+        if message["type"] != "append_entries":
+            return True
+        if "transmission" in message:
+            return False
+        is_current = message["term"] >= self._sync_obj.raftCurrentTerm
+        if is_current and _lacks_applied_entry(message, self._owner.log, self._sync_obj.raftLastApplied):
+            raise LeaseError(APPLIED_STATE_LOST)
+        return _remove_known_entries(message, self._owner.log)
+
+    def _on_hello(self, node: Node, message: Message) -> None:
+        hello = None
+        if message.get("version", 0) < OLDEST_VERSION or message.get("oldest_version", 0) > VERSION:
+            problem = f"{node.id} runs an incompatible release of litefs_django. Run the same release on all nodes."
+        else:
+            try:
+                hello = Hello.read(message)
+                problem = disagreement(self._owner.name, self._owner.hello(), node.id, hello)
+            except (ValueError, TypeError, LookupError):
+                problem = f"{node.id} sent an invalid message. Run the same release on all nodes."
+        if problem != self._disagreements.get(node, ""):
+            self._disagreements[node] = problem
+            logger.error("Refused %s: %s", node.id, problem) if problem else logger.info("Accepted %s", node.id)
+        if problem or hello is None:
+            self._on_lost(node)
+            return
+        self._owner.on_hello(node.id, hello)
+        if node not in self.greeted:
+            self.greeted.add(node)
+            self._onNodeConnected(node)

@@ -1,0 +1,1 @@
+"""The rules of the lease. Pure: no files, sockets or timers."""

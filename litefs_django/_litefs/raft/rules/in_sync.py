@@ -1,0 +1,146 @@
+"""The nodes that may become the primary, and the data that they must have. Pure (DESIGN.md, "In-sync nodes").
+
+A node can lack transactions that the others agree on. So the primary keeps a record of the nodes that have them. The
+record is in the replicated state, and each node stores it, because that state is lost when all nodes restart.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from litefs_django._litefs.databases.positions import Positions, has_reached, parse_positions
+
+
+@dataclass(frozen=True, slots=True)
+class Receipt:
+    """The transactions that a node has received from primaries (synchronous/receipts.py).
+
+    LiteFS may not have applied it yet. `id` is that of the lease process: another one does not know what was received.
+    """
+
+    id: str
+    positions: Positions
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class InSync:
+    """The record. Positions are "TXID/checksum" by database name.
+
+    - `version`: of several records, the one with the highest version is valid
+    - `nodes`: the primary, and with SYNCHRONOUS_MODE its standby, otherwise the nodes that follow it closely. Empty if
+      unknown: then all may become the primary.
+    - `settled`: positions that all of them have
+    - `final`: where the last primary stopped; None while there is one, and if it failed
+    - `out_of_sync_since`: Unix time since which each other node with data has not been in sync
+    - `stored_by`: the members that store the record. Only a majority of them surely knows the newest one.
+    - `receivers`: with SYNCHRONOUS_MODE, the `Receipt.id` of each node in `nodes` whose confirmations count
+    - `alone_since`: with SYNCHRONOUS_MODE, the Unix time since which only the primary gets writes; 0.0 if another node
+      does, too
+    """
+
+    version: int = 0
+    nodes: tuple[str, ...] = ()
+    settled: dict[str, str] = field(default_factory=dict)
+    final: dict[str, str] | None = None
+    out_of_sync_since: dict[str, float] = field(default_factory=dict)
+    stored_by: tuple[str, ...] = ()
+    receivers: dict[str, str] = field(default_factory=dict)
+    alone_since: float = 0.0
+
+    @classmethod
+    def read(cls, content: Mapping[str, Any]) -> InSync:
+        """Return the record that JSON contains. Raise ValueError, TypeError or LookupError."""
+        settled, final = content["settled"], content["final"]
+        parse_positions(settled | (final or {}))
+        return cls(
+            version=int(content["version"]),
+            nodes=tuple(str(name) for name in content["nodes"]),
+            settled=settled,
+            final=final,
+            out_of_sync_since={name: float(since) for name, since in content["out_of_sync_since"].items()},
+            stored_by=tuple(str(name) for name in content["stored_by"]),
+            receivers={name: str(id) for name, id in content.get("receivers", {}).items()},
+            alone_since=float(content.get("alone_since", 0.0)),
+        )
+
+    def granted(self, node: str) -> InSync:
+        """Return the record after this node has become the primary."""
+        if not self.nodes:
+            return self
+        nodes = tuple(sorted({*self.nodes, node}))
+        return replace(
+            self,
+            version=self.version + 1,
+            nodes=nodes,
+            final=None,
+            out_of_sync_since={name: since for name, since in self.out_of_sync_since.items() if name != node},
+            receivers={name: id for name, id in self.receivers.items() if name != node},
+        )
+
+    def stopped(self, node: str, final: dict[str, str]) -> InSync:
+        """Return the record after this primary has stopped at these positions."""
+        return replace(self, version=self.version + 1, nodes=(node,), settled=final, final=final, receivers={})
+
+    def allows(self, node: str, positions: Positions | None, received: Receipt | None = None) -> bool:
+        """Return True if the node may become the primary. `positions` are its own, None if they are unknown."""
+        if not self.nodes:
+            return True
+        if positions is None:
+            return False
+        if node in self.nodes:
+            if node in self.receivers and (
+                received is None
+                or received.id != self.receivers[node]
+                or not has_reached(positions, received.positions)
+            ):
+                return False
+            return has_reached(positions, parse_positions(self.settled))
+        return self.final is not None and all(str(positions.get(name)) == it for name, it in self.final.items())
+
+    def refusal(self, node: str, connected: Collection[str] = ()) -> str:
+        """Return why `allows` has returned False, and the fix.
+
+        A `connected` node need not be started. If it is in `nodes`, its data is newer than that of others.
+        """
+        since = self.out_of_sync_since.get(node)
+        period = f" since {time.strftime('%Y-%m-%d %H:%M:%S', time.gmtime(since))} UTC" if since else ""
+        names = [name for name in self.nodes if name != node]
+        others = " or ".join([name for name in names if name not in connected] or names)
+        best = node if node in self.nodes else next((name for name in names if name in connected), node)
+        if not others:
+            return f"its disk lacks data that it had before. Restore the disk, or run {accept_data_loss(node)}"
+        if node in self.nodes:
+            return (
+                f"it has restarted, and may lack the last transactions that {others} has written. Start {others}. If "
+                f"that data is lost for good, run {accept_data_loss(node)}"
+            )
+        return (
+            f"it lacks transactions that {others} has written{period}. Start {others}. If that data is lost for good, "
+            f"run {accept_data_loss(best)}"
+        )
+
+
+NO_RECORD = InSync()
+# More than a cluster writes in years.
+VERSIONS_OF_OTHERS = 10**9
+
+
+def refusal_without_record(lost: Sequence[str], node: str) -> str:
+    """Return why a node cannot become the primary if it does not know the newest record (LocalMember)."""
+    names = " and ".join(lost)
+    return (
+        f"{names} may have newer data, but cannot be reached or has a new disk. Start {names} with the old disk. If it "
+        f"is lost for good, run {accept_data_loss(node)}"
+    )
+
+
+def accept_data_loss(node: str) -> str:
+    return f"manage.py litefs_promote {node} --accept-data-loss"
+
+
+def newest(*records: InSync) -> InSync:
+    """Return the valid record; of equal versions, the first."""
+    return max(records, key=lambda record: record.version)

@@ -1,0 +1,45 @@
+"""The member list: the nodes that vote. _litefs/DESIGN.md ("Changing the members") has the rules."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, fields, replace
+from typing import Any
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MemberList:
+    """Names of the members, sorted; empty until the first start of the cluster.
+
+    Of two lists, the one with the higher `order` is valid. `term` is the term of the leader that wrote the list.
+    """
+
+    names: tuple[str, ...] = ()
+    term: int = 0
+    version: int = 0
+
+    @property
+    def order(self) -> tuple[int, int]:
+        return self.term, self.version
+
+    def has_majority(self, names: Collection[str]) -> bool:
+        """Return True if `names` contains a majority of the members."""
+        return 2 * len(set(self.names).intersection(names)) > len(self.names)
+
+    def changed(self, names: Collection[str]) -> MemberList:
+        """Return the next list, with these names."""
+        return replace(self, names=tuple(sorted(names)), version=self.version + 1)
+
+    @classmethod
+    def read(cls, content: Mapping[str, Any]) -> MemberList:
+        """Return the list that JSON contains. Raise ValueError, TypeError or LookupError."""
+        names = tuple(str(name) for name in content["names"])
+        return cls(names=names, term=int(content["term"]), version=int(content["version"]))
+
+
+NO_MEMBERS = MemberList()
+
+
+def known_fields(record: type[Any], content: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields that this release knows: other releases may send more."""
+    return {field.name: content[field.name] for field in fields(record) if field.init and field.name in content}

@@ -1,0 +1,228 @@
+"""Lease expiry, and when a node may vote. Pure functions of time.
+
+All times are seconds, and are never compared with another machine's. A holder's deadline is a time of CLOCK_BOOTTIME,
+which includes suspends. ExpiryTimer and VotePermission get the time of steady_clock.py, which does not jump.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from enum import Enum, auto
+
+from litefs_django._litefs.raft.rules.state import Expire, State
+
+# Seconds to wait for Raft. Requests need a bound here: LiteFS's client has no timeout (consul.go:300).
+ANSWER = 0.75
+# Seconds between two attempts.
+RETRY = 0.1
+# Seconds after which committed entries that are not applied count as stuck.
+STALL_TIMEOUT = 1.0
+# Seconds that StallDetector counts between two calls, at most.
+MAX_STALL_STEP = 0.3
+# Seconds that a node started with --bootstrap waits for members that have data.
+BOOTSTRAP_DELAY = 3.0
+# Seconds after which a node that cannot vote recommends --bootstrap.
+MEMBERS_LOST_AFTER = 30.0
+
+
+@dataclass(frozen=True, slots=True)
+class LeaseTimes:
+    """Durations that follow from LEASE_TTL (`ttl`, in seconds, more than 1.2)."""
+
+    ttl: float
+
+    @property
+    def margin(self) -> float:
+        """Seconds by which clocks, signals and schedulers may be late."""
+        return max(0.2, self.ttl / 10)
+
+    @property
+    def expiry(self) -> float:
+        """Seconds from when a node applies a renewal until it considers the lease expired.
+
+        The holder's deadline is over by then: it counts TTL from its request, which was before any node applied it.
+        """
+        return self.ttl + self.margin
+
+    @property
+    def confirmation(self) -> float:
+        """Seconds in which an acquired lease must be confirmed.
+
+        LiteFS sends its first renewal TTL/2 after the answer (store.go, monitorLeaseAsPrimary), and that must be before
+        `renewal_cutoff`.
+        """
+        return min(ANSWER, self.ttl / 2 - 2 * self.margin)
+
+    @property
+    def commit_lock_margin(self) -> float:
+        """Seconds before the deadline at which commits are blocked, so that none is running at `renewal_cutoff`."""
+        return 2.25 * self.margin
+
+    def renewal_cutoff(self, deadline: float) -> float:
+        """Return the time at which an unconfirmed renewal is refused, so that LiteFS steps down before the deadline."""
+        return deadline - 2 * self.margin
+
+
+class ExpiryTimer:
+    """The time since this node applied the last renewal of the lease."""
+
+    def __init__(self) -> None:
+        self._renewal: tuple[int, int] | None = None
+        self._renewed_at = 0.0
+        self._proposed_at = 0.0
+
+    def observe(self, state: State, now: float, *, is_restored: bool = False) -> None:
+        """Restart the timer if `state` has a new grant or renewal, or is restored from a snapshot.
+
+        Call this right after each change of the state.
+        """
+        renewal = None if state.lease is None else (state.lease.grant, state.lease.renewals)
+        if renewal != self._renewal or is_restored:
+            self._renewal, self._renewed_at, self._proposed_at = renewal, now, 0.0
+
+    def postpone(self, state: State, now: float, left: float) -> None:
+        """Do not expire the lease before the holder's deadline, which is in `left` seconds by the holder's clock."""
+        if state.lease is not None and left > 0:
+            times = LeaseTimes(state.lease.ttl)
+            self._renewed_at = max(self._renewed_at, now + min(left, times.ttl) - times.expiry)
+
+    def seconds_left(self, state: State, now: float) -> float | None:
+        """Return the seconds until the lease expires without a renewal; None if no node holds it."""
+        return None if state.lease is None else max(0.0, self._renewed_at + LeaseTimes(state.lease.ttl).expiry - now)
+
+    def expire_command(self, state: State, now: float) -> Expire | None:
+        """Return the command to propose if the lease has expired, at most once per RETRY seconds."""
+        lease = state.lease
+        if lease is None or self.seconds_left(state, now) or now < self._proposed_at + RETRY:
+            return None
+        self._proposed_at = now
+        return Expire(session=lease.session, grant=lease.grant, renewals=lease.renewals)
+
+
+class StallDetector:
+    """Detects a number that has not changed for `timeout` seconds.
+
+    Each call counts MAX_STALL_STEP seconds at most, so a process that was stopped is not stalled when it resumes.
+    """
+
+    def __init__(self, timeout: float) -> None:
+        self._timeout = timeout
+        self._number = -1
+        self._called_at = self._waited = 0.0
+
+    def is_stalled(self, number: int, now: float, *, is_due: bool = True) -> bool:
+        """Return True if the number is stalled. Call this regularly. `is_due` is False while no change is expected."""
+        if not is_due or number != self._number:
+            self._number, self._waited = number, 0.0
+        else:
+            self._waited += min(now - self._called_at, MAX_STALL_STEP)
+        self._called_at = now
+        return self._waited > self._timeout
+
+
+class VoteReason(Enum):
+    """The reason for a VoteStatus."""
+
+    VOTING = auto()
+    NOT_A_MEMBER = auto()
+    WAITING_FOR_MEMBERS = auto()
+    MEMBERS_LOST = auto()
+    NOT_CONNECTED = auto()
+    JUST_STARTED = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class VoteStatus:
+    """Explains in `text` why a node votes or does not. `missing` are the members that it waits for."""
+
+    reason: VoteReason
+    text: str = field(compare=False)
+    missing: tuple[str, ...] = ()
+
+    @property
+    def is_voting(self) -> bool:
+        return self.reason is VoteReason.VOTING
+
+
+class VotePermission:
+    """Decides when a node that has started may vote and campaign.
+
+    The log is in memory, so the node may have forgotten a renewal that it confirmed. It votes only once the lease of
+    that renewal must have expired. DESIGN.md explains the rules: "The log is in memory" for a node with its Raft file,
+    "Starting" for one without.
+
+    `peers` are the names of the other nodes, `has_vote_record` is True if the Raft file has this node's last vote,
+    `started` is the time of the start. With `is_bootstrap` nodes that do not answer count as empty. The caller updates
+    `is_member` and `is_only_member` when the member list changes.
+    """
+
+    def __init__(
+        self, times: LeaseTimes, peers: Collection[str], *, has_vote_record: bool, is_bootstrap: bool, started: float
+    ) -> None:
+        self.is_admitted = False
+        self.is_member = True
+        self.is_only_member = False
+        self.has_vote_record = has_vote_record
+        self.term = 0  # the highest term of any member
+        self._peers = frozenset(peers)
+        self._heard: set[str] = set()
+        self._empty: set[str] = set()
+        self._is_bootstrap = is_bootstrap
+        self._has_caught_up = False
+        self._members_lost_at = started + MEMBERS_LOST_AFTER
+        self._bootstrap_at = started + BOOTSTRAP_DELAY
+        self._leases_expired_at = started + times.expiry
+
+    def on_hello(self, peer: str, term: int, *, has_vote_record: bool) -> None:
+        """Record a member's term, and whether it has a vote record."""
+        self._heard.add(peer)
+        self.term = max(self.term, term)
+        if not has_vote_record and not term:
+            # Permanently: the member may start to vote before this node has heard from the others.
+            self._empty.add(peer)
+
+    def on_caught_up(self) -> None:
+        """Record that this node has applied a barrier that it proposed after its start."""
+        self._has_caught_up = True
+
+    @property
+    def needs_catch_up(self) -> bool:
+        """True while `on_caught_up` would make a difference."""
+        return not self.has_vote_record and not self._has_caught_up
+
+    def may_vote(self, now: float) -> bool:
+        """Return True if the node may vote. Once True, it stays True while the node is a member."""
+        self.is_admitted = self.is_member and (self.is_admitted or self._decide(now))
+        return self.is_admitted
+
+    def _decide(self, now: float) -> bool:
+        if self.is_only_member and self.has_vote_record:
+            return True  # no other node can hold a lease that this one has forgotten
+        if self.has_vote_record or self._has_caught_up:
+            return now >= self._leases_expired_at
+        if self._empty >= self._peers:
+            return True
+        if self._is_bootstrap and self._heard <= self._empty:
+            return now >= self._bootstrap_at
+        return now >= self._leases_expired_at and (self._is_bootstrap or self._heard >= self._peers)
+
+    def status(self, now: float) -> VoteStatus:
+        """Return the reason why the node votes or does not."""
+        if self.is_admitted:
+            return VoteStatus(VoteReason.VOTING, "This node votes.")
+        if not self.is_member:
+            text = "This node is not a member, so it does not vote. To add it, run: manage.py litefs_members --add NODE"
+            return VoteStatus(VoteReason.NOT_A_MEMBER, text)
+        if self.needs_catch_up and not self._is_bootstrap and (missing := sorted(self._peers - self._heard)):
+            text = f"The first start needs all nodes, or a leader. Waiting for {', '.join(missing)}."
+            if now < self._members_lost_at:
+                return VoteStatus(VoteReason.WAITING_FOR_MEMBERS, text, tuple(missing))
+            is_majority = 2 * len(missing) >= len(self._peers) + 1
+            first = "remove them from NODES, then " if is_majority else ""
+            advice = f"If these nodes are lost for good, {first}restart litefs_run with --bootstrap."
+            return VoteStatus(VoteReason.MEMBERS_LOST, f"{text} {advice}", tuple(missing))
+        left = max(self._bootstrap_at if self._is_bootstrap else 0.0, self._leases_expired_at) - now
+        if left <= 0:
+            return VoteStatus(VoteReason.NOT_CONNECTED, "This node does not vote: it is not connected to another node.")
+        return VoteStatus(VoteReason.JUST_STARTED, f"This node has just started and votes in {left:.1f} s.")

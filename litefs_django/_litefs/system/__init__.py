@@ -1,0 +1,1 @@
+"""The operating system: locks, sockets, threads, atomic writes and shared memory."""

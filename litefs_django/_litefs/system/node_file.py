@@ -1,0 +1,289 @@
+"""The node file: shared memory through which the supervisor informs this machine's database connections.
+
+The file is in RUN_PATH. The supervisor and the lease process write it, and connections map it. It is never truncated
+(readers would get SIGBUS); a new supervisor replaces it with a new file. It consists of aligned 64-bit words, which are
+read and written atomically:
+
+    0  format              FORMAT; readers reject any other
+    1  heartbeat           time of the supervisor's last heartbeat
+    2  mount generation    grows with each mount of LiteFS; odd while LiteFS is down
+    3  lease deadline      LiteFS may acknowledge writes until then; 0 without a lease
+    4  lease heartbeat     time of the lease process's last heartbeat
+    5  lease holder        `name_digest` of the node that holds the lease, or 0
+    6  LiteFS's address    IPv4 address and port of its HTTP API, which change with each start (Raft only), or 0
+    7  stopping            1 from the beginning of a planned stop
+    8  voting              1 once this node votes, or if it is not a member; 2 is added while its role as the primary
+                           has to be confirmed (Raft only)
+    9  waiting since       time since which a transaction has been waiting for readers, NOT_WAITING, or 0 if unknown
+    10 history             number of the last grant whose history the databases share; 0 if unknown (Raft only)
+
+Times are CLOCK_BOOTTIME in ns. With Raft, the lease process writes words 3 to 5 and 8 to 10, and the deadline before
+LiteFS gets the lease. Otherwise the supervisor writes word 9, and with Consul also word 3.
+
+Word 10 is missing in files of older releases, whose supervisor may still be running during an upgrade.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import mmap
+import os
+import struct
+import time
+from functools import lru_cache, partial
+from ipaddress import IPv4Address
+from pathlib import Path
+
+NAME = "node"
+FORMAT = 0x4C46_444A_0007_0050  # "LFDJ", version 7, at least 80 bytes
+HEARTBEAT = 0.25  # seconds between heartbeats
+LEASE_HEARTBEAT = 0.1  # seconds
+STALE_NS = 1_000_000_000  # age of a heartbeat that counts as missing
+NOT_WAITING = 1  # "waiting since" if no transaction is waiting
+
+ACCESS_HINT = (
+    "Use the user that runs litefs_run. If the application needs another user, set "
+    'LITEFS["ALLOW_OTHER"] to True, and run litefs_run with that user\'s group.'
+)
+
+_WORDS = struct.Struct("=11Q")
+_FORMAT, _BEAT, _GENERATION, _DEADLINE, _LEASE_BEAT, _HOLDER, _ADDRESS, _STOPPING, _VOTING, _WAITING = range(10)
+_HISTORY = 10
+_IS_VOTING, _IS_UNCONFIRMED = 1, 2  # in the word "voting"
+_CONFIRMATION_INTERVAL = 0.002  # seconds
+
+
+if hasattr(time, "CLOCK_BOOTTIME"):  # only on Linux
+    # This clock keeps running while the machine is suspended. A partial, because each query calls it.
+    boottime_ns = partial(time.clock_gettime_ns, time.CLOCK_BOOTTIME)
+
+
+@lru_cache(maxsize=64)
+def name_digest(node: str) -> int:
+    """Return a 64-bit digest of a node's name, never 0."""
+    return int.from_bytes(hashlib.sha256(node.encode()).digest()[:8]) or 1
+
+
+def is_litefs_up(generation: int | None) -> bool:
+    """Return True if LiteFS serves the mount in this generation. None, without a running supervisor, is unknown."""
+    return generation is not None and not generation & 1
+
+
+class NodeFileWriter:
+    """Create the node file, with LiteFS down, and write the supervisor's words.
+
+    Generations start at the current time, so that each supervisor has its own. `litefs_address` is the IPv4
+    address and port of LiteFS's HTTP API.
+    """
+
+    def __init__(self, run_path: Path, litefs_address: str = "0.0.0.0:0") -> None:
+        self.path = run_path / NAME
+        host, _, port = litefs_address.partition(":")
+        address = int(IPv4Address(host)) << 16 | int(port)
+        self._words = self._create(_WORDS.pack(FORMAT, boottime_ns(), boottime_ns() | 1, 0, 0, 0, address, 0, 0, 0, 0))
+
+    def _create(self, content: bytes) -> memoryview:
+        temporary = self.path.with_name(f".{NAME}.{os.getpid()}")
+        descriptor = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
+        try:
+            os.fchmod(descriptor, 0o644)
+            os.write(descriptor, content)
+            words = memoryview(mmap.mmap(descriptor, _WORDS.size)).cast("Q")
+        finally:
+            os.close(descriptor)
+        temporary.rename(self.path)
+        return words
+
+    def create_again(self) -> None:
+        """Replace a file that was removed, with LiteFS down. Then restart LiteFS and the lease process."""
+        self.mark_mount_down()
+        self._words = self._create(self._words.tobytes())
+
+    def beat(self) -> None:
+        """Write the heartbeat. Call this every HEARTBEAT seconds."""
+        self._words[_BEAT] = boottime_ns()
+
+    @property
+    def generation(self) -> int:
+        """The mount generation."""
+        return self._words[_GENERATION]
+
+    @property
+    def deadline(self) -> int:
+        """The lease deadline."""
+        return self._words[_DEADLINE]
+
+    @property
+    def is_confirmed(self) -> bool:
+        """False while the lease process confirms the primary's role."""
+        return not self._words[_VOTING] & _IS_UNCONFIRMED
+
+    @property
+    def lease_heartbeat(self) -> int:
+        """Time of the lease process's last heartbeat, or 0."""
+        return self._words[_LEASE_BEAT]
+
+    @property
+    def lease_heartbeat_age(self) -> float:
+        """Seconds since the lease process's last heartbeat."""
+        return (boottime_ns() - self.lease_heartbeat) / 1e9
+
+    def mark_mount_up(self) -> None:
+        """Start a new generation: LiteFS serves a new mount."""
+        self._words[_GENERATION] += self._words[_GENERATION] & 1
+        self.beat()
+
+    def mark_mount_down(self) -> None:
+        """Make connections close before their next statement, because LiteFS has stopped or is about to."""
+        self._words[_GENERATION] |= 1
+        self.beat()
+
+    def set_waiting_since(self, since: int) -> None:
+        """Write the same word as LeaseStatusWriter.set_waiting_since, for nodes without a lease process."""
+        self._words[_WAITING] = since
+
+    def set_deadline(self, deadline: float) -> None:
+        """Write the same word as LeaseStatusWriter.set_deadline, with Consul."""
+        self._words[_DEADLINE] = int(deadline * 1e9)
+
+    def mark_stopping(self) -> None:
+        """Make the health checks return 503, except `liveness`."""
+        self._words[_STOPPING] = 1
+
+    def close(self) -> None:
+        """Mark LiteFS as down and remove the file."""
+        self.mark_mount_down()
+        self.path.unlink(missing_ok=True)
+
+
+class LeaseStatusWriter:
+    """Write the lease process's words. Raise OSError without a node file."""
+
+    def __init__(self, run_path: Path) -> None:
+        with (run_path / NAME).open("r+b") as file:
+            self._words = memoryview(mmap.mmap(file.fileno(), 0)).cast("Q")
+
+    def set_deadline(self, deadline: float) -> None:
+        """Write the lease deadline, in seconds of CLOCK_BOOTTIME."""
+        self._words[_DEADLINE] = int(deadline * 1e9)
+
+    def set_holder(self, node: str | None) -> None:
+        """Write which node holds the lease."""
+        self._words[_HOLDER] = 0 if node is None else name_digest(node)
+
+    def set_voting(self, is_voting: bool) -> None:
+        """Write if this node votes."""
+        self._words[_VOTING] = self._words[_VOTING] & _IS_UNCONFIRMED | is_voting
+
+    def set_confirmed(self, is_confirmed: bool) -> None:
+        """Write if commits may be acknowledged (election/pause_guard.py)."""
+        self._words[_VOTING] = self._words[_VOTING] & _IS_VOTING | (0 if is_confirmed else _IS_UNCONFIRMED)
+
+    def set_waiting_since(self, since: int) -> None:
+        """Write the time since which a replicated transaction has been waiting for readers, NOT_WAITING or 0."""
+        self._words[_WAITING] = since
+
+    def set_history(self, grant: int) -> None:
+        """Write the number of the last grant whose history the databases share."""
+        if len(self._words) > _HISTORY:
+            self._words[_HISTORY] = grant
+
+    def beat(self) -> None:
+        """Write the heartbeat. Call this every LEASE_HEARTBEAT seconds."""
+        self._words[_LEASE_BEAT] = boottime_ns()
+
+
+class NodeFile:
+    """Read the node file. Thread-safe; one object is enough for a process and its forks."""
+
+    def __init__(self, run_path: Path) -> None:
+        self.path = run_path / NAME
+        self._words: memoryview | None = None
+        self._next_open_ns = 0
+
+    @property
+    def is_forbidden(self) -> bool:
+        """True if this user has no access to RUN_PATH."""
+        try:
+            self.path.stat()
+        except OSError as error:
+            return isinstance(error, PermissionError)
+        return False
+
+    def generation(self) -> int | None:
+        """Return the mount generation, or None without a running supervisor."""
+        now = boottime_ns()
+        words = self._words
+        if words is not None and now - words[_BEAT] < STALE_NS:
+            return words[_GENERATION]
+        if now < self._next_open_ns:
+            return None
+        self._words = words = self._open()
+        if words is not None and now - words[_BEAT] < STALE_NS:
+            return words[_GENERATION]
+        # Only now: other threads must not take a file that is being opened for a missing one.
+        self._next_open_ns = now + STALE_NS
+        return None
+
+    def waiting_since(self) -> int:
+        """Return the time since which a transaction has been waiting for readers, NOT_WAITING, or 0 if unknown."""
+        words = self._words
+        return 0 if words is None else words[_WAITING]
+
+    def history(self) -> int:
+        """Return the number of the last grant whose history the databases share, or 0 if unknown."""
+        self.generation()  # opens the current file
+        words = self._words
+        return 0 if words is None or len(words) <= _HISTORY else words[_HISTORY]
+
+    def is_of_first_release(self) -> bool:
+        """Return True if the supervisor is of a release without SYNCHRONOUS_MODE."""
+        words = self._words
+        return words is not None and len(words) <= _HISTORY
+
+    def is_stopping(self) -> bool:
+        """Return True during a planned stop."""
+        return self.generation() is not None and self._words is not None and bool(self._words[_STOPPING])
+
+    def is_voting(self) -> bool:
+        """Return False after a start until this node votes (Raft only)."""
+        return self.generation() is not None and self._words is not None and bool(self._words[_VOTING] & _IS_VOTING)
+
+    def has_valid_lease(self) -> bool:
+        """Return True if this node's lease has not expired."""
+        words = self._words
+        if words is not None and boottime_ns() < words[_DEADLINE]:
+            return True
+        # The mapped file may belong to an earlier supervisor: `generation` opens the current one.
+        return self.generation() is not None and self._words is not None and boottime_ns() < self._words[_DEADLINE]
+
+    def is_confirmed(self) -> bool:
+        """Return False while the lease process confirms the primary's role with the other nodes."""
+        words = self._words
+        return words is None or not words[_VOTING] & _IS_UNCONFIRMED
+
+    def wait_until_confirmed(self) -> None:
+        """Wait until the primary's role is confirmed, or its lease has expired."""
+        while not self.is_confirmed() and self.has_valid_lease():
+            time.sleep(_CONFIRMATION_INTERVAL)
+
+    def holder(self) -> int | None:
+        """Return the `name_digest` of the node that holds the lease, or 0. None without a running lease process."""
+        if self.generation() is None:
+            return None
+        words = self._words
+        return words[_HOLDER] if words is not None and boottime_ns() - words[_LEASE_BEAT] < STALE_NS else None
+
+    def litefs_address(self) -> str | None:
+        """Return the address and port of LiteFS's HTTP API. None without Raft or without a running supervisor."""
+        if self.generation() is None or self._words is None or not (address := self._words[_ADDRESS]):
+            return None
+        return f"{IPv4Address(address >> 16)}:{address & 0xFFFF}"
+
+    def _open(self) -> memoryview | None:
+        try:
+            with self.path.open("rb") as file:
+                words = memoryview(mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)).cast("Q")
+        except (OSError, ValueError, TypeError):  # TypeError: not a number of words
+            return None
+        return words if words[_FORMAT] == FORMAT else None

@@ -1,0 +1,85 @@
+"""Shared memory in which the writers of a database report their progress and failures to the supervisor.
+
+The file is in RUN_PATH. The holder of the writer lock writes it. It consists of aligned 64-bit words, in the order of
+the fields of `WriteCounts`.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import struct
+import threading
+from pathlib import Path
+from typing import NamedTuple
+
+SUFFIX = ".writes"
+
+
+class WriteCounts(NamedTuple):
+    """The content of the file.
+
+    - `transactions`, `statements`: numbers that grow with each write transaction, and with each of its statements
+    - `thread`: the kernel's id of the thread that runs such a statement now, or 0
+    - `failures`: writes that have failed because of LiteFS or the disk since the last change was committed
+    - `generation`: that of the mount (node_file.py) at the last failure
+    """
+
+    transactions: int = 0
+    statements: int = 0
+    thread: int = 0
+    failures: int = 0
+    generation: int = 0
+
+
+_WORDS = struct.Struct("=5Q")
+_TRANSACTIONS, _STATEMENTS, _THREAD, _FAILURES, _GENERATION = range(5)
+
+
+def writes_path(run_path: Path, database: str) -> Path:
+    """Return the path of a database's file."""
+    return run_path / f"{database}{SUFFIX}"
+
+
+def reset(path: Path) -> None:
+    """Create the file, or set its words to 0. It is never truncated, because writers would get SIGBUS."""
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o666)
+    try:
+        os.fchmod(descriptor, 0o666)  # other users cannot enter RUN_PATH
+        os.write(descriptor, bytes(_WORDS.size))
+    finally:
+        os.close(descriptor)
+
+
+def read(path: Path) -> WriteCounts:
+    """Return the content. Raise OSError."""
+    with path.open("rb", buffering=0) as file:
+        return WriteCounts(*_WORDS.unpack(file.read(_WORDS.size).ljust(_WORDS.size, b"\0")))
+
+
+class WriteCounters:
+    """The writers' side. Without the file, as under an older litefs_run, the reports go nowhere."""
+
+    def __init__(self, path: Path) -> None:
+        try:
+            with path.open("r+b") as file:
+                self._words = memoryview(mmap.mmap(file.fileno(), _WORDS.size)).cast("Q")
+        except (FileNotFoundError, PermissionError, ValueError):
+            self._words = memoryview(bytearray(_WORDS.size)).cast("Q")
+
+    def begin_statement(self) -> None:
+        self._words[_STATEMENTS] += 1
+        self._words[_THREAD] = threading.get_native_id()
+
+    def end_statement(self) -> None:
+        self._words[_THREAD] = 0
+
+    def record_transaction(self, *, has_changed_rows: bool = False) -> None:
+        """Record that a transaction has begun or was committed. One without changes does not need the disk."""
+        self._words[_TRANSACTIONS] += 1
+        if has_changed_rows:
+            self._words[_FAILURES] = 0
+
+    def record_failure(self, generation: int | None) -> None:
+        self._words[_GENERATION] = max(0, generation or 0)
+        self._words[_FAILURES] += 1
