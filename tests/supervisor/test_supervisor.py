@@ -375,7 +375,7 @@ def test_role_from_before_a_switchover_starts_no_commands(
 
     monkeypatch.setattr(LiteFSMount, "lag", lag)
     monkeypatch.setattr(LiteFSMount, "is_primary", lambda mount, database: True)
-    observer = MountWatch(tmp_path, ["db"], lambda: None)
+    observer = MountWatch(tmp_path, ["db"], lambda: None).start()
     litefs: Any = SimpleNamespace(mount_report=None)
     config: Any = SimpleNamespace(on_primary=[("sleep", "60")], command_timeout=1, run_path=tmp_path, is_elected=False)
     commands = OnPrimaryCommands(config, children, litefs)
@@ -394,4 +394,4 @@ def test_role_from_before_a_switchover_starts_no_commands(
     answers.release()
     wait_until(are_started, "this node is still the primary")
     answers.release()
-    observer.stop()
+    observer.stop(0.1)

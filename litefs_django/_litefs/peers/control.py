@@ -215,6 +215,14 @@ def ask_node(
         raise SupervisorError(f"litefs_run of {name} did not answer at {parts.netloc}: {error}.") from error
 
 
+def ask_status(peers: Peers, name: str, timeout: float) -> Mapping[str, Any]:
+    """Return the status of another node's supervisor; only its "error" if it does not answer."""
+    try:
+        return dict(ask_node(peers, name, "status", timeout=timeout))
+    except SupervisorError as error:
+        return {"error": str(error)}
+
+
 def ask_primary(
     peers: Peers, primary: str, name: str, report: ProgressCallback, catch_up: float = CATCH_UP_TIMEOUT
 ) -> str:

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from concurrent.futures import wait
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from litefs_django._litefs import __version__
@@ -26,6 +27,7 @@ from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProc
 from litefs_django._litefs.supervisor.processes.mount_watch import PrimaryHistory
 from litefs_django._litefs.supervisor.processes.on_primary import OnPrimaryCommands
 from litefs_django._litefs.supervisor.processes.output import Output
+from litefs_django._litefs.supervisor.run_files import RunFiles
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watches.node_health import NodeHealth
 from litefs_django._litefs.synchronous.received_file import State
@@ -52,6 +54,7 @@ class ControlRequests:
     primary_history: PrimaryHistory
     primary_commands: OnPrimaryCommands
     health: NodeHealth
+    run_files: RunFiles
     start_time: float = field(default_factory=time.monotonic)
 
     def handlers(self) -> dict[str, Handler]:
@@ -60,7 +63,7 @@ class ControlRequests:
             "status": self._status,
             "promote": self._promote,
             "check": self._check,
-            "stop": self._stop,
+            "stop": partial(request_stop, self.config.name),
             "commands": lambda request, report: self.primary_commands.are_running,
         }
         if self.lease is not None:
@@ -88,7 +91,7 @@ class ControlRequests:
             "application": application.pid if application is not None and application.is_running else None,
             "orphans_lock": str(self.primary_commands.orphans_lock or ""),
             "free_space": None if has_no_disk else free_space(config.data_path),
-            "problems": self.health.problems(),
+            "problems": [*self.health.problems(), *self.run_files.problems()],
             "damaged": self.litefs.repair.is_damaged,
             "stopping": self.switchovers.is_stopping,
             "uptime": time.monotonic() - self.start_time,
@@ -134,6 +137,7 @@ class ControlRequests:
             report(f"waiting for {self.config.name} to check its databases")
         return self.litefs.repair.is_damaged
 
-    def _stop(self, request: Mapping[str, Any], report: ProgressCallback) -> str:
-        os.kill(os.getpid(), signal.SIGTERM)
-        return f"{self.config.name} is stopping."
+
+def request_stop(name: str, request: Mapping[str, Any], report: ProgressCallback) -> str:
+    os.kill(os.getpid(), signal.SIGTERM)
+    return f"{name} is stopping."

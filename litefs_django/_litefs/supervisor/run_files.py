@@ -40,6 +40,9 @@ class RunFiles:
                     self._copies[path] = found, path.read_bytes()
         self._copies.pop(run_path / status.NAME, None)  # the backup process writes it again
 
+    def add_in_use(self, path: Path, create: Callable[[], None]) -> None:
+        self._in_use[path], self._inodes[path] = create, _inode(path)
+
     def restore(self) -> None:
         """Create what is missing; the next call retries after an error. Raise SupervisorError if RUN_PATH is unsafe."""
         previous = self._error

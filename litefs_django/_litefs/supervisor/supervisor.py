@@ -32,13 +32,13 @@ from litefs_django._litefs.supervisor.processes.on_primary import OnPrimaryComma
 from litefs_django._litefs.supervisor.processes.output import Output
 from litefs_django._litefs.supervisor.run_files import RunFiles
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django._litefs.supervisor.watch import restart_dead_watches
 from litefs_django._litefs.supervisor.watches.consul_lease import ConsulLease
-from litefs_django._litefs.supervisor.watches.damaged_database import DamagedPrimaryWatch
 from litefs_django._litefs.supervisor.watches.fence import Fence
-from litefs_django._litefs.supervisor.watches.full_disk import FullDiskWatch
 from litefs_django._litefs.supervisor.watches.hanging_application import ApplicationWatch
 from litefs_django._litefs.supervisor.watches.litefs_deadlock import DeadlockWatch
 from litefs_django._litefs.supervisor.watches.node_health import NodeHealth
+from litefs_django._litefs.supervisor.watches.switchover_watch import DamagedPrimaryWatch, FullDiskWatch
 from litefs_django._litefs.synchronous.received_file import NAME as RECEIVED_FILE
 from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter
 from litefs_django._litefs.system import write_counters
@@ -65,13 +65,15 @@ class Supervisor:
         commit_locks = CommitLocks(config.run_path, config.databases)
         self._lease = LeaseProcess(config.lease, children, self._node_file, wake) if config.lease else None
         self._litefs = LiteFSProcess(config, children, self._node_file, commit_locks, wake, self._lease)
-        DeadlockWatch(config.urls[config.name], self._litefs.blocked_since, self._litefs.kill).start()
+        DeadlockWatch(config.urls[config.name], self._litefs).start()
         if config.lease is None and config.others:
             PendingTransactions(self._node_file.set_waiting_since, config.urls[config.name], self._primary_url)
-        lease = config.lease or config.consul
-        self._fence = self._make_fence(lease.ttl) if lease else None
+        self._fence: Fence | None = None
+        if lease := config.lease or config.consul:
+            own_locks = CommitLocks(config.run_path, config.databases)
+            self._fence = Fence(lease.ttl, own_locks, self._node_file, self._litefs).start()
         if config.consul:
-            ConsulLease(config.consul, config.name, self._node_file, lambda: self._litefs.mount_report)
+            ConsulLease(config.consul, config.name, self._node_file, self._litefs).start()
         self._backup = BackupProcess(config.backup, children) if config.backup else None
         self._app = ApplicationProcess(config, children, self._litefs)
         self._primary_commands = OnPrimaryCommands(config, children, self._litefs)
@@ -81,7 +83,8 @@ class Supervisor:
         self._received = ReceivedFileWriter(config.run_path) if config.lease else None
         for database in config.databases:
             write_counters.reset(write_counters.writes_path(config.run_path, database))
-        health = NodeHealth(config, self._litefs, self._received, lambda: self._run_files.problems())
+        health = NodeHealth(config, self._litefs, self._received)
+        self._run_files = self._make_run_files()
         requests = ControlRequests(
             config=config,
             litefs=self._litefs,
@@ -93,38 +96,23 @@ class Supervisor:
             primary_history=self._primary_history,
             primary_commands=self._primary_commands,
             health=health,
+            run_files=self._run_files,
         )
         self._control = ControlServer(config.run_path, requests.handlers())
-        self._run_files = self._make_run_files()
+        self._run_files.add_in_use(self._control.path, self._control.listen_again)
         health.start()
         self._run_primary_commands = False
         self._shortage = ""  # the error that `_tick` has logged last
         self._keep_litefs_running = self._keep_lease_running = True
-        self._application_watch = ApplicationWatch(
-            config, self._switchovers, self._is_primary, lambda: self._app.application
-        )
+        self._application_watch = ApplicationWatch(config, self._switchovers, self._litefs, self._app)
         if config.is_elected and config.others:
-            FullDiskWatch(config, self._switchovers, self._is_primary).start()
-            DamagedPrimaryWatch(config, self._switchovers, self._is_primary, self._litefs.repair).start()
+            FullDiskWatch(config, self._switchovers, self._litefs).start()
+            DamagedPrimaryWatch(config, self._switchovers, self._litefs).start()
             if config.name in config.applications:
                 self._application_watch.start()
 
-    def _is_primary(self) -> bool:
-        return self._litefs.mount_report.is_primary
-
     def _primary_url(self) -> str | None:
         return self._config.urls.get(self._litefs.mount_report.primary or "")
-
-    def _make_fence(self, ttl: float) -> Fence:
-        return Fence(
-            ttl,
-            CommitLocks(self._config.run_path, self._config.databases),
-            self._node_file,
-            has_lease_process=self._lease is not None,
-            is_surely_replica=self._litefs.is_surely_replica,
-            seems_primary=self._is_primary,
-            kill=self._litefs.kill,
-        )
 
     def _make_run_files(self) -> RunFiles:
         """Return RunFiles that restart LiteFS after replacing a shared file: only then do connections map it again."""
@@ -147,8 +135,7 @@ class Supervisor:
                 self._config.lease.path.name: self._lease.listen_again,
                 RECEIVED_FILE: self._received.create_again,
             }
-        in_use = {name: restarting(create) for name, create in shared.items()}
-        return RunFiles(self._config.run_path, in_use | {self._control.path.name: self._control.listen_again})
+        return RunFiles(self._config.run_path, {name: restarting(create) for name, create in shared.items()})
 
     def run(self) -> int:
         """Run the node until it stops. Return the exit code."""
@@ -205,7 +192,7 @@ class Supervisor:
         self._keep_litefs_running = False
         yield from self._clean_stop.stop_litefs(deadline)
         if self._fence is not None:
-            self._fence.stop()
+            self._fence.stop(timeout=None)
         if self._lease is not None:
             self._keep_lease_running = False
             yield from self._lease.stop()
@@ -259,6 +246,7 @@ class Supervisor:
                 logger.error("cannot check the processes, retrying: %s", error)
         else:
             self._shortage = ""
+        restart_dead_watches()
         self._primary_history.update(self._litefs.mount_report)
         self._primary_commands.update(may_run=self._run_primary_commands)
         return interruption

@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import logging
-import os
-import signal
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.peers.control import ControlServer, ProgressCallback, ask_primary
+from litefs_django._litefs.supervisor.control_requests import request_stop
 from litefs_django._litefs.supervisor.os_signals import STOP, SignalQueue
 from litefs_django._litefs.supervisor.processes.children import ProcessManager
 from litefs_django._litefs.supervisor.processes.lease_process import LeaseProcess
 from litefs_django._litefs.supervisor.processes.output import Output
 from litefs_django._litefs.supervisor.run_files import RunFiles
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django._litefs.supervisor.watch import restart_dead_watches
 from litefs_django._litefs.supervisor.watches.failing_disk import FailingDiskWatch
 from litefs_django._litefs.system.node_file import HEARTBEAT, NodeFileWriter
 
@@ -36,7 +37,10 @@ class WitnessSupervisor:
         self._node_file = NodeFileWriter(config.run_path)
         self._lease = LeaseProcess(config.lease, self._children, self._node_file, self._signals.wake)
         self._disk = FailingDiskWatch(config.data_path)
+        self._disk.probe.start()
         self._disk.start()
+        in_use = {self._node_file.path.name: self._create_node_file, config.lease.path.name: self._lease.listen_again}
+        self._run_files = RunFiles(config.run_path, in_use)
         self._control = ControlServer(
             config.run_path,
             {
@@ -44,15 +48,10 @@ class WitnessSupervisor:
                 "promote": self._promote,
                 "members": self._lease.change_members,
                 "accept_data_loss": self._lease.accept_data_loss,
-                "stop": self._request_stop,
+                "stop": partial(request_stop, config.name),
             },
         )
-        in_use = {
-            self._node_file.path.name: self._create_node_file,
-            config.lease.path.name: self._lease.listen_again,
-            self._control.path.name: self._control.listen_again,
-        }
-        self._run_files = RunFiles(config.run_path, in_use)
+        self._run_files.add_in_use(self._control.path, self._control.listen_again)
 
     def _create_node_file(self) -> None:
         self._node_file.create_again()
@@ -85,9 +84,11 @@ class WitnessSupervisor:
     def _beat(self) -> None:
         self._node_file.beat()
         self._children.reap()
+        restart_dead_watches()
 
     def _status(self, request: Mapping[str, Any], report: ProgressCallback) -> dict[str, Any]:
-        return {"node": self._name, "lease": self._lease.status(), "problems": self._disk.problems()}
+        problems = [*self._disk.problems(), *self._run_files.problems()]
+        return {"node": self._name, "lease": self._lease.status(), "problems": problems}
 
     def _promote(self, request: Mapping[str, Any], report: ProgressCallback) -> str:
         status = self._lease.status()
@@ -95,7 +96,3 @@ class WitnessSupervisor:
         if not holder:
             raise SupervisorError("There is no primary now. litefs_status shows the reason.")
         return ask_primary(self._peers, holder["node"], str(request.get("node")), report)
-
-    def _request_stop(self, request: Mapping[str, Any], report: ProgressCallback) -> str:
-        os.kill(os.getpid(), signal.SIGTERM)
-        return f"{self._name} is stopping."

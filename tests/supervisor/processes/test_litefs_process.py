@@ -35,7 +35,7 @@ def test_aborts_the_mount(monkeypatch: pytest.MonkeyPatch, logged: list[str]) ->
     litefs = LiteFSProcess(config, children, unused, unused, unused, unused)
     monkeypatch.setattr(litefs, "_node_file", SimpleNamespace(mark_mount_down=lambda: None))
     monkeypatch.setattr(litefs, "_litefs", StuckProcess())
-    monkeypatch.setattr(litefs, "_observer", SimpleNamespace(report=MountReport()))
+    monkeypatch.setattr(litefs, "_mount_watch", SimpleNamespace(report=MountReport()))
     litefs.ensure_running()
     assert not started
     litefs.kill()

@@ -71,7 +71,7 @@ def test_a_disk_that_fails(
     monkeypatch.setattr(watch, "bytes_written", time.monotonic_ns)
 
     def check(now: float) -> str:
-        watch.probe()
+        watch.probe.check()
         watch.check()
         return watch.problem
 
@@ -86,7 +86,7 @@ def test_other_writes_excuse_a_disk_for_two_minutes(
     """On Btrfs or NFS, they may go to another disk."""
     watch, written = FailingDiskWatch(tmp_path), itertools.count(step=1 << 20)
     monkeypatch.setattr(watch, "bytes_written", lambda: next(written))
-    watch.is_waiting = True
+    watch.probe.is_waiting = True
 
     def check(now: float) -> list[tuple[str, str]]:
         watch.check()

@@ -6,6 +6,8 @@ import errno
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -33,16 +35,15 @@ class FencedNode:
         self.commit_lock = FileLock(commit_lock_path(run_path, "db"))
         self.logged = logged
         self.is_primary: Callable[[], bool] = lambda: True
-        self.seems_primary = False
+        self.mount_report = SimpleNamespace(is_primary=False)
         self.killed_at: list[int] = []
-        self.fence = Fence(
-            TTL,
-            CommitLocks(run_path, ["db"]),
-            self.writer,
+        litefs: Any = SimpleNamespace(
+            lease=self.lease,
+            mount_report=self.mount_report,
             is_surely_replica=lambda: not self.is_primary(),
-            seems_primary=lambda: self.seems_primary,
             kill=lambda: self.killed_at.append(boottime_ns()),
         )
+        self.fence = Fence(TTL, CommitLocks(run_path, ["db"]), self.writer, litefs).start()
 
     def _beat(self) -> None:
         while not self.is_over.wait(0.02):
@@ -50,7 +51,7 @@ class FencedNode:
                 self.lease.beat()
 
     def close(self) -> None:
-        self.fence.stop()
+        self.fence.stop(timeout=None)
         self.is_over.set()
         self._heartbeat.join()
         self.writer.close()
@@ -210,6 +211,6 @@ def test_kills_primary_without_a_lease(node: FencedNode) -> None:
     node.is_primary = lambda: False
     node.wait_until_expired(node.grant())
     assert node.killed_at == []
-    node.seems_primary = True
+    node.mount_report.is_primary = True
     wait_until(lambda: node.killed_at, "LiteFS is killed")
     assert "LiteFS is primary without a lease, killing it" in node.logged

@@ -75,11 +75,11 @@ class Primary:
         unfinished_requests.create_file(run_path)
         self.writer_lock = FileLock(writer_lock_path(run_path, DATABASE))
         self.switchovers: list[Sequence[str]] = []
-        self.is_primary = True
-        self.server: Any = SimpleNamespace(pid=os.getpgid(0), is_running=True)
+        self.litefs: Any = SimpleNamespace(mount_report=SimpleNamespace(is_primary=True))
+        self.app: Any = SimpleNamespace(application=SimpleNamespace(pid=os.getpgid(0), is_running=True))
         role: Any = SimpleNamespace(is_stopping=False, most_advanced=self._note, promote=lambda name, report: "done")
         self.role = role
-        self.watch = ApplicationWatch(config, role, lambda: self.is_primary, lambda: self.server)
+        self.watch = ApplicationWatch(config, role, self.litefs, self.app)
 
     def _note(self, names: Sequence[str]) -> str:
         self.switchovers.append(names)
@@ -121,7 +121,7 @@ def test_only_to_a_node_whose_application_is_ready(primary: Primary, logged: lis
 
 
 def test_new_server_has_time_to_start(primary: Primary) -> None:
-    primary.server = SimpleNamespace(pid=primary.server.pid, is_running=True)
+    primary.app.application = SimpleNamespace(pid=primary.app.application.pid, is_running=True)
     assert primary.check() == primary.check() == []
 
 
@@ -129,7 +129,7 @@ def test_server_with_other_settings(primary: Primary, logged: list[str]) -> None
     """uWSGI's configuration can replace DJANGO_SETTINGS_MODULE. The site then writes to a plain file on each node."""
     primary.own.status = 404
     primary.own.answer()
-    primary.server = SimpleNamespace(pid=primary.server.pid, is_running=True)
+    primary.app.application = SimpleNamespace(pid=primary.app.application.pid, is_running=True)
     assert primary.check() == primary.check() == []
     assert [line.partition(".")[0] for line in logged] == ["The server does not use LiteFSMiddleware"]
 
@@ -140,9 +140,9 @@ def test_reload(primary: Primary) -> None:
 
 
 def test_replica(primary: Primary) -> None:
-    primary.is_primary = False
+    primary.litefs.mount_report.is_primary = False
     assert primary.check() == []
-    primary.is_primary = True
+    primary.litefs.mount_report.is_primary = True
     assert primary.check() == [], "the application has not answered since this node is the primary"
 
 
@@ -164,7 +164,7 @@ def test_request_that_has_committed_a_part_has_more_time(primary: Primary, tmp_p
 def test_another_process_writes(primary: Primary) -> None:
     """For example a migration."""
     assert primary.writer_lock.acquire(0)
-    application_group, primary.server.pid = primary.server.pid, 1
+    application_group, primary.app.application.pid = primary.app.application.pid, 1
     assert primary.check() == []
-    primary.server.pid = application_group
+    primary.app.application.pid = application_group
     assert len(primary.check()) == 1

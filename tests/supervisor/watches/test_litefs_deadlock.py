@@ -6,6 +6,8 @@ import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from http.server import BaseHTTPRequestHandler
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -32,7 +34,8 @@ def is_killed(api: AbstractContextManager[str], *blocked_for: float | None) -> b
     with api as url:
         now = time.monotonic()
         times = (None if seconds is None else now - seconds for seconds in blocked_for)
-        DeadlockWatch(url, times.__next__, lambda: kills.append(True)).check()
+        litefs: Any = SimpleNamespace(blocked_since=times.__next__, kill=lambda: kills.append(True))
+        DeadlockWatch(url, litefs).check()
     return bool(kills)
 
 

@@ -42,9 +42,11 @@ def test_give_up(
     config: Any = SimpleNamespace(
         name="a", others=["b"], is_elected=True, databases=[], data_path=tmp_path, peers=peers
     )
-    monkeypatch.setattr(DamageWatch, "check", lambda watch, name: setattr(litefs.repair, "is_damaged", is_damaged))
+    monkeypatch.setattr(
+        DamageWatch, "check_database", lambda watch, name: setattr(litefs.repair, "is_damaged", is_damaged)
+    )
     received = ReceivedFileWriter(tmp_path)
     received.begin(grant)
     received.set_state(state)
-    assert NodeHealth(config, litefs, received, list)._give_up("db", lambda: has_recovered) is bool(pauses)
+    assert NodeHealth(config, litefs, received)._give_up("db", lambda: has_recovered) is bool(pauses)
     assert suspended == pauses

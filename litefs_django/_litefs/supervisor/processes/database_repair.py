@@ -11,12 +11,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-from litefs_django._litefs.errors import LiteFSApiError, SupervisorError
-from litefs_django._litefs.peers.control import ask_node
+from litefs_django._litefs.errors import LiteFSApiError
+from litefs_django._litefs.peers.control import ask_status
 from litefs_django._litefs.supervisor.processes.damaged_directory import DamagedDirectory, find_invalid_header
 from litefs_django._litefs.supervisor.processes.mount_watch import MountReport
 from litefs_django._litefs.supervisor.supervisor_config import Command, SupervisorConfig
-from litefs_django._litefs.system.threads import Loop, call_for_each
+from litefs_django._litefs.supervisor.watch import Watch
+from litefs_django._litefs.system.threads import call_for_each
 
 logger = logging.getLogger(__name__)
 
@@ -24,7 +25,7 @@ logger = logging.getLogger(__name__)
 _INTERVAL, _BUSY_INTERVAL = 1.0, 0.25  # between two steps: normally, and while there is damage
 _ANSWER_TIMEOUT = 1.0
 _RETRY = 60.0  # until a LiteFS that has refused a database is started again: the error may have been temporary
-_PATIENCE = 3.0  # until the log says that healing has to wait
+_PATIENCE = 3.0  # until the log says that the repair has to wait
 _PERIOD, _MAX_ATTEMPTS = 3600.0, 10  # restarts of LiteFS and new copies within that time
 
 # LiteFS's log (store.go, openDatabases; db.go, Open and WriteSnapshotTo). A panic does not name the database.
@@ -46,12 +47,15 @@ _CHANGE_PRIMARY = (
 Problem = tuple[str, str]  # a message and the fix
 
 
-class DatabaseRepair:
+class DatabaseRepair(Watch):
     """Decides when and how LiteFS starts. Its own thread does everything that can block.
 
     `report` returns the state of the mount of the running LiteFS. `restart` kills LiteFS, and `wake` wakes the main
     loop. `starts` counts the starts of LiteFS.
     """
+
+    name = "healing"
+    interval = _INTERVAL
 
     def __init__(
         self,
@@ -80,10 +84,6 @@ class DatabaseRepair:
         self._obstacle: Problem | None = None
         self._obstacle_since = 0.0
         self._logged: Problem | None = None
-        self._loop = Loop("healing", self._step, _INTERVAL)
-
-    def start(self) -> None:
-        self._loop.start()
 
     # For the main loop.
 
@@ -162,7 +162,7 @@ class DatabaseRepair:
     def _copies(self) -> DamagedDirectory:
         return DamagedDirectory(self._config.data_path)
 
-    def _step(self) -> None:
+    def check(self) -> None:
         starts, obstacle = self.starts, None
         if self._command is not None:
             return
@@ -272,14 +272,10 @@ def _is_whole_primary(config: SupervisorConfig, name: str) -> bool:
     own = ""
     with suppress(FileNotFoundError):
         own = (config.data_path / "clusterid").read_text("utf-8", "replace").strip()
-    return info.is_primary and own in ("", info.cluster_id) and reports_damage(config, name) is False
+    return info.is_primary and own in ("", info.cluster_id) and reports_no_damage(config, name)
 
 
-def reports_damage(config: SupervisorConfig, name: str) -> bool | None:
-    """Return True if another node has a damaged database; None if it does not answer. Always False without Raft."""
-    if not config.has_relay:
-        return False
-    try:
-        return bool(ask_node(config.peers, name, "status", timeout=2 * _ANSWER_TIMEOUT).get("damaged"))
-    except SupervisorError:
-        return None
+def reports_no_damage(config: SupervisorConfig, name: str) -> bool:
+    """Return False if another node has a damaged database or does not answer. Always True without Raft."""
+    status = ask_status(config.peers, name, 2 * _ANSWER_TIMEOUT) if config.has_relay else {}
+    return "error" not in status and not status.get("damaged")

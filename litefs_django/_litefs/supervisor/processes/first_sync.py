@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Generator, Iterable, Mapping
+from collections.abc import Generator, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -12,7 +12,7 @@ from litefs_django._litefs.peers.peers import Peers
 from litefs_django._litefs.supervisor.processes.lease_process import LeaseProcess
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
-from litefs_django._litefs.system.threads import Loop
+from litefs_django._litefs.supervisor.watch import Watch
 
 _INTERVAL = 1.0  # seconds between two requests, and their timeout
 _NO_PRIMARY = "a primary"
@@ -25,7 +25,7 @@ def wait_until_synced(
 ) -> Generator[str, None, bool]:
     """Yield the status until LiteFS is mounted and in sync. Return False if only nodes with old data are up."""
     start, shown, copied = time.monotonic(), "", ""
-    progress = _SyncProgress(config, lambda: litefs.mount_report.primary, lease)
+    progress = _SyncProgress(config, litefs, lease)
     try:
         while not (report := litefs.mount_report).is_synced:
             missing = progress.missing if report.is_up else f"LiteFS to mount {config.mount_path}"
@@ -42,29 +42,27 @@ def wait_until_synced(
         progress.stop()
 
 
-class _SyncProgress:
+class _SyncProgress(Watch):
     """Asks the other nodes, in a thread, what this replica is waiting for.
 
     `missing` is the latest result. `copied` is how much LiteFS has copied of the databases, like ", 34 MB received".
     """
 
-    def __init__(
-        self, config: SupervisorConfig, followed_node: Callable[[], str | None], lease: LeaseProcess | None
-    ) -> None:
+    name = "sync-progress"
+    interval = _INTERVAL
+
+    def __init__(self, config: SupervisorConfig, litefs: LiteFSProcess, lease: LeaseProcess | None) -> None:
         self.missing = _NO_PRIMARY
         self.copied = ""
         self.old_data_since: float | None = None
         self._config = config
-        self._followed_node = followed_node
+        self._litefs = litefs
         self._lease = lease
         self._initial_size: int | None = None
-        self._loop = Loop("sync-progress", self._ask, _INTERVAL).start()
+        self.start()
         self._loop.wake()
 
-    def stop(self) -> None:
-        self._loop.stop()
-
-    def _ask(self) -> None:
+    def check(self) -> None:
         databases = self._config.data_path / "dbs"
         size = total_size(databases, "*/database")
         if self._initial_size is None:
@@ -74,7 +72,7 @@ class _SyncProgress:
             self.copied = f", {received / 1e6:,.0f} MB received"
         elif (written := size - self._initial_size) >= 1e6:
             self.copied = f", {written / 1e6:,.0f} MB written"
-        primary = self._config.primary or self._followed_node()
+        primary = self._config.primary or self._litefs.mount_report.primary
         if primary:
             self.old_data_since = None
             self.missing = describe_primary(self._config, primary)

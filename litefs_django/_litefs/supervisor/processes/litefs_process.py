@@ -25,6 +25,7 @@ logger = logging.getLogger(__name__)
 _GRACE = 1.0  # seconds; LiteFS stops within a few ms unless its lease service hangs
 _UNMOUNT_INTERVAL = 1.0  # seconds between two attempts
 _LOG_DELAY = 0.5  # seconds after LiteFS's exit in which its last lines arrive
+_READ_TIME = 0.1  # seconds for the last read of the mount; if LiteFS hangs, that read ends when it exits
 _FATAL = 99  # LiteFS's exit code if it fails in a transaction
 
 # LiteFS logs these errors and continues (store.go, monitorLease).
@@ -51,7 +52,7 @@ class LiteFSProcess:
         self._node_file = node_file
         self._commit_locks = commit_locks
         self._wake = wake
-        self._lease = lease
+        self.lease = lease
         self._backoff = Backoff()
         self._litefs: ChildProcess | None = None
         self._pidfd = -1  # unlike a pid, it is never reused by another process
@@ -60,7 +61,7 @@ class LiteFSProcess:
         self._aborting: ChildProcess | None = None
         self._unmounting: ChildProcess | None = None
         self._next_unmount = 0.0
-        self._observer: MountWatch | None = None
+        self._mount_watch: MountWatch | None = None
         self._is_up = False
         self._was_ever_up = False
         self._was_synced = False
@@ -71,11 +72,10 @@ class LiteFSProcess:
     @property
     def mount_report(self) -> MountReport:
         """Latest state of the mount."""
-        return self._observer.report if self._observer and self._is_up else MountReport()
+        return self._mount_watch.report if self._mount_watch and self._is_up else MountReport()
 
     @property
     def generation(self) -> int:
-        """The mount generation."""
         return self._node_file.generation
 
     @property
@@ -86,8 +86,8 @@ class LiteFSProcess:
 
     def _observed(self) -> MountReport:
         """Return the state of the mount, also while it is not up for the application. Thread-safe."""
-        observer = self._observer
-        return observer.report if observer else MountReport()
+        watch = self._mount_watch
+        return watch.report if watch else MountReport()
 
     def ensure_running(self) -> None:
         """Start or restart LiteFS if necessary. Raise SupervisorError if it refuses to start."""
@@ -99,15 +99,15 @@ class LiteFSProcess:
         elif self._was_killed:  # with a disk that hangs, it cannot exit
             self._is_up = False
             self._node_file.mark_mount_down()
-        elif self._observer is None:  # `_start` ran out of descriptors or threads
+        elif self._mount_watch is None:  # `_start` ran out of descriptors or threads
             self._observe(self._litefs)
         elif self._is_up and not is_mounted(self._config.mount_path):
             self._node_file.mark_mount_down()  # no commit is confirmed from now on
             if not self._litefs.is_stopping:
                 logger.error("%s was unmounted by another process, restarting LiteFS", self._config.mount_path)
             self._litefs.stop(_GRACE)
-        elif self._observer.report.is_up and not self.repair.is_copying:
-            self._was_synced = self._was_synced or self._observer.report.is_synced
+        elif self._mount_watch.report.is_up and not self.repair.is_copying:
+            self._was_synced = self._was_synced or self._mount_watch.report.is_synced
             if not self._is_up:
                 self._is_up = self._was_ever_up = True
                 self._node_file.mark_mount_up()
@@ -115,7 +115,7 @@ class LiteFSProcess:
 
     @property
     def _may_start(self) -> bool:
-        is_lease_returned = self._lease is None or self._lease.can_start_litefs
+        is_lease_returned = self.lease is None or self.lease.can_start_litefs
         return is_lease_returned and self._backoff.may_start and time.monotonic() >= self._suspended_until
 
     def _has_failed_to_start(self, returncode: int | None) -> bool:
@@ -130,13 +130,13 @@ class LiteFSProcess:
 
     def is_surely_replica(self) -> bool:
         """Return True if LiteFS does not run or its mount says that it is a replica. Blocks while the mount hangs."""
-        observer = self._observer
-        return observer is None or observer.is_surely_replica()
+        watch = self._mount_watch
+        return watch is None or watch.is_surely_replica()
 
     def blocked_since(self) -> float | None:
         """Return time.monotonic() at the start of the current read of the mount, or None. Thread-safe."""
-        observer = self._observer
-        return observer.blocked_since if observer else None
+        watch = self._mount_watch
+        return watch.blocked_since if watch else None
 
     def kill(self) -> None:
         """Send SIGKILL. Thread-safe."""
@@ -159,8 +159,8 @@ class LiteFSProcess:
         Take the commit locks first: LiteFS loses a commit that is in flight when it stops.
         """
         self._node_file.mark_mount_down()
-        if self._observer is not None:
-            self._observer.stop()  # LiteFS cannot unmount while a file is open
+        if self._mount_watch is not None:
+            self._mount_watch.stop(_READ_TIME)  # LiteFS cannot unmount while a file is open
         if self._litefs is not None:
             if not self._was_synced:
                 # LiteFS ignores SIGTERM until it has joined its cluster (cmd/litefs/main.go). It has no writers yet.
@@ -209,7 +209,7 @@ class LiteFSProcess:
     def _observe(self, litefs: ChildProcess) -> None:
         if self._pidfd < 0:
             self._pidfd = system_calls.open_process(litefs.pid)
-        self._observer = MountWatch(self._config.mount_path, self._config.databases, self._wake)
+        self._mount_watch = MountWatch(self._config.mount_path, self._config.databases, self._wake).start()
 
     def _check_line(self, line: bytes) -> None:
         """React to an error that LiteFS has logged. Called in the thread of the output."""
@@ -238,17 +238,17 @@ class LiteFSProcess:
             self._abort_if_stuck(self._litefs)
             return None
         self._node_file.mark_mount_down()
-        if self._lease is not None:
-            self._lease.release_lease()
+        if self.lease is not None:
+            self.lease.release_lease()
         litefs, self._litefs = self._litefs, None
         self._aborting = None
         pidfd, self._pidfd = self._pidfd, -1
         if pidfd >= 0:
             os.close(pidfd)
         self._is_up = False
-        if self._observer is not None:
-            self._observer.stop()
-            self._observer = None
+        if self._mount_watch is not None:
+            self._mount_watch.stop(_READ_TIME)
+            self._mount_watch = None
         self._backoff.record_exit(litefs.start_time)
         logger.log(logging.WARNING if litefs.returncode else logging.INFO, "LiteFS exited: %s", litefs.exit_reason)
         return litefs.returncode

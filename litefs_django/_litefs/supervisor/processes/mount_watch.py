@@ -10,7 +10,7 @@ from pathlib import Path
 
 from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.errors import MountError
-from litefs_django._litefs.system.threads import Loop
+from litefs_django._litefs.supervisor.watch import Watch
 
 _SILENCE = 2.0  # seconds; a primary sends a message every second
 _INTERVAL = 0.2  # seconds
@@ -33,11 +33,14 @@ class MountReport:
     time: float = field(default=0.0, compare=False)
 
 
-class MountWatch:
+class MountWatch(Watch):
     """Observes the mount of one LiteFS process.
 
     `report` is the latest state. `blocked_since` is time.monotonic() at the start of the current read, if there is one.
     """
+
+    name = "observer"
+    interval = _INTERVAL_UNTIL_MOUNTED
 
     def __init__(self, mount_path: Path, databases: Sequence[str], on_change: Callable[[], None]) -> None:
         self.report = MountReport()
@@ -45,20 +48,13 @@ class MountWatch:
         self._mount = LiteFSMount(mount_path)
         self._database = next(iter(databases), None)
         self._on_change = on_change
-        self._loop = Loop("observer", self._observe, _INTERVAL_UNTIL_MOUNTED)
-        self._loop.start()
-
-    def stop(self) -> None:
-        """Stop using the mount; if LiteFS hangs, as soon as it exits."""
-        self._loop.stop()
-        self._loop.join(0.1)
 
     def is_surely_replica(self) -> bool:
         """Return True if the mount says that this node is a replica. Blocks while LiteFS hangs."""
         report = self._read()
         return report.is_up and not report.is_primary
 
-    def _observe(self) -> None:
+    def check(self) -> None:
         self.blocked_since = time.monotonic()
         try:
             previous, self.report = self.report, self._read()

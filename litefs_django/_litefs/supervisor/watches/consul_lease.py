@@ -10,7 +10,6 @@ import json
 import logging
 import os
 from base64 import b64decode
-from collections.abc import Callable
 from http.client import HTTPException
 from urllib.error import HTTPError
 from urllib.parse import quote, unquote, urlsplit
@@ -18,26 +17,27 @@ from urllib.request import Request, urlopen
 
 from litefs_django._litefs.config.settings import ConsulConfig
 from litefs_django._litefs.raft.rules.timing import LeaseTimes
-from litefs_django._litefs.supervisor.processes.mount_watch import MountReport
+from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
+from litefs_django._litefs.supervisor.watch import Watch
 from litefs_django._litefs.system.node_file import NodeFileWriter, boottime_ns
-from litefs_django._litefs.system.threads import Loop
 
 logger = logging.getLogger(__name__)
 
 
-class ConsulLease:
-    """Reads the lease while node `name` is the primary, in a thread, and writes its deadline into the node file.
+class ConsulLease(Watch):
+    """Reads the lease while `node` is the primary, and writes its deadline into the node file.
 
     There is no deadline before Consul has answered once: then LiteFS is not fenced.
     """
 
-    def __init__(
-        self, config: ConsulConfig, name: str, node_file: NodeFileWriter, report: Callable[[], MountReport]
-    ) -> None:
-        self._name = name
+    name = "consul"
+
+    def __init__(self, config: ConsulConfig, node: str, node_file: NodeFileWriter, litefs: LiteFSProcess) -> None:
+        self._node = node
         self._times = LeaseTimes(config.ttl)
+        self.interval = self._times.margin
         self._node_file = node_file
-        self._report = report
+        self._litefs = litefs
         url = urlsplit(config.url)
         address = url.netloc.rpartition("@")[2]
         token = unquote(url.password or "") or os.environ.get("CONSUL_HTTP_TOKEN", "")  # as LiteFS
@@ -45,10 +45,9 @@ class ConsulLease:
             f"{url.scheme}://{address}/v1/kv/{quote(config.key)}", headers={"X-Consul-Token": token} if token else {}
         )
         self._logged = ""
-        Loop("consul", self._check, self._times.margin).start()
 
-    def _check(self) -> None:
-        report = self._report()
+    def check(self) -> None:
+        report = self._litefs.mount_report
         if not report.is_primary:
             if report.is_up:
                 self._node_file.set_deadline(0)
@@ -83,4 +82,4 @@ class ConsulLease:
             if error.code == 404:  # no node holds it
                 return False
             raise
-        return "Session" in entry and json.loads(b64decode(entry["Value"] or ""))["hostname"] == self._name
+        return "Session" in entry and json.loads(b64decode(entry["Value"] or ""))["hostname"] == self._node

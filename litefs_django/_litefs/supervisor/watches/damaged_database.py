@@ -1,4 +1,4 @@
-"""Regular checks of the databases while LiteFS runs, and a switchover if the primary's copy is damaged."""
+"""Regular checks of the databases while LiteFS runs. LiteFS itself checks them only when it starts."""
 
 from __future__ import annotations
 
@@ -12,12 +12,10 @@ from pathlib import Path
 from litefs_django._litefs.databases.page_checksums import PageChecksums, read_transaction
 from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.databases.transaction_files import LtxFiles
-from litefs_django._litefs.errors import LiteFSApiError, SupervisorError
-from litefs_django._litefs.supervisor.primary_change.coordinator import SwitchoverCoordinator
-from litefs_django._litefs.supervisor.processes.database_repair import DatabaseRepair, reports_damage
+from litefs_django._litefs.errors import LiteFSApiError
+from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
-from litefs_django._litefs.supervisor.watches.switchover_watch import SwitchoverWatch
-from litefs_django._litefs.system.threads import Loop, call_for_each
+from litefs_django._litefs.supervisor.watch import Watch
 
 _MIN_PAUSE = 10.0  # seconds between two checks of a database
 # The pause as a multiple of the last check's processor time: normally, and after LiteFS has failed to send a snapshot.
@@ -87,28 +85,27 @@ def _has_journal(directory: Path) -> bool:
         return False
 
 
-class DamageWatch:
-    """Checks each database in a thread, and reports to the repair. LiteFS only checks them when it starts."""
+class DamageWatch(Watch):
+    """Checks each database, and reports the results to `DatabaseRepair`."""
 
-    def __init__(self, config: SupervisorConfig, repair: DatabaseRepair, is_up: Callable[[], bool]) -> None:
+    name = "damage-watch"
+
+    def __init__(self, config: SupervisorConfig, litefs: LiteFSProcess) -> None:
         self._config = config
-        self._repair = repair
-        self._is_up = is_up
+        self._litefs = litefs
+        self._repair = litefs.repair
         self._client = config.peers.client(config.name, _ANSWER_TIMEOUT)
         self._checked: dict[str, tuple[float, float]] = {}  # end and processor time of each database's last check
 
-    def start(self) -> None:
-        Loop("damage-watch", self._check_all, 1.0).start()
-
-    def _check_all(self) -> None:
+    def check(self) -> None:
         is_urgent = time.monotonic() < self._repair.snapshot_failed_at + _MIN_PAUSE
         for name in self._config.databases:
             ended, duration = self._checked.setdefault(name, (time.monotonic(), 0.0))
             pause = max(_MIN_PAUSE, duration * (_URGENT_PAUSE_FACTOR if is_urgent else _PAUSE_FACTOR))
-            if self._is_up() and time.monotonic() >= ended + pause:
-                self.check(name)
+            if self._litefs.mount_report.is_up and time.monotonic() >= ended + pause:
+                self.check_database(name)
 
-    def check(self, name: str) -> None:
+    def check_database(self, name: str) -> None:
         """Check a database now. Blocks."""
         starts, began = self._repair.starts, time.thread_time()
         try:
@@ -123,42 +120,3 @@ class DamageWatch:
             return self._client.positions().get(name)
         except LiteFSApiError:
             return None
-
-
-class DamagedPrimaryWatch(SwitchoverWatch):
-    """Hands the role of a damaged primary to a replica that has all its transactions."""
-
-    name = "damaged-primary-watch"
-    _has_switched_over = False  # since the damage was found
-
-    def __init__(
-        self,
-        config: SupervisorConfig,
-        switchovers: SwitchoverCoordinator,
-        is_primary: Callable[[], bool],
-        repair: DatabaseRepair,
-    ) -> None:
-        super().__init__(config, switchovers, is_primary)
-        self._repair = repair
-
-    def check(self) -> None:
-        if not self._repair.is_damaged:
-            self._logged.clear()
-            self._has_switched_over = False
-        elif self._is_primary() and not self._switchovers.is_stopping:
-            self._has_switched_over |= self._switch_over("database damaged", self._whole_nodes)
-
-    def _whole_nodes(self) -> list[str]:
-        """Return the other nodes that report no damage. Raise SupervisorError if there are none.
-
-        With Consul, supervisors cannot ask each other. There each node switches over only once, so that damaged nodes
-        do not pass the role around.
-        """
-        others = self._config.others
-        if not self._config.has_relay and self._has_switched_over:
-            raise SupervisorError("All nodes may be damaged: this one became the primary again after a switchover.")
-        answers = call_for_each(others, partial(reports_damage, self._config), _ANSWER_TIMEOUT)
-        names = [name for name in others if answers.get(name) is False]
-        if not names:
-            raise SupervisorError("The other nodes are damaged, too, or do not answer.")
-        return names

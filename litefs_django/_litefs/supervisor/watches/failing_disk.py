@@ -10,39 +10,65 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO
 
+from litefs_django._litefs.supervisor.watch import Watch
 from litefs_django._litefs.supervisor.watches import activity
-from litefs_django._litefs.system.threads import Loop
 
 logger = logging.getLogger(__name__)
 
-_PROBE_INTERVAL = 2.0  # seconds
 _MAX_WAIT = 120.0  # seconds after which the probe hangs, although other writes progress
-# The disk is only full (full_disk.py), or this process is short of something.
+# The disk is only full (switchover_watch.py), or this process is short of something.
 _HARMLESS = {errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE, errno.ENOMEM}
 
 
-class FailingDiskWatch:
-    """Writes a few bytes to DATA_PATH in one thread, and watches that in another, which never touches the disk.
+class DiskProbe(Watch):
+    """Writes a few bytes to DATA_PATH."""
+
+    name = "disk-probe"
+    interval = 2.0
+
+    def __init__(self, data_path: Path) -> None:
+        self.is_waiting = False  # True from the beginning of a write until one has succeeded
+        self.writes = 0
+        self.error = ""
+        self._data_path = data_path
+        self._file: IO[bytes] | None = None
+
+    def check(self) -> None:
+        self.is_waiting = True
+        try:
+            # The file has no name, so it is never left behind. Overwriting it needs no free space.
+            self._file = self._file or TemporaryFile(dir=self._data_path, buffering=0)  # noqa: SIM115
+            os.pwrite(self._file.fileno(), self.writes.to_bytes(8), 0)
+            os.fdatasync(self._file.fileno())
+        except OSError as error:
+            file, self._file = self._file, None
+            if file is not None:
+                file.close()
+            if error.errno not in _HARMLESS:
+                self.error = error.strerror or str(error)
+                return
+        self.writes += 1
+        self.is_waiting, self.error = False, ""
+
+
+class FailingDiskWatch(Watch):
+    """Watches the probe from another thread, which never touches the disk.
 
     `problem` is a sentence while the disk does not work, and `on_problem` is called several times per second then.
     """
 
+    name = "disk-watch"
+    interval = activity.INTERVAL
+
     def __init__(self, data_path: Path, on_problem: Callable[[], None] = lambda: None) -> None:
         self.problem = ""
-        self.is_waiting = False  # True from the beginning of a write until one has succeeded
+        self.probe = DiskProbe(data_path)
         self._data_path = data_path
         self._on_problem = on_problem
         self._device = data_path.stat().st_dev
-        self._file: IO[bytes] | None = None
-        self._writes = 0
-        self._error = ""
-        self._detector = activity.HangDetector(lambda: 0 if self._error else self.bytes_written())
+        self._detector = activity.HangDetector(lambda: 0 if self.probe.error else self.bytes_written())
         self._is_slow = False
         self._slow, self._too_slow = activity.HangDetector(), activity.HangDetector(timeout=_MAX_WAIT)
-
-    def start(self) -> None:
-        Loop("disk-probe", self.probe, _PROBE_INTERVAL).start()
-        Loop("disk-watch", self.check, activity.INTERVAL).start()
 
     def bytes_written(self) -> int:
         """Return the bytes that the disk has finished writing, for all programs."""
@@ -54,28 +80,11 @@ class FailingDiskWatch:
         slow = f"The disk of {self._data_path} is overloaded or hangs." if self._is_slow else ""
         return [(problem, hint)] if (problem := self.problem or slow) else []
 
-    def probe(self) -> None:
-        self.is_waiting = True
-        try:
-            # The file has no name, so it is never left behind. Overwriting it needs no free space.
-            self._file = self._file or TemporaryFile(dir=self._data_path, buffering=0)  # noqa: SIM115
-            os.pwrite(self._file.fileno(), self._writes.to_bytes(8), 0)
-            os.fdatasync(self._file.fileno())
-        except OSError as error:
-            file, self._file = self._file, None
-            if file is not None:
-                file.close()
-            if error.errno not in _HARMLESS:
-                self._error = error.strerror or str(error)
-                return
-        self._writes += 1
-        self.is_waiting, self._error = False, ""
-
     def check(self) -> None:
-        previous, write = self.problem, self._writes if self.is_waiting else None
+        previous, write = self.problem, self.probe.writes if self.probe.is_waiting else None
         self._is_slow = self._slow.is_hanging(write)
         if any([self._detector.is_hanging(write), self._too_slow.is_hanging(write)]):
-            what = f"fails ({self._error})" if self._error else "hangs"
+            what = f"fails ({self.probe.error})" if self.probe.error else "hangs"
             self.problem = f"The disk of {self._data_path} {what}."
             self._on_problem()
         else:

@@ -11,12 +11,12 @@ from pathlib import Path
 from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django._litefs.supervisor.watch import Watch
 from litefs_django._litefs.supervisor.watches import activity
 from litefs_django._litefs.supervisor.watches.activity import HangDetector
 from litefs_django._litefs.supervisor.watches.failing_disk import FailingDiskWatch
 from litefs_django._litefs.system import write_counters
 from litefs_django._litefs.system.file_lock import FileLock, commit_lock_path, find_holder, writer_lock_path
-from litefs_django._litefs.system.threads import Loop
 from litefs_django._litefs.system.write_counters import WriteCounts
 
 logger = logging.getLogger(__name__)
@@ -25,11 +25,14 @@ _API_INTERVAL = 1.0  # seconds between two requests to LiteFS, and their timeout
 _LITEFS_SHARE = 16  # divides LiteFS's bytes before they count as progress, because it also serves reads
 
 
-class FailingWritesWatch:
-    """Watches the writes to one database, in a thread.
+class FailingWritesWatch(Watch):
+    """Watches the writes to one database.
 
     If they hang or fail, it calls `give_up` (see `NodeHealth`), which returns True if it restarts LiteFS.
     """
+
+    name = "write-watch"
+    interval = activity.INTERVAL
 
     def __init__(
         self,
@@ -55,9 +58,6 @@ class FailingWritesWatch:
         self._is_blocked = False
         self._blocking, self._stopped, self._failing = HangDetector(), HangDetector(), HangDetector()
         self._hanging = HangDetector(self._count_bytes)
-
-    def start(self) -> None:
-        Loop("write-watch", self.check, activity.INTERVAL).start()
 
     def problems(self) -> list[tuple[str, str]]:
         """Return why the database cannot be written, each with its fix, for the status."""
@@ -117,7 +117,7 @@ class FailingWritesWatch:
         is_failing = self._failing.is_hanging(writes.generation if is_primary and self._has_failed(writes) else None)
         if is_stopped:
             return f"process {self._stopped_holder} is stopped in the middle of a write to {name}"
-        if self._disk.is_waiting:
+        if self._disk.probe.is_waiting:
             return ""  # the FailingDiskWatch decides: a restart does not help with a disk that hangs
         if is_hanging:
             return f"a write to {name} has made no progress for {activity.TIMEOUT:g} s"

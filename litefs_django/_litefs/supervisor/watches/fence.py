@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable
 from contextlib import suppress
 
 from litefs_django._litefs.raft.rules.timing import LeaseTimes
 from litefs_django._litefs.supervisor.commit_locks import CommitLocks
+from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
+from litefs_django._litefs.supervisor.watch import Watch
 from litefs_django._litefs.system.node_file import NodeFileWriter, boottime_ns
-from litefs_django._litefs.system.threads import Loop, run_in_thread
+from litefs_django._litefs.system.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
 
@@ -26,53 +27,36 @@ _MOUNT_TIMEOUT = 0.1
 _ROLE_DELAY = 1.0  # until a new role is known here: 0.2 s, more on a loaded machine
 
 
-class Fence:
-    """Watches the lease and the lease process in a thread.
+class Fence(Watch):
+    """Watches the lease and the lease process. Stop it only after LiteFS has exited.
 
     Before the lease expires, it blocks commits, since LiteFS would lose one in flight when it becomes a replica. If
-    LiteFS remains the primary, it sends SIGKILL (`kill`). It also blocks commits while the lease process is down or
+    LiteFS remains the primary, it sends SIGKILL. It also blocks commits while the lease process is down or
     hangs: nothing is replicated then. Without a lease process, `ConsulLease` writes the deadline.
 
-    `ttl` is the lease's. `commit_locks` must not be shared. `is_surely_replica` reads the mount, which can hang;
-    `seems_primary` returns the last known role.
+    `ttl` is the lease's. `commit_locks` must not be shared.
     """
 
-    def __init__(
-        self,
-        ttl: float,
-        commit_locks: CommitLocks,
-        node_file: NodeFileWriter,
-        *,
-        has_lease_process: bool = True,
-        is_surely_replica: Callable[[], bool],
-        seems_primary: Callable[[], bool],
-        kill: Callable[[], None],
-    ) -> None:
+    name = "fence"
+    interval = 0.0
+
+    def __init__(self, ttl: float, commit_locks: CommitLocks, node_file: NodeFileWriter, litefs: LiteFSProcess) -> None:
         self._times = LeaseTimes(ttl)
         self._commit_locks = commit_locks
         self._node_file = node_file
-        self._has_lease_process = has_lease_process
-        self._is_surely_replica = is_surely_replica
-        self._seems_primary = seems_primary
+        self._litefs = litefs
+        self._has_lease_process = litefs.lease is not None
         self._primary_without_lease_since: float | None = None
-        self._kill = kill
         self._enforced_deadline = 0
         self._holds_commit_locks = False
         self._lease_process_ended = 0  # CLOCK_BOOTTIME in ns
-        self._loop = Loop("fence", self._check, 0.0)
-        self._loop.start()
-
-    def stop(self) -> None:
-        """Stop the thread. Call this after LiteFS has exited."""
-        self._loop.stop()
-        self._loop.join()
 
     def record_lease_process_exit(self) -> None:
         """Block commits until the next lease process sends a heartbeat. Returns at once."""
         self._lease_process_ended = boottime_ns()
         self._loop.wake()
 
-    def _check(self) -> None:
+    def check(self) -> None:
         self._loop.interval = _SHORT_INTERVAL  # after an error
         self._loop.interval = self._step()
 
@@ -108,13 +92,13 @@ class Fence:
 
     def _kill_primary_without_lease(self, *, is_expired: bool) -> None:
         """Kill a LiteFS that got its lease too late, for instance from a lease process that had been suspended."""
-        if not (self._has_lease_process and is_expired and self._seems_primary()):
+        if not (self._has_lease_process and is_expired and self._litefs.mount_report.is_primary):
             self._primary_without_lease_since = None
         elif self._primary_without_lease_since is None:
             self._primary_without_lease_since = time.monotonic()
         elif time.monotonic() > self._primary_without_lease_since + _ROLE_DELAY:
             logger.error("LiteFS is primary without a lease, killing it")
-            self._kill()
+            self._litefs.kill()
             self._primary_without_lease_since = None
 
     def _enforce(self, deadline: int) -> None:
@@ -122,10 +106,10 @@ class Fence:
         is_replica = False
         with suppress(OSError, RuntimeError):  # too slow, or out of descriptors or threads: treat it as the primary
             timeout = max(0.0, deadline / 1e9 - self._times.margin - boottime_ns() / 1e9)
-            is_replica = run_in_thread(self._is_surely_replica).result(timeout)
+            is_replica = run_in_thread(self._litefs.is_surely_replica).result(timeout)
         if self._node_file.deadline != deadline:
             return
         if not is_replica:
             logger.error("LiteFS is still primary shortly before its lease expires, killing it")
-            self._kill()
+            self._litefs.kill()
         self._enforced_deadline = deadline

@@ -17,7 +17,6 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Callable
 from contextlib import closing, suppress
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 
@@ -25,7 +24,9 @@ from litefs_django._litefs import unfinished_requests
 from litefs_django._litefs.config.settings import endpoint
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.supervisor.primary_change.coordinator import SwitchoverCoordinator
+from litefs_django._litefs.supervisor.processes.application import ApplicationProcess
 from litefs_django._litefs.supervisor.processes.children import ChildProcess
+from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watches.switchover_watch import SwitchoverWatch
 from litefs_django._litefs.system.file_lock import find_holder, writer_lock_path
@@ -43,7 +44,7 @@ logger = logging.getLogger(__name__)
 
 
 class ApplicationWatch(SwitchoverWatch):
-    """Asks this node's application server for its health. `find_server` returns its process."""
+    """Asks this node's application server for its health."""
 
     name = "application-watch"
 
@@ -51,11 +52,11 @@ class ApplicationWatch(SwitchoverWatch):
         self,
         config: SupervisorConfig,
         switchovers: SwitchoverCoordinator,
-        is_primary: Callable[[], bool],
-        find_server: Callable[[], ChildProcess | None],
+        litefs: LiteFSProcess,
+        app: ApplicationProcess,
     ) -> None:
-        super().__init__(config, switchovers, is_primary)
-        self._find_server = find_server
+        super().__init__(config, switchovers, litefs)
+        self._app = app
         self._server: ChildProcess | None = None
         self._last_answer: float | None = None  # since this server has started and this node is the primary
         self._not_before = 0.0
@@ -65,8 +66,8 @@ class ApplicationWatch(SwitchoverWatch):
         self._not_before = max(self._not_before, time.monotonic() + _RELOAD_TIME)
 
     def check(self) -> None:
-        server = self._find_server()
-        if server is None or not server.is_running or not self._is_primary() or self._switchovers.is_stopping:
+        server = self._app.application
+        if server is None or not server.is_running or not self._may_switch_over:
             self._server = None
             return
         if server is not self._server:

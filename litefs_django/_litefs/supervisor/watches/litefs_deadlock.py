@@ -9,43 +9,37 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable
 
 from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.peers.litefs_api import LiteFSClient
-from litefs_django._litefs.system.threads import Loop
+from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
+from litefs_django._litefs.supervisor.watch import Watch
 
 logger = logging.getLogger(__name__)
 
-# Seconds.
-_TIMEOUT = 5.0  # for the mount, and then again for the API
-_INTERVAL = 1.0  # between two checks
+_TIMEOUT = 5.0  # seconds for the mount, and then again for the API
 
 
-class DeadlockWatch:
+class DeadlockWatch(Watch):
     """Kills LiteFS if neither its mount nor its API responds.
 
     Both must time out, because either can block while LiteFS works: the mount during a large commit with a rollback
     journal, and the API because of a firewall.
-
-    `url` is the API's. `blocked_since` returns time.monotonic() at the start of the current read of the mount, or None.
     """
 
-    def __init__(self, url: str, blocked_since: Callable[[], float | None], kill: Callable[[], None]) -> None:
-        self._client = LiteFSClient(url, _TIMEOUT)
-        self._blocked_since = blocked_since
-        self._kill = kill
+    name = "hang-watch"
 
-    def start(self) -> None:
-        Loop("hang-watch", self.check, _INTERVAL).start()
+    def __init__(self, api_url: str, litefs: LiteFSProcess) -> None:
+        self._client = LiteFSClient(api_url, _TIMEOUT)
+        self._litefs = litefs
 
     def check(self) -> None:
-        since = self._blocked_since()
+        since = self._litefs.blocked_since()
         if since is None or time.monotonic() < since + _TIMEOUT:
             return
-        if self._api_times_out() and self._blocked_since() == since:
+        if self._api_times_out() and self._litefs.blocked_since() == since:
             logger.error("LiteFS has not responded for %.0f s, restarting it", time.monotonic() - since)
-            self._kill()
+            self._litefs.kill()
 
     def _api_times_out(self) -> bool:
         try:

@@ -24,26 +24,16 @@ class NodeHealth:
     `received` is None without Raft.
     """
 
-    def __init__(
-        self,
-        config: SupervisorConfig,
-        litefs: LiteFSProcess,
-        received: ReceivedFileWriter | None,
-        run_path_problems: Callable[[], list[tuple[str, str]]],
-    ) -> None:
-        self._run_path_problems = run_path_problems
+    def __init__(self, config: SupervisorConfig, litefs: LiteFSProcess, received: ReceivedFileWriter | None) -> None:
         self._config = config
         self._litefs = litefs
         self._received = received
         self.disk = FailingDiskWatch(config.data_path, self._leave_disk)
-        self._damage = DamageWatch(config, litefs.repair, lambda: litefs.mount_report.is_up)
+        self._damage = DamageWatch(config, litefs)
         self._writes = [FailingWritesWatch(config, name, litefs, self.disk, self._give_up) for name in config.databases]
 
     def start(self) -> None:
-        self._litefs.repair.start()
-        self._damage.start()
-        self.disk.start()
-        for watch in self._writes:
+        for watch in (self._litefs.repair, self._damage, self.disk.probe, self.disk, *self._writes):
             watch.start()
 
     @property
@@ -55,7 +45,6 @@ class NodeHealth:
         """Return what is wrong with this node, each with its fix."""
         return [
             *self.disk.problems(),
-            *self._run_path_problems(),
             *self._litefs.repair.problems(),
             *(problem for watch in self._writes for problem in watch.problems()),
             *((text, "The log of litefs_run has the details. Restart it.") for text in failing_loops()),
@@ -64,7 +53,7 @@ class NodeHealth:
     def check_databases(self) -> None:
         """Look for damage now. Takes seconds for each GB."""
         for name in self._config.databases:
-            self._damage.check(name)
+            self._damage.check_database(name)
 
     def _has_successor(self) -> bool:
         """Return True if another node may take over. Without SYNCHRONOUS_MODE, the state is always WAITING."""
@@ -92,7 +81,7 @@ class NodeHealth:
             self._litefs.suspend(_PAUSE)
             return True
         if not self._litefs.repair.is_damaged:
-            self._damage.check(database)  # takes seconds for each GB
+            self._damage.check_database(database)  # takes seconds for each GB
         if self._litefs.repair.is_damaged or has_recovered():
             return False
         self._litefs.suspend(0.0)
