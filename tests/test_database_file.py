@@ -11,7 +11,7 @@ from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter
-from litefs_django._litefs.system.node_file import LeaseStatusWriter, NodeFile, NodeFileWriter, boottime_ns
+from litefs_django._litefs.system.node_file import NodeFile, NodeFileLeaseWriter, NodeFileWriter, boottime_ns
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile, Role
 from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable
 from tests.machine import SECRET
@@ -33,7 +33,7 @@ def test_with_raft_mode_bits_alone_do_not_make_a_primary(tmp_path: Path) -> None
     assert raft.role(device) is Role.REPLICA, "no supervisor says until when"
     writer = NodeFileWriter(tmp_path)
     raft = database_file(tmp_path, **RAFT)
-    lease, now = LeaseStatusWriter(tmp_path), boottime_ns() / 1e9
+    lease, now = NodeFileLeaseWriter(tmp_path), boottime_ns() / 1e9
     lease.set_deadline(now + 60)
     assert raft.role(device) is Role.PRIMARY
     lease.set_deadline(now - 0.001)
@@ -54,7 +54,7 @@ def test_no_last_txid_without_the_mount(tmp_path: Path) -> None:
 def test_a_lease_alone_does_not_make_a_primary_either(tmp_path: Path, litefs: dict[str, Any]) -> None:
     file, device = tmp_path / "db", tmp_path.stat().st_dev
     writer = NodeFileWriter(tmp_path)
-    LeaseStatusWriter(tmp_path).set_deadline(boottime_ns() / 1e9 + 60)
+    NodeFileLeaseWriter(tmp_path).set_deadline(boottime_ns() / 1e9 + 60)
     found = database_file(tmp_path, **litefs)
     assert found.role(device) is Role.GONE
     file.touch()

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from litefs_django import is_primary, primary
-from litefs_django._litefs.system.node_file import LeaseStatusWriter, NodeFileWriter, boottime_ns
+from litefs_django._litefs.system.node_file import NodeFileLeaseWriter, NodeFileWriter, boottime_ns
 from tests.machine import SECRET
 
 
 @pytest.fixture
-def lease(tmp_path: Path, configure: Callable[..., None]) -> Iterator[LeaseStatusWriter]:
+def lease(tmp_path: Path, configure: Callable[..., None]) -> Iterator[NodeFileLeaseWriter]:
     """Return the writer for the lease status of web1, whose LiteFS is a replica."""
     mount, run_path = tmp_path / "mount", tmp_path / "run"
     mount.mkdir()
@@ -32,7 +32,7 @@ def lease(tmp_path: Path, configure: Callable[..., None]) -> Iterator[LeaseStatu
         default={"ENGINE": "litefs_django.db.backends.sqlite3", "NAME": "db.sqlite3"},
     )
     writer = NodeFileWriter(run_path)
-    lease = LeaseStatusWriter(run_path)
+    lease = NodeFileLeaseWriter(run_path)
     lease.beat()
     yield lease
     writer.close()
@@ -43,14 +43,14 @@ def name_of_primary() -> str | None:
     return None if node is None else node.name
 
 
-def test_lease_holder_is_primary(lease: LeaseStatusWriter) -> None:
+def test_lease_holder_is_primary(lease: NodeFileLeaseWriter) -> None:
     lease.set_holder("web2")
     assert name_of_primary() == "web2"
     lease.set_holder(None)
     assert name_of_primary() is None
 
 
-def test_this_node_is_primary_after_litefs(lease: LeaseStatusWriter, tmp_path: Path) -> None:
+def test_this_node_is_primary_after_litefs(lease: NodeFileLeaseWriter, tmp_path: Path) -> None:
     lease.set_holder("web1")
     lease.set_deadline(boottime_ns() / 1e9 + 60)
     assert name_of_primary() is None
@@ -62,7 +62,7 @@ def test_this_node_is_primary_after_litefs(lease: LeaseStatusWriter, tmp_path: P
     assert name_of_primary() is None
 
 
-def test_this_node_is_not_primary_while_its_role_is_confirmed(lease: LeaseStatusWriter, tmp_path: Path) -> None:
+def test_this_node_is_not_primary_while_its_role_is_confirmed(lease: NodeFileLeaseWriter, tmp_path: Path) -> None:
     """After a pause of its machine, another node may be the primary."""
     lease.set_holder("web1")
     lease.set_deadline(boottime_ns() / 1e9 + 60)

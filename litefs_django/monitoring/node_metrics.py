@@ -29,6 +29,7 @@ from litefs_django._litefs.peers.clocks import clock_offsets
 from litefs_django._litefs.peers.control import ask
 from litefs_django._litefs.peers.litefs_api import LiteFSClient
 from litefs_django._litefs.peers.peers import peers_from_settings
+from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.system.atomic_file import AtomicFile
 from litefs_django._litefs.system.file_lock import FileLock
 from litefs_django._litefs.system.threads import call_for_each
@@ -153,11 +154,10 @@ def _counter(name: str, text: str, value: float | None) -> Metric:
 
 
 def _elections(supervisor: Mapping[str, Any]) -> int | None:
-    lease = supervisor.get("lease")
-    if lease is None:
+    if supervisor.get("lease") is None:
         return supervisor.get("primary_changes")
-    # Empty if the lease process does not answer.
-    return lease["state"]["grants"] if lease else None
+    lease = LeaseStatus.read(supervisor["lease"])
+    return lease.state.grants if lease else None
 
 
 def _clock_offsets(settings: LiteFSSettings) -> dict[str, float]:

@@ -23,6 +23,7 @@ from litefs_django._litefs.peers.control import ControlServer
 from litefs_django.checks import caches_sessions_uploads, configuration, machine
 from tests.configuring import OURS, Configure, ids, run
 from tests.machine import SECRET, free_ports
+from tests.raft.test_lease_status import state_json
 from tests.replication.test_unreplicated import save, write_ltx
 
 
@@ -164,7 +165,7 @@ STATUS: dict[str, Any] = {
     "reachable": ["web1", "web2", "web3"],
     "votes": True,
     "vote_status": "Any words.",
-    "state": {"lease": {"node": "web3"}},
+    "state": state_json("web3"),
 }
 
 
@@ -219,7 +220,7 @@ def test_unreachable_voters(reachable: list[str], level: str, tmp_path: Path) ->
 
 
 def test_no_leader(tmp_path: Path) -> None:
-    status = {**STATUS, "leader": None, "state": {"lease": None}, "votes": False}
+    status = {**STATUS, "leader": None, "state": state_json(None), "votes": False}
     with node(tmp_path, status) as settings:
         assert ("error", "lease") in {(level, subject) for level, subject, _ in found(settings)}
 

@@ -17,6 +17,7 @@ from litefs_django._litefs.diagnosis.in_sync_report import (
 )
 from litefs_django._litefs.raft.rules.in_sync import InSync
 from tests.machine import SECRET
+from tests.raft.test_lease_status import FIRST, state_json
 
 TIME = datetime(2026, 3, 14, 9, 26, 53, tzinfo=UTC)
 SINCE = TIME.timestamp()
@@ -30,9 +31,10 @@ def settings(count: int, **changes: Any) -> Any:
 def supervisors(record: InSync, holder: str | None = "web1", **answer: Any) -> dict[str, dict[str, Any]]:
     """Return the answer of web1, which is connected only to itself."""
     lease = {
+        **FIRST,
         "members": ["web1", "web2", "web3"],
         "reachable": ["web1"],
-        "state": {"lease": holder and {"node": holder}},
+        "state": state_json(holder),
         "in_sync": asdict(record),
     }
     return {"web1": {"lease": lease, **answer}}

@@ -178,7 +178,7 @@ async def _run(config: dict[str, Any]) -> None:
 def _serve(member: LocalMember) -> None:
     for line in sys.stdin:
         request = json.loads(line)
-        answer: Any = member.status() | {"state": asdict(member.state), "cluster_id": member.cluster_id}
+        answer: Any = asdict(member.status()) | {"cluster_id": member.cluster_id}
         if "compact" in request:
             member._raft.forceLogCompaction()
             answer["first"] = member.log[0][1]

@@ -67,7 +67,7 @@ class SimulatedCluster:
             file = raft_file.RaftFile(directory / name)
             file.update(has_vote_record=name in members, term=1, member_list=MemberList(names=tuple(members), term=1))
             self.start(name)
-        self.run_until(lambda: all(self.nodes[name].status()["votes"] for name in members) and self.leader())
+        self.run_until(lambda: all(self.nodes[name].status().votes for name in members) and self.leader())
         self.run_until(lambda: len({node.member_list for node in self.nodes.values()}) == 1)
 
     # Faults.

@@ -141,7 +141,7 @@ def test_node_without_its_raft_file_may_get_an_old_list(start: Start) -> None:
     cluster.start("web1")
     cluster.run_for(10, cluster.use_leases)
     cluster.split()
-    cluster.run_until(lambda: cluster.nodes["web1"].status()["votes"])
+    cluster.run_until(lambda: cluster.nodes["web1"].status().votes)
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -16,8 +16,8 @@ from litefs_django._litefs.system import node_file
 from litefs_django._litefs.system.node_file import (
     NAME,
     STALE_NS,
-    LeaseStatusWriter,
     NodeFile,
+    NodeFileLeaseWriter,
     NodeFileWriter,
     boottime_ns,
     is_litefs_up,
@@ -136,7 +136,7 @@ def test_invalid_file(tmp_path: Path, content: bytes) -> None:
 def test_history(writer: NodeFileWriter, clock: list[int], tmp_path: Path) -> None:
     reader = NodeFile(tmp_path)
     assert reader.history() == 0
-    LeaseStatusWriter(tmp_path).set_history(7)
+    NodeFileLeaseWriter(tmp_path).set_history(7)
     assert reader.history() == 7
     clock[0] += STALE_NS * 2
     assert reader.history() == 7, "a busy supervisor does not change the databases"
@@ -145,7 +145,7 @@ def test_history(writer: NodeFileWriter, clock: list[int], tmp_path: Path) -> No
 def test_format_has_not_changed(clock: list[int], tmp_path: Path) -> None:
     """Processes of other releases map the same file."""
     clock[0] = 1000
-    writer, lease = NodeFileWriter(tmp_path, "127.0.0.2:20202"), LeaseStatusWriter(tmp_path)
+    writer, lease = NodeFileWriter(tmp_path, "127.0.0.2:20202"), NodeFileLeaseWriter(tmp_path)
     writer.mark_mount_up()
     writer.mark_stopping()
     lease.set_deadline(5.0)
@@ -163,7 +163,7 @@ def test_format_has_not_changed(clock: list[int], tmp_path: Path) -> None:
 def test_file_of_an_older_release(writer: NodeFileWriter, tmp_path: Path) -> None:
     """Its supervisor still runs while the lease process and the application are those of this release."""
     os.truncate(tmp_path / NAME, 80)
-    lease, reader = LeaseStatusWriter(tmp_path), NodeFile(tmp_path)
+    lease, reader = NodeFileLeaseWriter(tmp_path), NodeFile(tmp_path)
     lease.set_history(7)
     lease.set_voting(True)
     assert (reader.history(), reader.is_voting()) == (0, True)
@@ -208,7 +208,7 @@ def test_concurrent_reads(writer: NodeFileWriter, tmp_path: Path) -> None:
 
 class TestLease:
     def test_valid_until_its_deadline(self, writer: NodeFileWriter, clock: list[int], tmp_path: Path) -> None:
-        reader, lease = NodeFile(tmp_path), LeaseStatusWriter(tmp_path)
+        reader, lease = NodeFile(tmp_path), NodeFileLeaseWriter(tmp_path)
         assert not reader.has_valid_lease(), "no deadline has been written"
         lease.set_deadline(clock[0] / 1e9 + 3)
         assert abs(writer.deadline - clock[0] - 3_000_000_000) < 1000
@@ -226,7 +226,7 @@ class TestLease:
     def test_stale_supervisor_heartbeat(self, writer: NodeFileWriter, clock: list[int], tmp_path: Path) -> None:
         """The lease stays valid: if the supervisor had died, LiteFS and the lease process would have too."""
         reader = NodeFile(tmp_path)
-        LeaseStatusWriter(tmp_path).set_deadline(clock[0] / 1e9 + 10)
+        NodeFileLeaseWriter(tmp_path).set_deadline(clock[0] / 1e9 + 10)
         assert reader.has_valid_lease()
         clock[0] += STALE_NS * 2
         assert reader.generation() is None
@@ -235,19 +235,19 @@ class TestLease:
     def test_lease_of_the_next_supervisor(self, clock: list[int], tmp_path: Path) -> None:
         """The reader still maps the old file, whose lease has expired."""
         first = NodeFileWriter(tmp_path)
-        LeaseStatusWriter(tmp_path).set_deadline(clock[0] / 1e9 + 1)
+        NodeFileLeaseWriter(tmp_path).set_deadline(clock[0] / 1e9 + 1)
         reader = NodeFile(tmp_path)
         assert reader.has_valid_lease()
         second = NodeFileWriter(tmp_path)
         clock[0] += STALE_NS * 2
         second.beat()
-        LeaseStatusWriter(tmp_path).set_deadline(clock[0] / 1e9 + 3)
+        NodeFileLeaseWriter(tmp_path).set_deadline(clock[0] / 1e9 + 3)
         assert reader.has_valid_lease()
         assert (first.deadline < second.deadline) is True
         second.close()
 
     def test_wait_until_confirmed(self, writer: NodeFileWriter, tmp_path: Path) -> None:
-        reader, lease = NodeFile(tmp_path), LeaseStatusWriter(tmp_path)
+        reader, lease = NodeFile(tmp_path), NodeFileLeaseWriter(tmp_path)
         lease.set_deadline(boottime_ns() / 1e9 + 60)
         assert reader.has_valid_lease()
         lease.set_confirmed(False)
@@ -262,7 +262,7 @@ class TestLease:
         reader.wait_until_confirmed()
 
     def test_holder(self, writer: NodeFileWriter, clock: list[int], tmp_path: Path) -> None:
-        reader, lease = NodeFile(tmp_path), LeaseStatusWriter(tmp_path)
+        reader, lease = NodeFile(tmp_path), NodeFileLeaseWriter(tmp_path)
         lease.set_holder("web2")
         assert reader.holder() is None, "there is no heartbeat yet"
         lease.beat()
@@ -276,7 +276,7 @@ class TestLease:
     def test_without_a_node_file(self, clock: list[int], tmp_path: Path) -> None:
         assert not NodeFile(tmp_path).has_valid_lease()
         with pytest.raises(OSError, match=NAME):
-            LeaseStatusWriter(tmp_path)
+            NodeFileLeaseWriter(tmp_path)
 
     def test_file_of_an_older_release(self, tmp_path: Path) -> None:
         now = boottime_ns()

@@ -11,6 +11,8 @@ from typing import Any
 
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.diagnosis.results import Problem
+from litefs_django._litefs.raft.lease_status import LeaseStatus
+from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync
 
 Supervisors = Mapping[str, Mapping[str, Any]]
 
@@ -18,13 +20,13 @@ Supervisors = Mapping[str, Mapping[str, Any]]
 def out_of_sync_times(settings: LiteFSSettings, supervisors: Supervisors) -> dict[str, datetime | None]:
     """Return since when each member with data has not been in sync; None if it is. Empty while this is unknown."""
     lease, record = _read(settings, supervisors)
-    if not record or not record["nodes"]:
+    if lease is None or not record.nodes:
         return {}
     times = {}
-    for name in (node.name for node in settings.cluster.data_nodes if node.name in lease["members"]):
+    for name in (node.name for node in settings.cluster.data_nodes if node.name in lease.members):
         # While the primary writes alone, no other node can take over, even if nothing has been written yet.
-        alone = record.get("alone_since") if name not in record["nodes"] else None
-        since = record["out_of_sync_since"].get(name) or alone
+        alone = record.alone_since if name not in record.nodes else None
+        since = record.out_of_sync_since.get(name) or alone
         times[name] = datetime.fromtimestamp(since, UTC) if since else None
     return times
 
@@ -35,15 +37,15 @@ def find_standby(settings: LiteFSSettings, supervisors: Supervisors) -> str | No
     There is none without SYNCHRONOUS_MODE, and without a primary.
     """
     lease, record = _read(settings, supervisors)
-    if _find_refusing(supervisors) or not lease or lease["state"]["lease"] is None:
+    if _find_refusing(supervisors) or lease is None or lease.holder is None:
         return None
-    return next(iter(record.get("receivers", ())), None)
+    return next(iter(record.receivers), None)
 
 
 def alone_since(settings: LiteFSSettings, supervisors: Supervisors) -> datetime | None:
     """Return the time since which the standby has been missing. The only node with data needs none."""
     _, record = _read(settings, supervisors)
-    since = record.get("alone_since")
+    since = record.alone_since
     return datetime.fromtimestamp(since, UTC) if since and len(settings.cluster.data_nodes) > 1 else None
 
 
@@ -57,13 +59,13 @@ def in_sync_problems(settings: LiteFSSettings, supervisors: Supervisors) -> Iter
         )
         return
     lease, record = _read(settings, supervisors)
-    if refusal := lease.get("refusal"):
-        yield Problem(f"This node cannot become the primary: {refusal}.")
+    if lease is not None and lease.refusal:
+        yield Problem(f"This node cannot become the primary: {lease.refusal}.")
         return
-    if not record or not record["nodes"]:
+    if lease is None or not record.nodes:
         return
-    names, holder = record["nodes"], lease["state"]["lease"]
-    if holder is None and not set(names).intersection(lease["reachable"]):
+    names, holder = record.nodes, lease.holder
+    if holder is None and not set(names).intersection(lease.reachable):
         yield Problem(
             f"No node can become the primary: no node with the newest data can be reached ({', '.join(names)}).",
             f"Start {' or '.join(names)}. If that data is lost for good, run `manage.py litefs_promote NODE "
@@ -75,17 +77,17 @@ def in_sync_problems(settings: LiteFSSettings, supervisors: Supervisors) -> Iter
             "take over. If its disk is lost, so are these writes.",
             _start_others(settings, names[0]),
         )
-    elif holder is not None and len(names) == 1 and record["out_of_sync_since"]:
+    elif holder is not None and len(names) == 1 and record.out_of_sync_since:
         yield Problem(
             f"Only {names[0]} is in sync, so no other node can take over if it fails.",
             _start_others(settings, names[0]),
         )
 
 
-def _read(settings: LiteFSSettings, supervisors: Supervisors) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
-    """Return the status of this node's lease process, and the record in it (InSync). Both can be empty."""
-    lease = supervisors[settings.cluster.this_name].get("lease") or {}
-    return lease, lease.get("in_sync") or {}
+def _read(settings: LiteFSSettings, supervisors: Supervisors) -> tuple[LeaseStatus | None, InSync]:
+    """Return the status of this node's lease process, and the record in it, which is empty if it is unknown."""
+    lease = LeaseStatus.read(supervisors[settings.cluster.this_name].get("lease"))
+    return lease, lease.in_sync if lease and lease.in_sync else NO_RECORD
 
 
 def _find_refusing(supervisors: Supervisors) -> str | None:

@@ -10,6 +10,7 @@ from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.diagnosis.in_sync_report import Supervisors, in_sync_problems
 from litefs_django._litefs.diagnosis.problems import member_problems
 from litefs_django._litefs.diagnosis.results import Finding
+from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.replication import unreplicated
 from litefs_django._litefs.start.listening import bind_problem
 
@@ -22,15 +23,15 @@ def check_lease(settings: LiteFSSettings, supervisors: Supervisors, *, is_superv
         return
     this = settings.cluster.this_name
     own = supervisors[this] if is_supervised else {}
-    status, error = own.get("lease") or {}, own.get("error")
+    status, error = LeaseStatus.read(own.get("lease")), own.get("error")
     yield _check_port(settings, is_supervised=is_supervised)
     if status:
-        for problem in status.get("refused", {}).values():
+        for problem in status.refused.values():
             yield Finding("error", "settings", problem, _RESTART_HINT)
         yield from _check_synchronous_mode(this, supervisors)
         yield _check_leader(status)
         yield from _check_voters(this, status)
-        for problem in member_problems(settings, status["members"]):
+        for problem in member_problems(settings, status.members):
             yield Finding("warning", "voters", problem.message, problem.hint)
         for problem in in_sync_problems(settings, supervisors):
             yield Finding("warning", "in sync", problem.message, problem.hint)
@@ -94,23 +95,22 @@ def _check_port(settings: LiteFSSettings, *, is_supervised: bool) -> Finding:
     )
 
 
-def _check_leader(status: Mapping[str, Any]) -> Finding:
-    lease = status["state"]["lease"]
-    if status["leader"] is None:
+def _check_leader(status: LeaseStatus) -> Finding:
+    if status.leader is None:
         return Finding(
             "error",
             "lease",
-            f"No Raft leader (term {status['term']}), so no node can be primary. {status['vote_status']}",
+            f"No Raft leader (term {status.term}), so no node can be primary. {status.vote_status}",
             "A majority of nodes must be up and connected to each other on RELAY_PORT.",
         )
-    holder = lease["node"] if lease else "no node"
-    message = f"{holder} holds the lease, {status['leader']} is the Raft leader (term {status['term']})."
-    return Finding("ok", "lease", message if status["votes"] else f"{message} {status['vote_status']}")
+    holder = status.holder or "no node"
+    message = f"{holder} holds the lease, {status.leader} is the Raft leader (term {status.term})."
+    return Finding("ok", "lease", message if status.votes else f"{message} {status.vote_status}")
 
 
-def _check_voters(this: str, status: Mapping[str, Any]) -> Iterator[Finding]:
-    members, reachable = status["members"], set(status["reachable"])
-    unreachable = [name for name in members if name != this and name not in reachable]
+def _check_voters(this: str, status: LeaseStatus) -> Iterator[Finding]:
+    members = status.members
+    unreachable = [name for name in members if name != this and name not in status.reachable]
     if unreachable:
         tolerated = (len(members) - 1) // 2
         yield Finding(

@@ -20,6 +20,7 @@ from litefs_django._litefs.diagnosis.results import Lease, NodeStatus, Problem
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.peers.control import ask, ask_node
 from litefs_django._litefs.peers.peers import NodeReport, Peers, ask_all_nodes, peers_from_settings
+from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.replication import unreplicated
 from litefs_django._litefs.replication.unreplicated import UnreplicatedTransactions
 from litefs_django._litefs.system.threads import call_for_each, run_in_thread
@@ -81,7 +82,7 @@ def cluster_status(settings: LiteFSSettings) -> ClusterStatus:
     saved = tuple(unreplicated.find(settings.data_path))
     problems = [*cluster_problems(settings, reports, lease), *_unreplicated_problems(settings, saved)]
     if settings.has_lease_process:
-        problems += [*_lease_problems(lease, own), *member_problems(settings, lease.voters if lease else ())]
+        problems += [*_lease_problems(own), *member_problems(settings, lease.voters if lease else ())]
         problems += in_sync_problems(settings, supervisors)
     backups = [report for answer in supervisors.values() for report in backup_reports(settings, answer)]
     problems += [*backup_problems(backups), *supervisor_problems(supervisors)]
@@ -154,30 +155,28 @@ def _witness(name: str, lease: Lease | None) -> NodeStatus:
 
 def read_lease(supervisor: Mapping[str, Any]) -> Lease | None:
     """Return the lease in a supervisor's answer; None without Raft, or if its lease process does not answer."""
-    if not (status := supervisor.get("lease")):
+    if not (status := LeaseStatus.read(supervisor.get("lease"))):
         return None
-    holder = status["state"]["lease"]
     return Lease(
-        holder=holder and holder["node"],
-        expires_in=status["left"],
-        term=status["term"],
-        leader=status["leader"],
-        voters={name: name in status["reachable"] for name in status["members"]},
-        votes=status["votes"],
-        vote_status=status["vote_status"],
+        holder=status.holder,
+        expires_in=status.left,
+        term=status.term,
+        leader=status.leader,
+        voters={name: name in status.reachable for name in status.members},
+        votes=status.votes,
+        vote_status=status.vote_status,
     )
 
 
-def _lease_problems(lease: Lease | None, supervisor: Mapping[str, Any]) -> Iterator[Problem]:
-    if lease is None:
+def _lease_problems(supervisor: Mapping[str, Any]) -> Iterator[Problem]:
+    if (status := LeaseStatus.read(supervisor.get("lease"))) is None:
         reason = supervisor.get("error") or "This node's lease process does not answer."
         yield Problem(f"The lease is unknown: {reason}")
         return
-    refused: Mapping[str, str] = supervisor["lease"].get("refused", {})
-    for name, problem in refused.items():
+    for name, problem in status.refused.items():
         yield Problem(problem, node=name)
-    for name, is_reached in lease.voters.items():
-        if not is_reached and name not in refused:
+    for name in status.members:
+        if name not in status.reachable and name not in status.refused:
             yield Problem(
                 f"The lease process of {name} is unreachable.",
                 "Is litefs_run running there, and its RELAY_PORT open?",

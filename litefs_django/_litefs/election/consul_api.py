@@ -19,8 +19,7 @@ import asyncio
 import json
 import uuid
 from collections.abc import Mapping
-from dataclasses import asdict
-from typing import Any
+from dataclasses import asdict, replace
 
 from aiohttp import web
 
@@ -28,6 +27,7 @@ from litefs_django._litefs.election import consul_protocol as consul
 from litefs_django._litefs.election.candidacy import Candidacy, accept_data_loss
 from litefs_django._litefs.election.lease import LeaseService, Outcome
 from litefs_django._litefs.raft import add_or_remove
+from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.raft.local_member import LocalMember
 from litefs_django._litefs.raft.rules.state import HeldLease
 from litefs_django._litefs.raft.rules.timing import RETRY
@@ -60,7 +60,7 @@ class ConsulApi:
     async def _handle(self, request: web.Request) -> web.Response:
         match request.method, request.path:
             case "GET", "/litefs_django/status":
-                return web.json_response(self._status())
+                return web.json_response(asdict(self._status()))
             case "PUT", "/litefs_django/members":
                 return web.json_response(add_or_remove.request(self._member, **request.query))
             case "PUT", "/litefs_django/accept_data_loss":
@@ -111,15 +111,14 @@ class ConsulApi:
         host, port = self._relays.get(lease.node, ("127.0.0.1", 0))
         return json.dumps({"hostname": lease.node, "advertise-url": f"http://{host}:{port}"})
 
-    def _status(self) -> dict[str, Any]:
+    def _status(self) -> LeaseStatus:
         local_lease, refusal = self._lease.local_lease, self._candidacy.refusal
-        return {
-            **self._member.status(),
-            "state": asdict(self._member.state),
-            "local_lease": asdict(local_lease) if local_lease else None,
-            "refusal": refusal.reason if refusal else "",
-            "has_old_data": refusal is not None and refusal.has_old_data,
-        }
+        return replace(
+            self._member.status(),
+            local_lease=asdict(local_lease) if local_lease else None,
+            refusal=refusal.reason if refusal else "",
+            has_old_data=refusal is not None and refusal.has_old_data,
+        )
 
 
 def _found(text: str | None) -> web.Response:

@@ -37,7 +37,7 @@ from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter
 from litefs_django._litefs.synchronous.standby import Standby
 from litefs_django._litefs.system.async_tasks import BackgroundTasks, on_task_error
 from litefs_django._litefs.system.log_format import LevelFormatter
-from litefs_django._litefs.system.node_file import LEASE_HEARTBEAT, LeaseStatusWriter
+from litefs_django._litefs.system.node_file import LEASE_HEARTBEAT, NodeFileLeaseWriter
 
 logger = logging.getLogger(__name__)
 
@@ -73,7 +73,7 @@ class _Services:
         self._loop = asyncio.get_running_loop()
         self._ended: asyncio.Future[None] = self._loop.create_future()
         self._tasks = BackgroundTasks()
-        self._node_file = LeaseStatusWriter(config.run_path)
+        self._node_file = NodeFileLeaseWriter(config.run_path)
         self._litefs = LiteFSClient(config.litefs_url, timeout=_POSITIONS_TIMEOUT) if config.litefs_url else None
         self._member = LocalMember(
             config.name,

@@ -7,9 +7,9 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
 from time import monotonic
-from typing import Any
 
 from litefs_django._litefs.databases.positions import Txids
+from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.raft.links.connections import NodeConnections
 from litefs_django._litefs.raft.links.hello import Hello
 from litefs_django._litefs.raft.pysyncobj_adapter.replicated_log import AppliedState, ReplicatedLog, ResultCallback
@@ -118,20 +118,21 @@ class LocalMember:
         leader = self._raft.leader
         return leader if leader == self.name or leader in self.peers else None
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> LeaseStatus:
         """Return this node's view of the cluster, for litefs_status and litefs_check."""
         vote_status = self._vote_permission.status(steady_time())
-        return {
-            "leader": self.raft_leader,
-            "term": self._raft.term,
-            "members": self.member_list.names,
-            "reachable": sorted({self.name, *self.peers}),
-            "left": self._timer.seconds_left(self.state, steady_time()),
-            "votes": vote_status.is_voting,
-            "vote_status": vote_status.text,
-            "refused": self._raft.hello.disagreements,
-            "in_sync": None if self.lost_records else asdict(self.in_sync),
-        }
+        return LeaseStatus(
+            leader=self.raft_leader,
+            term=self._raft.term,
+            members=self.member_list.names,
+            reachable=sorted({self.name, *self.peers}),
+            left=self._timer.seconds_left(self.state, steady_time()),
+            votes=vote_status.is_voting,
+            vote_status=vote_status.text,
+            refused=self._raft.transport.disagreements,
+            in_sync=None if self.lost_records else self.in_sync,
+            state=self.state,
+        )
 
     def propose(self, command: Command, on_result: ResultCallback = lambda result: None) -> None:
         """Propose a command. `on_result` is called in any thread, or never.

@@ -11,6 +11,7 @@ from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.peers.control import ask_node
 from litefs_django._litefs.peers.identity import Identity
 from litefs_django._litefs.peers.peers import NodeReport, Peers, ask_all_nodes, peers_from_settings
+from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.system.threads import call_for_each
 
 _TIMEOUT = 1.0  # seconds; nodes that do not answer are ignored
@@ -36,10 +37,10 @@ def check_name(cluster: ClusterConfig, identity: Identity) -> None:
 
     def is_connected_to(name: str) -> bool:
         try:
-            lease = ask_node(peers, name, "status", timeout=_TIMEOUT)["lease"]
+            lease = LeaseStatus.read(ask_node(peers, name, "status", timeout=_TIMEOUT)["lease"])
         except SupervisorError:
             return False
-        return this in lease.get("reachable", ())
+        return lease is not None and this in lease.reachable
 
     deadline = time.monotonic() + _DISCONNECT_TIMEOUT
     while any(call_for_each(peers.urls, is_connected_to, _TIMEOUT).values()):

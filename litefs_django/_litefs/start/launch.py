@@ -23,6 +23,7 @@ from litefs_django._litefs.install import binary, fusermount
 from litefs_django._litefs.install.requirements import missing_requirements
 from litefs_django._litefs.peers.control import ProgressCallback, ask_node
 from litefs_django._litefs.peers.peers import Peers, peers_from_settings
+from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.raft.raft_file import RaftFile
 from litefs_django._litefs.start.directory_locks import lock_directory, lock_mount_path
 from litefs_django._litefs.start.joining import check_joining, check_name
@@ -232,8 +233,9 @@ def _check_members(settings: LiteFSSettings, peers: Peers) -> None:
     for name in peers.urls.keys() - {settings.cluster.this_name}:
         if missing:  # they may have been removed while this node was down, so ask the others
             with suppress(SupervisorError):
-                lease = ask_node(peers, name, "status", timeout=_ANSWER_TIMEOUT)["lease"]
-                missing.intersection_update(lease.get("members") or missing)
+                lease = LeaseStatus.read(ask_node(peers, name, "status", timeout=_ANSWER_TIMEOUT)["lease"])
+                if lease is not None and lease.members:
+                    missing.intersection_update(lease.members)
     if missing:
         name = min(missing)
         raise SupervisorError(

@@ -83,7 +83,7 @@ class ControlRequests:
             "role": "primary" if mount.is_primary else "replica" if mount.is_up else None,
             "primary": config.name if mount.is_primary else mount.primary,
             "generation": self.node_file.generation,
-            "lease": self.lease.status() if self.lease is not None else None,
+            "lease": self.lease.status_json() if self.lease is not None else None,
             "synchronous_mode": config.settings.get('LITEFS["SYNCHRONOUS_MODE"]'),
             "refuses_writes": mount.is_primary and self.health.standby_state is State.REFUSING,
             "positions": {name: str(position) for name, position in positions.items()},

@@ -88,11 +88,10 @@ class WitnessSupervisor:
 
     def _status(self, request: Mapping[str, Any], report: ProgressCallback) -> dict[str, Any]:
         problems = [*self._disk.problems(), *self._run_files.problems()]
-        return {"node": self._name, "lease": self._lease.status(), "problems": problems}
+        return {"node": self._name, "lease": self._lease.status_json(), "problems": problems}
 
     def _promote(self, request: Mapping[str, Any], report: ProgressCallback) -> str:
         status = self._lease.status()
-        holder = status and status["state"]["lease"]
-        if not holder:
+        if status is None or status.holder is None:
             raise SupervisorError("There is no primary now. litefs_status shows the reason.")
-        return ask_primary(self._peers, holder["node"], str(request.get("node")), report)
+        return ask_primary(self._peers, status.holder, str(request.get("node")), report)

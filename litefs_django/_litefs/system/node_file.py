@@ -139,11 +139,11 @@ class NodeFileWriter:
         self.beat()
 
     def set_waiting_since(self, since: int) -> None:
-        """Write the same word as LeaseStatusWriter.set_waiting_since, for nodes without a lease process."""
+        """Write the same word as NodeFileLeaseWriter.set_waiting_since, for nodes without a lease process."""
         self._words[_WAITING] = since
 
     def set_deadline(self, deadline: float) -> None:
-        """Write the same word as LeaseStatusWriter.set_deadline, with Consul."""
+        """Write the same word as NodeFileLeaseWriter.set_deadline, with Consul."""
         self._words[_DEADLINE] = int(deadline * 1e9)
 
     def mark_stopping(self) -> None:
@@ -156,7 +156,7 @@ class NodeFileWriter:
         self.path.unlink(missing_ok=True)
 
 
-class LeaseStatusWriter:
+class NodeFileLeaseWriter:
     """Write the lease process's words. Raise OSError without a node file."""
 
     def __init__(self, run_path: Path) -> None:

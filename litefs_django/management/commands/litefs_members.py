@@ -7,6 +7,7 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from litefs_django._litefs.errors import SupervisorError
+from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django.management.base import require_settings
 
 # Seconds; longer than litefs_run waits for a change.
@@ -38,8 +39,8 @@ class Command(BaseCommand):
             if add or remove:
                 self.stdout.write(self.style.SUCCESS(ask_supervisor("members", add=add, remove=remove)))
                 return
-            if not (lease := ask_supervisor("status")["lease"]):
+            if not (lease := LeaseStatus.read(ask_supervisor("status")["lease"])):
                 raise CommandError("The lease process of this node does not respond. See the output of litefs_run.")
         except SupervisorError as error:
             raise CommandError(str(error)) from error
-        self.stdout.write("\n".join(lease["members"]) or "The cluster has not started yet.")
+        self.stdout.write("\n".join(lease.members) or "The cluster has not started yet.")

@@ -22,7 +22,7 @@ from litefs_django._litefs.supervisor.processes.lease_process import LeaseProces
 from litefs_django._litefs.supervisor.processes.output import Output
 from litefs_django._litefs.supervisor.supervisor_config import LeaseCommand
 from litefs_django._litefs.system import unix_socket
-from litefs_django._litefs.system.node_file import LeaseStatusWriter, NodeFileWriter, boottime_ns
+from litefs_django._litefs.system.node_file import NodeFileLeaseWriter, NodeFileWriter, boottime_ns
 from tests.machine import wait_until
 
 SLEEP = "import time; time.sleep(60)"
@@ -38,7 +38,7 @@ class SupervisedLease:
         self.listener = unix_socket.listen(self.path)
         self.logged = logged
         self.node_file = NodeFileWriter(run_path)
-        self.words = LeaseStatusWriter(run_path)
+        self.words = NodeFileLeaseWriter(run_path)
         self.woken = threading.Event()
         command = (sys.executable, "-c", code, str(self.listener.fileno()))
         spec = LeaseCommand(command=command, listener=self.listener.fileno(), path=self.path, ttl=3.0)
@@ -194,14 +194,14 @@ def test_litefs_can_start_without_a_lease_after_one_request(supervise: Callable[
 
 
 def test_status_of_a_hanging_process(supervise: Callable[[str], SupervisedLease]) -> None:
-    assert supervise(SLEEP).process.status() == {}
+    assert supervise(SLEEP).process.status_json() == {}
 
 
 def test_status(supervise: Callable[[str], SupervisedLease]) -> None:
     lease = supervise(SLEEP)
     with FakeApi(lease.listener, 500, 200):
-        assert lease.process.status() == {}
-        assert lease.process.status() == {"leader": "web1"}
+        assert lease.process.status_json() == {}
+        assert lease.process.status_json() == {"leader": "web1"}
 
 
 def test_stop_returns_the_lease_first(supervise: Callable[[str], SupervisedLease]) -> None:

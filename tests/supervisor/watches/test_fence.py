@@ -15,7 +15,7 @@ from litefs_django._litefs.raft.rules.timing import LeaseTimes
 from litefs_django._litefs.supervisor.commit_locks import CommitLocks
 from litefs_django._litefs.supervisor.watches.fence import Fence
 from litefs_django._litefs.system.file_lock import FileLock, commit_lock_path
-from litefs_django._litefs.system.node_file import LeaseStatusWriter, NodeFileWriter, boottime_ns
+from litefs_django._litefs.system.node_file import NodeFileLeaseWriter, NodeFileWriter, boottime_ns
 from tests.machine import wait_until
 
 TTL = 1.5
@@ -27,7 +27,7 @@ class FencedNode:
 
     def __init__(self, run_path: Path, logged: list[str]) -> None:
         self.writer = NodeFileWriter(run_path)
-        self.lease = LeaseStatusWriter(run_path)
+        self.lease = NodeFileLeaseWriter(run_path)
         self.is_hanging, self.is_over = threading.Event(), threading.Event()
         self.lease.beat()
         self._heartbeat = threading.Thread(target=self._beat)

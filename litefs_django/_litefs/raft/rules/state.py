@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import json
 import math
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, get_args
 
@@ -64,6 +65,16 @@ class State:
     lease: HeldLease | None = None
     starts: tuple[StartPositions, ...] = field(default=(), compare=False)
     in_sync: InSync = NO_RECORD
+
+    @classmethod
+    def read(cls, content: Mapping[str, Any]) -> State:
+        """Return the state that JSON contains. Raise ValueError, TypeError or LookupError."""
+        fields, lease = known_fields(cls, content), content["lease"]
+        fields["lease"] = HeldLease(**known_fields(HeldLease, lease)) if lease else None
+        fields["starts"] = tuple(StartPositions(**known_fields(StartPositions, it)) for it in content["starts"])
+        if "in_sync" in fields:
+            fields["in_sync"] = InSync.read(fields["in_sync"])
+        return cls(**fields)
 
     def holds(self, session: str, grant: int) -> bool:
         """Return True if this grant of this session holds the lease."""
@@ -268,9 +279,4 @@ def decode_state(text: str) -> State:
     fields = json.loads(text)
     if (version := fields.pop("version")) != VERSION:
         raise ValueError(f"snapshot has version {version}, this release supports version {VERSION}")
-    lease = fields["lease"]
-    fields["lease"] = HeldLease(**known_fields(HeldLease, lease)) if lease else None
-    fields["starts"] = tuple(StartPositions(**known_fields(StartPositions, start)) for start in fields["starts"])
-    if "in_sync" in fields:
-        fields["in_sync"] = InSync.read(fields["in_sync"])
-    return State(**known_fields(State, fields))
+    return State.read(fields)

@@ -144,8 +144,8 @@ class SwitchoverCoordinator:
 
     def _members(self, names: Iterable[str]) -> list[str]:
         """Return the members among these nodes. Without Raft, return all."""
-        members = self._lease.status().get("members") if self._lease is not None else None
-        return [name for name in names if members is None or name in members]
+        status = self._lease.status() if self._lease is not None else None
+        return [name for name in names if status is None or name in status.members]
 
     def most_advanced(self, names: Sequence[str]) -> str:
         """Return the replica with the most transactions. Raise SupervisorError if none can become the primary."""

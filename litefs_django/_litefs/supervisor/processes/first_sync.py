@@ -77,9 +77,10 @@ class _SyncProgress(Watch):
             self.old_data_since = None
             self.missing = describe_primary(self._config, primary)
         else:
-            status = self._lease.status() if self._lease is not None else {}
-            self.missing = describe_no_primary(self._config.peers, self._config.others, status.get("refused", {}))
-            self.old_data_since = (self.old_data_since or time.monotonic()) if status.get("has_old_data") else None
+            status = self._lease.status() if self._lease is not None else None
+            refused = status.refused if status else {}
+            self.missing = describe_no_primary(self._config.peers, self._config.others, refused)
+            self.old_data_since = (self.old_data_since or time.monotonic()) if status and status.has_old_data else None
 
 
 def describe_no_primary(peers: Peers, others: Iterable[str], refused: Mapping[str, str]) -> str:

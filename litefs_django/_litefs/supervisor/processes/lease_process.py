@@ -14,6 +14,7 @@ from urllib.parse import urlencode
 
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.peers.control import ProgressCallback
+from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.raft.rules.timing import StallDetector
 from litefs_django._litefs.supervisor.processes.children import Backoff, ChildProcess, ProcessManager
 from litefs_django._litefs.supervisor.supervisor_config import LeaseCommand
@@ -121,8 +122,12 @@ class LeaseProcess:
         else:
             self._releasing.interval = max(_RETRY_INTERVAL, (valid_until - boottime_ns()) / 1e9)
 
-    def status(self) -> dict[str, Any]:
-        """Return the state of the lease (consul_api.py); empty if the process does not answer."""
+    def status(self) -> LeaseStatus | None:
+        """Return None if the process does not answer."""
+        return LeaseStatus.read(self.status_json())
+
+    def status_json(self) -> dict[str, Any]:
+        """Return the status unchanged, to pass it on: after a deploy, the process may be of a newer release."""
         answer = self._request("GET", "/litefs_django/status")
         return {} if answer is None else json.loads(answer)
 
@@ -138,7 +143,7 @@ class LeaseProcess:
         report(f"waiting until {name} is the primary")
         deadline = time.monotonic() + _CHANGE_TIMEOUT
         while time.monotonic() < deadline:
-            if (status := self.status()) and (lease := status["state"]["lease"]) and lease["node"] == name:
+            if (status := self.status()) and status.holder == name:
                 return f"{name} is the primary now."
             time.sleep(_RETRY_INTERVAL)
         raise SupervisorError(f"{name} may become the primary now, but has not yet done so. Its log has the reason.")

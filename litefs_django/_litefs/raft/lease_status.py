@@ -1,0 +1,43 @@
+"""The status that a node's lease process reports to its supervisor, and the supervisor to commands and other nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from litefs_django._litefs.raft.rules.in_sync import InSync
+from litefs_django._litefs.raft.rules.member_list import known_fields
+from litefs_django._litefs.raft.rules.state import State
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LeaseStatus:
+    """One node's view of the cluster. Other releases read the fields as JSON, and may not send those with a default."""
+
+    leader: str | None  # of Raft
+    term: int
+    members: Sequence[str]
+    reachable: Sequence[str]  # this node, and those that are connected to it
+    left: float | None = None  # seconds until the lease expires
+    votes: bool
+    vote_status: str  # why the node votes or does not
+    refused: Mapping[str, str] = field(default_factory=dict)  # why nodes must not connect, by name
+    in_sync: InSync | None = None  # None if another node may have a newer record
+    state: State
+    local_lease: Mapping[str, Any] | None = None
+    refusal: str = ""  # why this node cannot become the primary
+    has_old_data: bool = False
+
+    @property
+    def holder(self) -> str | None:
+        """Name of the node that holds the lease."""
+        return self.state.lease.node if self.state.lease else None
+
+    @classmethod
+    def read(cls, content: Mapping[str, Any] | None) -> LeaseStatus | None:
+        """Return the status that JSON contains. A supervisor sends {} if its lease process does not answer."""
+        if not content:
+            return None
+        in_sync = InSync.read(content["in_sync"]) if content.get("in_sync") else None
+        return cls(**known_fields(cls, content) | {"in_sync": in_sync, "state": State.read(content["state"])})
