@@ -26,7 +26,7 @@ from litefs_django._litefs.supervisor.processes.application import ApplicationPr
 from litefs_django._litefs.supervisor.processes.children import Backoff, ChildProcess, ProcessManager
 from litefs_django._litefs.supervisor.processes.first_sync import format_elapsed
 from litefs_django._litefs.supervisor.processes.mount_watch import MountReport, MountWatch, PrimaryHistory
-from litefs_django._litefs.supervisor.processes.on_primary import OnPrimaryCommands, PrimaryCommand
+from litefs_django._litefs.supervisor.processes.on_primary import CommandRunner, OnPrimaryCommands
 from litefs_django._litefs.supervisor.processes.output import Output
 from litefs_django._litefs.supervisor.supervisor_config import LeaseCommand, SupervisorConfig
 from tests.machine import wait_until
@@ -325,7 +325,7 @@ def test_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_primary_command_not_found(children: ProcessManager, logged: list[str]) -> None:
-    command = PrimaryCommand("primary-1", ("/nonexistent/worker",), children, stop_timeout=5.0)
+    command = CommandRunner("primary-1", ("/nonexistent/worker",), children, stop_timeout=5.0)
     command.update(None)
     assert logged == []
     for _ in range(10):
@@ -337,7 +337,7 @@ def test_primary_command_not_found(children: ProcessManager, logged: list[str]) 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can switch to another user")
 def test_primary_command_that_cannot_be_killed(children: ProcessManager, logged: list[str]) -> None:
-    command = PrimaryCommand("primary-1", ("sleep", "60"), children, stop_timeout=0.1)
+    command = CommandRunner("primary-1", ("sleep", "60"), children, stop_timeout=0.1)
     command.update(lock=0)
     child = command.child
     assert child is not None

@@ -85,6 +85,13 @@ def free_space(path: Path) -> int | None:
     return room.f_bavail * room.f_frsize if room.f_blocks else None
 
 
+def read_cluster_id(data_path: Path) -> str | None:
+    """Return the id of the cluster that DATA_PATH belongs to; None before its first start. Raise OSError."""
+    with suppress(FileNotFoundError):
+        return (data_path / "clusterid").read_text("utf-8", "replace").strip()
+    return None
+
+
 def overlap(path: Path, mount_path: Path) -> Path | None:
     """Return the real path of `path` if it overlaps `mount_path`, else None.
 

@@ -9,8 +9,8 @@ import json
 import socket
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
-from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from contextlib import suppress
+from http.client import HTTPException
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -35,6 +35,7 @@ from litefs_django._litefs.peers.control import supervisor_pid
 from litefs_django._litefs.peers.peers import NodeReport, Peers, ask_all_nodes, peers_from_settings
 from litefs_django._litefs.start.joining import check_joining
 from litefs_django._litefs.start.listening import find_listener
+from litefs_django._litefs.supervisor.watches.hanging_application import health_check
 from litefs_django._litefs.system.node_file import NodeFile
 from litefs_django._litefs.system.threads import call_for_each
 
@@ -181,15 +182,11 @@ def _node_at(url: str) -> str | None:
 
     Return "" if the application has no health check, and None without a valid answer.
     """
-    connect = HTTPSConnection if url.startswith("https:") else HTTPConnection
-    host, port = endpoint(url)
-    with closing(connect(host or "", port, timeout=_CONNECT_TIMEOUT)) as connection:
-        try:
-            connection.request("GET", "/litefs/liveness")
-            response = connection.getresponse()
+    try:
+        with health_check(url, "liveness", _CONNECT_TIMEOUT) as response:
             return "" if response.status == 404 else str(json.loads(response.read(_MAX_ANSWER))["node"])
-        except (OSError, HTTPException, ValueError, LookupError, TypeError):
-            return None
+    except (OSError, HTTPException, ValueError, LookupError, TypeError):
+        return None
 
 
 def _described(report: NodeReport) -> str:

@@ -33,6 +33,13 @@ class Peers:
         peer = RelayEndpoint(name, self.identity) if self.identity is not None and url.startswith("https:") else None
         return LiteFSClient(url, timeout, peer)
 
+    def find_info(self, name: str, timeout: float) -> NodeInfo | None:
+        """Return the state of a node's LiteFS; None if it does not answer."""
+        try:
+            return self.client(name, timeout).info()
+        except LiteFSApiError:
+            return None
+
 
 def peers_from_settings(settings: LiteFSSettings) -> Peers:
     """Return the data nodes in LITEFS["NODES"]. Raft requires the extra "raft" (`missing_extra`)."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
+from litefs_django._litefs.config.directories import read_cluster_id
 from litefs_django._litefs.config.settings import ClusterConfig, LiteFSSettings
 from litefs_django._litefs.databases.transaction_files import LtxFiles
 from litefs_django._litefs.errors import SupervisorError
@@ -53,12 +54,9 @@ def check_name(cluster: ClusterConfig, identity: Identity) -> None:
 
 
 def _check_cluster_id(data_path: Path, reports: list[NodeReport]) -> None:
-    try:
-        own = (data_path / "clusterid").read_text().strip()
-    except FileNotFoundError:
-        return
+    own = read_cluster_id(data_path)
     for report in reports:
-        if report.info and report.info.cluster_id not in (None, own):
+        if own is not None and report.info and report.info.cluster_id not in (None, own):
             raise SupervisorError(
                 f'LITEFS["DATA_PATH"]: {str(data_path)!r} belongs to cluster {own}, but {report.name} to cluster '
                 f'{report.info.cluster_id}. Check LITEFS["NODES"]. To join the cluster of {report.name}, move '

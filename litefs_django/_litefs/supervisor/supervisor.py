@@ -21,8 +21,7 @@ from litefs_django._litefs.supervisor.os_signals import FORWARDED, STOP, SignalQ
 from litefs_django._litefs.supervisor.primary_change.clean_stop import LITEFS_TIME, CleanStop
 from litefs_django._litefs.supervisor.primary_change.coordinator import SwitchoverCoordinator
 from litefs_django._litefs.supervisor.processes.application import ApplicationProcess
-from litefs_django._litefs.supervisor.processes.backup_process import BackupProcess
-from litefs_django._litefs.supervisor.processes.children import ChildProcess, ProcessManager
+from litefs_django._litefs.supervisor.processes.children import ChildProcess, ProcessManager, RestartedProcess
 from litefs_django._litefs.supervisor.processes.first_sync import wait_until_synced
 from litefs_django._litefs.supervisor.processes.lease_process import NAME as LEASE_PROCESS
 from litefs_django._litefs.supervisor.processes.lease_process import LeaseProcess
@@ -45,6 +44,8 @@ from litefs_django._litefs.system import write_counters
 from litefs_django._litefs.system.node_file import HEARTBEAT, NodeFileWriter
 
 logger = logging.getLogger(__name__)
+
+_LAST_UPLOAD = 5.0  # seconds for the backup process, after LiteFS has stopped
 
 
 class _StopRequested(Exception):
@@ -74,7 +75,7 @@ class Supervisor:
             self._fence = Fence(lease.ttl, own_locks, self._node_file, self._litefs).start()
         if config.consul:
             ConsulLease(config.consul, config.name, self._node_file, self._litefs).start()
-        self._backup = BackupProcess(config.backup, children) if config.backup else None
+        self._backup = RestartedProcess("backup", config.backup, children, signal.SIGTERM) if config.backup else None
         self._app = ApplicationProcess(config, children, self._litefs)
         self._primary_commands = OnPrimaryCommands(config, children, self._litefs)
         self._switchovers = SwitchoverCoordinator(config, commit_locks, self._primary_commands, self._lease)
@@ -197,7 +198,7 @@ class Supervisor:
             self._keep_lease_running = False
             yield from self._lease.stop()
         if self._backup is not None:
-            yield from self._backup.stop()
+            yield from self._backup.stop_within(_LAST_UPLOAD, "storing the last transactions in the backup")
 
     def _drain(self) -> Generator[str, None, None]:
         """Stop the `--on-primary` commands, and serve requests for DRAIN_TIME while the health checks fail."""

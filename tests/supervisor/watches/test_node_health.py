@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from litefs_django._litefs.peers.litefs_api import LiteFSClient
+from litefs_django._litefs.peers.peers import Peers
 from litefs_django._litefs.supervisor.watches.damaged_database import DamageWatch
 from litefs_django._litefs.supervisor.watches.node_health import NodeHealth
 from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter, State
@@ -38,7 +38,7 @@ def test_give_up(
     suspended: list[float] = []
     litefs: Any = SimpleNamespace(repair=SimpleNamespace(is_damaged=False), suspend=suspended.append)
     (port,) = free_ports(1)
-    peers = SimpleNamespace(client=lambda name, timeout: LiteFSClient(f"http://127.0.0.1:{port}"))
+    peers = Peers({"b": f"http://127.0.0.1:{port}"})
     config: Any = SimpleNamespace(
         name="a", others=["b"], is_elected=True, databases=[], data_path=tmp_path, peers=peers
     )

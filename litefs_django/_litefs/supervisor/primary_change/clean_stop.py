@@ -7,8 +7,8 @@ import time
 from collections.abc import Callable, Generator, Mapping, Sequence
 from concurrent.futures import Future, as_completed
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.databases.positions import Position
@@ -23,8 +23,6 @@ from litefs_django._litefs.system.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
-
 LITEFS_TIME = 2.0  # seconds of STOP_TIMEOUT for `stop_litefs`
 
 _LEAVE_TIME = 1.0  # seconds for LiteFS to hand over its lease
@@ -36,27 +34,20 @@ _ANSWER_TIMEOUT = 1.0
 _EXIT_TIME = 0.5  # seconds of LITEFS_TIME for LiteFS to exit
 
 
+@dataclass(frozen=True)
 class CleanStop:
     """Generators that yield the status. The work runs in threads; `wake` is called when it is done."""
 
-    def __init__(
-        self,
-        config: SupervisorConfig,
-        switchovers: SwitchoverCoordinator,
-        litefs: LiteFSProcess,
-        commit_locks: CommitLocks,
-        wake: Callable[[], None],
-    ) -> None:
-        self._config = config
-        self._switchovers = switchovers
-        self._litefs = litefs
-        self._commit_locks = commit_locks
-        self._wake = wake
+    config: SupervisorConfig
+    switchovers: SwitchoverCoordinator
+    litefs: LiteFSProcess
+    commit_locks: CommitLocks
+    wake: Callable[[], None]
 
     def step_down(self, timeout: float) -> Generator[str, None, None]:
         """Make another node the primary while the application still serves."""
-        if self._config.is_elected and self._config.others and self._litefs.mount_report.is_primary:
-            step_down = partial(self._switchovers.step_down, timeout - _LEAVE_TIME)
+        if self.config.is_elected and self.config.others and self.litefs.mount_report.is_primary:
+            step_down = partial(self.switchovers.step_down, timeout - _LEAVE_TIME)
             yield from self._wait_for(step_down, timeout, "handing the lease to another node")
             last_request = time.monotonic() + _LAST_REQUESTS
             while time.monotonic() < last_request:
@@ -64,17 +55,17 @@ class CleanStop:
 
     def stop_litefs(self, deadline: float) -> Generator[str, None, None]:
         """Stop LiteFS without losing a commit. A large transaction may need all the time until `deadline`."""
-        if self._litefs.mount_report.is_up:
+        if self.litefs.mount_report.is_up:
             yield from self._block_commits()
-        if self._litefs.mount_report.is_primary and self._config.others:
+        if self.litefs.mount_report.is_primary and self.config.others:
             yield from self._replicate(max(_MIN_REPLICATION_TIMEOUT, deadline - _EXIT_TIME - time.monotonic()))
-        yield from self._litefs.stop()
+        yield from self.litefs.stop()
 
     def _block_commits(self) -> Generator[str, None, None]:
         """Take all commit locks: processes outside of litefs_run may be writing, for instance a shell."""
 
         def take() -> None:
-            if missing := self._commit_locks.take(_COMMIT_LOCKS_TIMEOUT, permanently=True):
+            if missing := self.commit_locks.take(_COMMIT_LOCKS_TIMEOUT, permanently=True):
                 logger.warning("timed out waiting for a commit: %s", ", ".join(missing))
 
         yield from self._wait_for(take, _COMMIT_LOCKS_TIMEOUT + HEARTBEAT, "waiting for commits in flight")
@@ -83,28 +74,27 @@ class CleanStop:
         """Wait until another node has all transactions. Others are lost when a new primary is elected."""
 
         def replicate() -> None:
-            mount = LiteFSMount(self._config.mount_path)
-            found = {name: mount.position(name) for name in self._config.databases}
+            mount = LiteFSMount(self.config.mount_path)
+            found = {name: mount.position(name) for name in self.config.databases}
             positions = {name: position for name, position in found.items() if position is not None and position.txid}
-            if not _wait_until_replicated(positions, self._config.peers, self._config.others, timeout):
+            if not _wait_until_replicated(positions, self.config.peers, self.config.others, timeout):
                 logger.warning("no other node confirmed that it has all transactions of this node")
 
         yield from self._wait_for(replicate, timeout + HEARTBEAT, "waiting for replication")
 
-    def _wait_for(self, work: Callable[[], T], timeout: float, status: str) -> Generator[str, None, T | None]:
-        """Return the result; None after `timeout` seconds or an error, which is logged."""
+    def _wait_for(self, work: Callable[[], None], timeout: float, status: str) -> Generator[str, None, None]:
+        """Yield the status until the work is done, for at most `timeout` seconds. Log its error."""
 
-        def log_error(future: Future[T]) -> None:
+        def log_error(future: Future[None]) -> None:
             if error := future.exception():
                 logger.warning(str(error) if isinstance(error, LiteFSError | OSError) else repr(error))
-            self._wake()
+            self.wake()
 
         future = run_in_thread(work)
         future.add_done_callback(log_error)
         deadline = time.monotonic() + timeout
         while not future.done() and time.monotonic() < deadline:
             yield status
-        return future.result() if future.done() and not future.exception() else None
 
 
 def _wait_until_replicated(

@@ -65,7 +65,7 @@ class SwitchoverCoordinator:
         if name not in names:
             raise SupervisorError(f'{name!r} is not one of LITEFS["NODES"]: {", ".join(sorted(names))}.')
         primary = self._find_primary()
-        if primary == name and self._is_primary(name):
+        if primary == name and (info := self._config.peers.find_info(name, _ANSWER_TIMEOUT)) and info.is_primary:
             return f"{name} is already the primary."
         if not self._config.is_elected:
             raise SupervisorError(HOW_TO_CHANGE_FIXED_PRIMARY.format(primary=primary or "the primary", name=name))
@@ -169,13 +169,7 @@ class SwitchoverCoordinator:
 
     def _find_primary(self) -> str | None:
         try:
-            info = self._config.peers.client(self._config.name, 1.0).info()
+            info = self._config.peers.client(self._config.name, _ANSWER_TIMEOUT).info()
         except LiteFSApiError as error:
             raise SupervisorError(f"LiteFS on this node does not answer. {error}") from error
         return self._config.name if info.is_primary else info.primary
-
-    def _is_primary(self, name: str) -> bool:
-        try:
-            return self._config.peers.client(name, 1.0).info().is_primary
-        except LiteFSApiError:
-            return False

@@ -67,25 +67,23 @@ class Switchover:
         self._timeouts = timeouts
         self._report = report
         self._is_canceled = is_canceled
-        self._own_client = config.peers.client(config.name, timeouts.answer)
+        self._this = config.name
         self._unchanged = f"{config.name} is still the primary."
 
-    def wait_until_ready(self, name: str) -> _Target:
+    def wait_until_ready(self, name: str) -> None:
         """Return when node `name` can become the primary. Change nothing. Raise SupervisorError if it cannot."""
-        target = _Target(name, self._config.peers.client(name, self._timeouts.answer), self._unchanged)
-        self._wait_until_connected(target)
-        self._wait_until_nearly_caught_up(target)
-        return target
+        self._wait_until_connected(name)
+        self._wait_until_nearly_caught_up(name)
 
     def to(self, name: str) -> None:
         """Return when node `name` is the primary. Raise SupervisorError with the reason and the resulting state."""
-        target = self.wait_until_ready(name)
+        self.wait_until_ready(name)
         self._block_commits()
-        self._wait_until_caught_up(target)
+        self._wait_until_caught_up(name)
         with self._complete_grant():
-            self._hand_off(target)
+            self._hand_off(name)
             self._wait_until_replica()
-        self._wait_until_primary(target)
+        self._wait_until_primary(name)
 
     def _block_commits(self) -> None:
         """Take the commit locks while no request has saved a part of its changes, if there is such a moment."""
@@ -101,39 +99,51 @@ class Switchover:
                 self._report("waiting for requests that have saved a part of their changes")
             time.sleep(_POLL_INTERVAL)
 
-    def _wait_until_connected(self, target: _Target) -> None:
-        self._report(f"waiting for {target.name} to catch up")
-        own = self._ask_own(self._own_client.info)
+    def _wait_until_connected(self, name: str) -> None:
+        self._report(f"waiting for {name} to catch up")
+        own = self._info(self._this)
         if not own.is_primary:
-            raise SupervisorError(f"{self._config.name} is no longer the primary.")
+            raise SupervisorError(f"{self._this} is no longer the primary.")
 
         def problem() -> str:
-            info = target.info()
-            target.check(info, own.cluster_id)
-            return "" if info.primary == self._config.name else f"it follows {info.primary or 'no node'}"
+            info = self._info(name)
+            self._check_target(name, info, own.cluster_id)
+            return "" if info.primary == self._this else f"it follows {info.primary or 'no node'}"
 
-        self.wait_while(problem, self._timeouts.connect, f"{target.name} to follow {self._config.name}")
+        self.wait_while(problem, self._timeouts.connect, f"{name} to follow {self._this}")
 
-    def _wait_until_nearly_caught_up(self, target: _Target) -> None:
+    def _check_target(self, name: str, info: NodeInfo, cluster_id: str | None) -> None:
+        """Raise SupervisorError for problems that waiting does not solve."""
+        if info.cluster_id not in (None, cluster_id):
+            problem = f"belongs to another cluster ({info.cluster_id} instead of {cluster_id})"
+        elif info.is_primary:
+            problem = "is a primary too. Run litefs_status to see the state of the cluster"
+        elif not info.candidate:
+            problem = 'cannot become the primary: its LITEFS["LITEFS_YML"] has "lease": {"candidate": False}'
+        else:
+            return
+        raise SupervisorError(f"{name} {problem}. {self._unchanged}")
+
+    def _wait_until_nearly_caught_up(self, name: str) -> None:
         """Measure how long current transactions take to reach the target. Commits continue."""
-        positions, start = self._ask_own(self._own_client.positions), time.monotonic()
+        positions, start = self._positions(self._this), time.monotonic()
 
         def problem() -> str:
             nonlocal positions, start
-            if gap := _describe_gap(positions, target.positions()):
+            if gap := _describe_gap(positions, self._positions(name)):
                 return gap
             delay = time.monotonic() - start
-            positions, start = self._ask_own(self._own_client.positions), time.monotonic()
+            positions, start = self._positions(self._this), time.monotonic()
             return "" if delay < _MAX_DELAY else f"replication is {delay:.1f} s behind"
 
-        self.wait_while(problem, self._timeouts.catch_up, f"{target.name} to catch up")
+        self.wait_while(problem, self._timeouts.catch_up, f"{name} to catch up")
 
-    def _wait_until_caught_up(self, target: _Target) -> None:
-        positions = self._ask_own(self._own_client.positions)
+    def _wait_until_caught_up(self, name: str) -> None:
+        positions = self._positions(self._this)
         self.wait_while(
-            lambda: _describe_gap(positions, target.positions()),
+            lambda: _describe_gap(positions, self._positions(name)),
             self._timeouts.rest,
-            f"{target.name} to receive the last transactions",
+            f"{name} to receive the last transactions",
         )
 
     @contextmanager
@@ -155,20 +165,20 @@ class Switchover:
 
     def _wait_for_acknowledgements(self) -> bool:
         received, deadline = ReceivedFile(self._config.run_path), time.monotonic() + _ACKNOWLEDGEMENT_TIMEOUT
-        positions = self._ask_own(self._own_client.positions)
+        positions = self._positions(self._this)
         while received.grant() and time.monotonic() < deadline:
             if all(received.has_received(name, position.txid) for name, position in positions.items()):
                 return True
             time.sleep(_POLL_INTERVAL)
         return False
 
-    def _hand_off(self, target: _Target) -> None:
-        node_id = target.info().node_id
+    def _hand_off(self, name: str) -> None:
+        node_id = self._info(name).node_id
         self._check_canceled()
-        self._report(f"handing the lease to {target.name}")
+        self._report(f"handing the lease to {name}")
         self.is_undecided = True
         try:
-            self._own_client.hand_off(node_id)
+            self._config.peers.client(self._this, self._timeouts.answer).hand_off(node_id)
         except LiteFSApiError as error:
             # Without a status, LiteFS may have received the request.
             if error.status is not None:
@@ -177,22 +187,22 @@ class Switchover:
 
     def _wait_until_replica(self) -> None:
         deadline = time.monotonic() + self._timeouts.leave
-        while (is_primary := _is_primary(self._own_client)) is not False:
+        while (is_primary := self._is_primary(self._this)) is not False:
             if time.monotonic() > deadline:
-                state = self._unchanged if is_primary else f"LiteFS on {self._config.name} does not answer."
+                state = self._unchanged if is_primary else f"LiteFS on {self._this} does not answer."
                 raise SupervisorError(
                     f"LiteFS did not hand over its lease within {self._timeouts.leave:g} s. {state} {_SEE_STATUS}"
                 )
             time.sleep(_POLL_INTERVAL)
         self.is_undecided = False
 
-    def _wait_until_primary(self, target: _Target) -> None:
+    def _wait_until_primary(self, name: str) -> None:
         deadline = time.monotonic() + self._timeouts.arrive
-        while not (is_primary := _is_primary(target.client)):
+        while not (is_primary := self._is_primary(name)):
             if time.monotonic() > deadline:
                 state = "does not answer" if is_primary is None else "is not the primary yet"
                 raise SupervisorError(
-                    f"{self._config.name} handed over its lease, but {target.name} {state}. If it has failed, another "
+                    f"{self._this} handed over its lease, but {name} {state}. If it has failed, another "
                     f"node takes over when the lease expires. {_SEE_STATUS}"
                 )
             time.sleep(_POLL_INTERVAL)
@@ -214,52 +224,24 @@ class Switchover:
         if self._is_canceled():
             raise SupervisorError(f"Switchover canceled, this node is stopping. {self._unchanged}")
 
-    def _ask_own(self, request: Callable[[], T]) -> T:
+    def _info(self, name: str) -> NodeInfo:
+        return self._ask(name, LiteFSClient.info)
+
+    def _positions(self, name: str) -> dict[str, Position]:
+        return self._ask(name, LiteFSClient.positions)
+
+    def _ask(self, name: str, request: Callable[[LiteFSClient], T]) -> T:
         try:
-            return request()
+            return request(self._config.peers.client(name, self._timeouts.answer))
         except LiteFSApiError as error:
-            raise SupervisorError(f"LiteFS on this node does not answer. {error}") from error
-
-
-class _Target:
-    """The future primary. Methods raise SupervisorError if it does not answer."""
-
-    def __init__(self, name: str, client: LiteFSClient, unchanged: str) -> None:
-        self.name = name
-        self.client = client
-        self._unchanged = unchanged
-
-    def info(self) -> NodeInfo:
-        return self._ask(self.client.info)
-
-    def positions(self) -> dict[str, Position]:
-        return self._ask(self.client.positions)
-
-    def check(self, info: NodeInfo, cluster_id: str | None) -> None:
-        """Raise SupervisorError for problems that waiting does not solve."""
-        if info.cluster_id not in (None, cluster_id):
-            problem = f"belongs to another cluster ({info.cluster_id} instead of {cluster_id})"
-        elif info.is_primary:
-            problem = "is a primary too. Run litefs_status to see the state of the cluster"
-        elif not info.candidate:
-            problem = 'cannot become the primary: its LITEFS["LITEFS_YML"] has "lease": {"candidate": False}'
-        else:
-            return
-        raise SupervisorError(f"{self.name} {problem}. {self._unchanged}")
-
-    def _ask(self, request: Callable[[], T]) -> T:
-        try:
-            return request()
-        except LiteFSApiError as error:
+            if name == self._this:
+                raise SupervisorError(f"LiteFS on this node does not answer. {error}") from error
             raise SupervisorError(f"{error} {self._unchanged}") from error
 
-
-def _is_primary(client: LiteFSClient) -> bool | None:
-    """Return None if the node does not answer."""
-    try:
-        return client.info().is_primary
-    except LiteFSApiError:
-        return None
+    def _is_primary(self, name: str) -> bool | None:
+        """Return None if the node does not answer."""
+        info = self._config.peers.find_info(name, self._timeouts.answer)
+        return None if info is None else info.is_primary
 
 
 def _describe_gap(own: Mapping[str, Position], other: Mapping[str, Position]) -> str:

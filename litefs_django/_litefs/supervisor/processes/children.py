@@ -7,14 +7,18 @@ child leads its own session, so Ctrl-C reaches only the supervisor, and a child'
 from __future__ import annotations
 
 import ctypes
+import logging
 import os
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 
 from litefs_django._litefs.supervisor.processes.output import Output
+
+logger = logging.getLogger(__name__)
 
 GRACE = 5.0  # seconds between SIGTERM and SIGKILL
 
@@ -175,3 +179,43 @@ class Backoff:
             self._delay = 0.0
         self._next_start = now + self._delay
         self._delay = min(self.MAX, self._delay * 2 or 0.25)
+
+
+class RestartedProcess:
+    """Keeps one process running. Never blocks. `death_signal` ends it if the supervisor dies."""
+
+    def __init__(
+        self,
+        name: str,
+        command: Sequence[str],
+        children: ProcessManager,
+        death_signal: signal.Signals,
+        *descriptors: int,
+    ) -> None:
+        self._name = name
+        self._start_child = partial(
+            children.start, name, command, parent_death_signal=death_signal, descriptors=descriptors
+        )
+        self._backoff = Backoff()
+        self._child: ChildProcess | None = None
+
+    def ensure_running(self) -> None:
+        if self._child is not None and not self._child.is_running:
+            child, self._child = self._child, None
+            self._handle_exit(child)
+        if self._child is None and self._backoff.may_start:
+            try:
+                self._child = self._start_child()
+            except OSError as error:
+                logger.error("cannot start the %s process: %s", self._name, error)
+                self._backoff.record_exit(time.monotonic())
+
+    def _handle_exit(self, child: ChildProcess) -> None:
+        logger.warning("%s process exited: %s", self._name, child.exit_reason)
+        self._backoff.record_exit(child.start_time)
+
+    def stop_within(self, grace: float, status: str) -> Iterator[str]:
+        """Yield `status` until the process is gone."""
+        while self._child is not None and not self._child.is_gone:
+            self._child.stop(grace)
+            yield status

@@ -1,4 +1,4 @@
-"""Replaces a damaged database by a copy of the primary's. ../DESIGN.md explains the steps."""
+"""Replaces a damaged database by a copy of the primary's. ../../DESIGN.md explains the steps."""
 
 from __future__ import annotations
 
@@ -8,10 +8,9 @@ import re
 import time
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 
-from litefs_django._litefs.errors import LiteFSApiError
+from litefs_django._litefs.config.directories import read_cluster_id
 from litefs_django._litefs.peers.control import ask_status
 from litefs_django._litefs.supervisor.processes.damaged_directory import DamagedDirectory, find_invalid_header
 from litefs_django._litefs.supervisor.processes.mount_watch import MountReport
@@ -265,14 +264,10 @@ class DatabaseRepair(Watch):
 
 
 def _is_whole_primary(config: SupervisorConfig, name: str) -> bool:
-    try:
-        info = config.peers.client(name, _ANSWER_TIMEOUT).info()
-    except LiteFSApiError:
+    info = config.peers.find_info(name, _ANSWER_TIMEOUT)
+    if info is None or not info.is_primary:
         return False
-    own = ""
-    with suppress(FileNotFoundError):
-        own = (config.data_path / "clusterid").read_text("utf-8", "replace").strip()
-    return info.is_primary and own in ("", info.cluster_id) and reports_no_damage(config, name)
+    return read_cluster_id(config.data_path) in (None, "", info.cluster_id) and reports_no_damage(config, name)
 
 
 def reports_no_damage(config: SupervisorConfig, name: str) -> bool:

@@ -8,6 +8,7 @@ import os
 import signal
 import time
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, suppress
 from http.client import HTTPConnection, HTTPException
 from typing import Any
 from urllib.parse import urlencode
@@ -16,7 +17,7 @@ from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.peers.control import ProgressCallback
 from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.raft.rules.timing import StallDetector
-from litefs_django._litefs.supervisor.processes.children import Backoff, ChildProcess, ProcessManager
+from litefs_django._litefs.supervisor.processes.children import ChildProcess, ProcessManager, RestartedProcess
 from litefs_django._litefs.supervisor.supervisor_config import LeaseCommand
 from litefs_django._litefs.system import unix_socket
 from litefs_django._litefs.system.node_file import NodeFileWriter, boottime_ns
@@ -35,8 +36,8 @@ _CHANGE_TIMEOUT = 10.0
 _HANG_TIMEOUT = 30.0
 
 
-class LeaseProcess:
-    """Keeps one lease process running. Calls `wake`, from another thread, when LiteFS may be started."""
+class LeaseProcess(RestartedProcess):
+    """Calls `wake`, from another thread, when LiteFS may be started."""
 
     def __init__(
         self,
@@ -45,12 +46,10 @@ class LeaseProcess:
         node_file: NodeFileWriter,
         wake: Callable[[], None],
     ) -> None:
+        super().__init__(NAME, spec.command, children, signal.SIGKILL, spec.listener)
         self._spec = spec
-        self._children = children
         self._node_file = node_file
         self._wake = wake
-        self._backoff = Backoff()
-        self._child: ChildProcess | None = None
         self._stall_detector = StallDetector(_HANG_TIMEOUT)
         self._releasing: Loop | None = None
 
@@ -61,33 +60,20 @@ class LeaseProcess:
 
     def ensure_running(self) -> None:
         """Start or restart the process if necessary. Raise SupervisorError if it refuses to start."""
-        child = self._child
-        if child is not None and child.returncode is not None:
-            self._child = None
-            self._backoff.record_exit(child.start_time)
-            logger.warning("lease process exited: %s", child.exit_reason)
-            # After a first heartbeat, an error may be temporary.
-            if child.returncode > 0 and not self._node_file.lease_heartbeat:
-                raise SupervisorError('The lease process cannot start. See the lines "lease | ..." above.')
-        if self._child is None:
-            if self._backoff.may_start:
-                self._start()
-        elif self._stall_detector.is_stalled(
-            beat := self._node_file.lease_heartbeat, time.monotonic(), is_due=beat > 0
-        ):
+        beat = self._node_file.lease_heartbeat
+        if self._child is None or not self._child.is_running:
+            self._stall_detector = StallDetector(_HANG_TIMEOUT)
+            super().ensure_running()
+        elif self._stall_detector.is_stalled(beat, time.monotonic(), is_due=beat > 0):
             if not self._child.is_stopping:
                 logger.error("lease process not responding for %g s, restarting it", _HANG_TIMEOUT)
             self._child.stop(_GRACE)
 
-    def _start(self) -> None:
-        self._stall_detector = StallDetector(_HANG_TIMEOUT)
-        try:
-            self._child = self._children.start(
-                NAME, self._spec.command, parent_death_signal=signal.SIGKILL, descriptors=(self._spec.listener,)
-            )
-        except OSError as error:
-            logger.error("cannot start the lease process: %s", error)
-            self._backoff.record_exit(time.monotonic())
+    def _handle_exit(self, child: ChildProcess) -> None:
+        super()._handle_exit(child)
+        # After a first heartbeat, an error may be temporary.
+        if child.returncode is not None and child.returncode > 0 and not self._node_file.lease_heartbeat:
+            raise SupervisorError('The lease process cannot start. See the lines "lease | ..." above.')
 
     def kill(self) -> None:
         """Send SIGKILL. `ensure_running` starts the next process."""
@@ -167,23 +153,17 @@ class LeaseProcess:
 
     def _request(self, method: str, path: str) -> bytes | None:
         """Return the response's body; None after an error."""
-        connection = HTTPConnection("lease")
-        try:
+        with closing(HTTPConnection("lease")) as connection, suppress(OSError, HTTPException):
             connection.sock = unix_socket.connect(self._spec.path, _ANSWER_TIMEOUT)
             connection.request(method, path)
             response = connection.getresponse()
             body = response.read()
-        except (OSError, HTTPException):
-            return None
-        finally:
-            connection.close()
-        return body if response.status == 200 else None
+            return body if response.status == 200 else None
+        return None
 
     def stop(self) -> Iterator[str]:
         """Stop the process after LiteFS, whose lease is returned first. Yield the status."""
         deadline = time.monotonic() + _ANSWER_TIMEOUT
         while not self.can_start_litefs and time.monotonic() < deadline:
             yield "returning the lease"
-        while self._child is not None and not self._child.is_gone:
-            self._child.stop(_GRACE)
-            yield "stopping the lease process"
+        yield from self.stop_within(_GRACE, "stopping the lease process")

@@ -1,8 +1,6 @@
 """The commands of `--on-primary`, which run only while this node is the primary.
 
-The commands never run on two nodes at once. A new primary first takes the lock in its own RUN_PATH, then waits until
-the locks of all other nodes are free, and only then starts its commands. So if two nodes act as the primary for a
-moment, at least one of them waits.
+The commands never run on two nodes at once: ../../DESIGN.md, "Commands that run only on the primary".
 """
 
 from __future__ import annotations
@@ -32,7 +30,7 @@ _ANSWER_TIMEOUT = 1.0
 _LOCK = "on_primary_lock"
 
 
-class PrimaryCommand:
+class CommandRunner:
     """Runs one command: starts it, stops it, and restarts it when it exits. It has `stop_timeout` seconds to stop."""
 
     def __init__(self, name: str, argv: Command, children: ProcessManager, stop_timeout: float) -> None:
@@ -92,7 +90,7 @@ class OnPrimaryCommands:
         self._has_orphans = self.are_running
         self._remote: _RemoteCommands | None = None
         self._commands = [
-            PrimaryCommand(f"primary-{number}", argv, children, config.command_timeout)
+            CommandRunner(f"primary-{number}", argv, children, config.command_timeout)
             for number, argv in enumerate(config.on_primary, 1)
         ]
 
@@ -157,15 +155,11 @@ class OnPrimaryCommands:
 
 
 class _RemoteCommands:
-    """The commands that may still run on other nodes after this node has become the primary.
-
-    A node that does not answer has stopped its commands after half of STOP_TIMEOUT, because it lost the primary role
-    before this node got it.
-    """
+    """The commands that may still run on other nodes after this node has become the primary."""
 
     def __init__(self, config: SupervisorConfig) -> None:
         self._config = config
-        self._deadline = time.monotonic() + config.command_timeout
+        self._deadline = time.monotonic() + config.command_timeout  # for a node that does not answer
         self._names = config.others if config.is_elected else []
         self._asking: Future[None] | None = None
         self._is_logged = False

@@ -1,4 +1,4 @@
-"""Detects writes on the primary that hang or fail, whatever the cause (../DESIGN.md, "A node that cannot write")."""
+"""Detects writes on the primary that hang or fail, whatever the cause (../../DESIGN.md, "A node that cannot write")."""
 
 from __future__ import annotations
 

@@ -17,8 +17,9 @@ from __future__ import annotations
 import logging
 import os
 import time
-from contextlib import closing, suppress
-from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection
 
 from litefs_django._litefs import unfinished_requests
 from litefs_django._litefs.config.settings import endpoint
@@ -118,11 +119,16 @@ class ApplicationWatch(SwitchoverWatch):
 
 def _ask(url: str, check: str, timeout: float) -> int | None:
     """Return the status of a health check, or None if the server does not answer."""
+    with suppress(OSError, HTTPException), health_check(url, check, timeout) as response:
+        return response.status
+    return None
+
+
+@contextmanager
+def health_check(url: str, check: str, timeout: float) -> Iterator[HTTPResponse]:
+    """Request /litefs/CHECK from the application at this base URL. Raise OSError or HTTPException."""
     connect = HTTPSConnection if url.startswith("https:") else HTTPConnection
     host, port = endpoint(url)
     with closing(connect(host or "", port, timeout=timeout)) as connection:
-        try:
-            connection.request("GET", f"/litefs/{check}")
-            return connection.getresponse().status
-        except (OSError, HTTPException):
-            return None
+        connection.request("GET", f"/litefs/{check}")
+        yield connection.getresponse()

@@ -1,10 +1,10 @@
-"""Takes a node out of service while it cannot store writes, and reports the reason (../DESIGN.md)."""
+"""Takes a node out of service while it cannot store writes, and reports the reason (../../DESIGN.md)."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
-from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watches.damaged_database import DamageWatch
@@ -61,14 +61,8 @@ class NodeHealth:
             return False
         if self._received is not None and self._received.grant:
             return True
-        return any(call_for_each(self._config.others, self._is_answering, _ANSWER_TIMEOUT).values())
-
-    def _is_answering(self, name: str) -> bool:
-        try:
-            self._config.peers.client(name, _ANSWER_TIMEOUT).info()
-        except LiteFSApiError:
-            return False
-        return True
+        ask = partial(self._config.peers.find_info, timeout=_ANSWER_TIMEOUT)
+        return any(call_for_each(self._config.others, ask, _ANSWER_TIMEOUT).values())
 
     def _leave_disk(self) -> None:
         """Stop being the primary or the standby. A primary that no node can replace keeps serving reads."""
