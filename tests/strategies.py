@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import string
 from datetime import timedelta
-from typing import Any
+from typing import Any, get_args
 
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.strategies import DrawFn, SearchStrategy
 
-from litefs_django._litefs.config.settings import LEADER_ELECTION_MODES
+from litefs_django._litefs.config.settings import LeaderElectionMode
 from litefs_django._litefs.config.validators import RESERVED_SUFFIXES
 
 # For tests that draw whole settings, on a busy machine.
@@ -124,7 +124,7 @@ def litefs_settings(
     draw: DrawFn, this_address: SearchStrategy[str] = addresses, data_root: str = "/data"
 ) -> dict[str, Any]:
     """Draw a valid LITEFS. Tests that run LiteFS with it choose `this_address` and `data_root`."""
-    kind = draw(st.sampled_from(LEADER_ELECTION_MODES))
+    kind = draw(st.sampled_from(get_args(LeaderElectionMode)))
     members = draw(_nodes(this_address, kind == "raft"))
     this, *_ = members
     is_static = kind == "static"

@@ -7,10 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from litefs_django._litefs.config.generate import ConfigGenerator, format_duration, parse, render
+from litefs_django._litefs.config.generate import ConfigGenerator, format_duration, render
 from litefs_django._litefs.config.parse import parse_settings
 from tests.strategies import awkward, litefs_settings, patient
 
@@ -146,7 +147,7 @@ configs = st.recursive(
 @patient
 @given(configs)
 def test_rendered_config_can_be_parsed(config: dict[str, Any]) -> None:
-    assert parse(render(config)) == config
+    assert yaml.safe_load(render(config)) == config
 
 
 @patient
@@ -154,7 +155,7 @@ def test_rendered_config_can_be_parsed(config: dict[str, Any]) -> None:
 def test_rendered_settings_can_be_parsed(raw: dict[str, Any]) -> None:
     generator = ConfigGenerator(parse_settings(raw, {}))
     text = generator.render()
-    assert parse(text) == generator.config
+    assert yaml.safe_load(text) == generator.config
     assert "$" not in text
 
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from litefs_django._litefs.config.conflicts import REJECTED
 from litefs_django._litefs.config.generate import render
-from litefs_django._litefs.config.litefs_yml import REJECTED
 from litefs_django._litefs.config.parse import parse_settings
 from tests.config.problems import TWO_NODES, only, problems
 from tests.machine import SECRET

@@ -55,7 +55,6 @@ class ConfigGenerator:
         return f"http://{'127.0.0.1' if host in ('', '0.0.0.0', '[::]') else host}:{port}"
 
     def render(self) -> str:
-        """Return the text of litefs.yml."""
         return render(self.config)
 
     def write(self, path: Path) -> None:
@@ -126,11 +125,6 @@ def render(config: Mapping[str, Any]) -> str:
     """
     text = yaml.dump(dict(config), Dumper=_QuotingDumper, sort_keys=False, default_flow_style=False, width=1 << 20)
     return _HEADER + text.replace("$", r"\x24")
-
-
-def parse(text: str) -> dict[str, Any]:
-    """Return the dictionary that `render` was called with."""
-    return dict(yaml.safe_load(text))
 
 
 class _QuotingDumper(yaml.SafeDumper):

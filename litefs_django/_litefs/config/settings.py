@@ -18,7 +18,6 @@ from litefs_django._litefs.config.validators import Network, seconds
 T = TypeVar("T")
 
 LeaderElectionMode = Literal["static", "raft", "consul"]
-LEADER_ELECTION_MODES: tuple[LeaderElectionMode, ...] = get_args(LeaderElectionMode)
 # As in Patroni. With "strict", writes are refused while only one node would have them.
 SynchronousMode = Literal[True, False, "strict"]
 ForwardingMode = Literal["forward", "redirect", "replay"]
@@ -90,7 +89,6 @@ class ClusterConfig:
 
     @property
     def this_node(self) -> Node:
-        """The node that this process runs on."""
         return next(node for node in self.nodes if node.name == self.this_name)
 
     @property
@@ -104,7 +102,6 @@ class ClusterConfig:
         return tuple(node for node in self.data_nodes if node.name != self.this_name)
 
     def get(self, name: str | None) -> Node | None:
-        """Return the node with this name, or None."""
         return next((node for node in self.nodes if node.name == name), None)
 
 
@@ -163,7 +160,7 @@ class LiteFSSettings:
     data_path: Path = setting(validators.directory, Path("/var/lib/litefs"), "an absolute path, like '/var/lib/litefs'")
     run_path: Path = setting(validators.directory, REQUIRED, "an absolute path, like '/run/litefs_django/mysite'")
     leader_election: LeaderElectionMode = setting(
-        validators.one_of(*LEADER_ELECTION_MODES), "static", "'static', 'raft' or 'consul'"
+        validators.one_of(*get_args(LeaderElectionMode)), "static", "'static', 'raft' or 'consul'"
     )
     # A shorter lease leaves a primary no time to stop writing before another node may take over.
     lease_ttl: float = setting(seconds(least=1.3), 3.0, "seconds, like 3, or timedelta(seconds=3)")
@@ -234,6 +231,5 @@ class LiteFSSettings:
 
 
 def endpoint(url: str) -> tuple[str | None, int]:
-    """Return the host and port of a valid base URL."""
     parts = urlsplit(url)
     return parts.hostname, parts.port or {"http": 80, "https": 443}[parts.scheme]

@@ -72,7 +72,6 @@ def _report(database: str, node: str, status: BackupStatus, uptime: float) -> Ba
 
 
 def backup_problems(reports: Iterable[BackupReport]) -> Iterator[Problem]:
-    """Yield the problems of the backup, each with its fix."""
     for report in reports:
         log = f"The log of litefs_run on {report.node} contains the details."
         reason, fix = explain(report.error)

@@ -14,6 +14,7 @@ from http.client import HTTPException
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from litefs_django._litefs.config.directories import read_cluster_id
 from litefs_django._litefs.config.settings import LiteFSSettings, endpoint
 from litefs_django._litefs.config.validators import redacted
 from litefs_django._litefs.diagnosis.lease_checkup import check_lease
@@ -86,7 +87,8 @@ def check_up(settings: LiteFSSettings) -> Iterator[Finding]:
 def _cluster_id(data_path: Path, reports: Sequence[NodeReport]) -> str | None:
     """Return the id of this node's cluster; None before its first start."""
     with suppress(OSError):
-        return (data_path / "clusterid").read_text().strip()
+        if (own := read_cluster_id(data_path)) is not None:
+            return own
     return next((report.info.cluster_id for report in reports if report.info and report.info.cluster_id), None)
 
 
@@ -100,12 +102,10 @@ def _without_foreign_litefs(report: NodeReport, settings: LiteFSSettings, state:
 def _joining_problem(settings: LiteFSSettings) -> str:
     """Return why litefs_run would refuse to start this node beside the others, or ""."""
     try:
-        check_joining(settings)
+        with suppress(OSError):  # only the user that runs litefs_run can read DATA_PATH
+            check_joining(settings)
     except SupervisorError as error:
         return str(error)
-    except OSError:
-        # Only the user that runs litefs_run can read DATA_PATH.
-        return ""
     return ""
 
 

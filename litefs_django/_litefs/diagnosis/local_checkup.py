@@ -132,7 +132,6 @@ def check_changed_settings(settings: LiteFSSettings) -> Iterator[Finding]:
 
 
 def check_mount(settings: LiteFSSettings, state: LocalState) -> Iterator[Finding]:
-    """Check that LiteFS responds on MOUNT_PATH."""
     path = settings.mount_path
     pid = state.listener.pid if state.listener and state.listener.is_ours else None
     if state.mount == "responds":

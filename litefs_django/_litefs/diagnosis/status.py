@@ -18,7 +18,7 @@ from litefs_django._litefs.diagnosis.in_sync_report import (
 from litefs_django._litefs.diagnosis.problems import cluster_problems, member_problems
 from litefs_django._litefs.diagnosis.results import Lease, NodeStatus, Problem
 from litefs_django._litefs.errors import SupervisorError
-from litefs_django._litefs.peers.control import ask, ask_node
+from litefs_django._litefs.peers.control import ask, ask_status
 from litefs_django._litefs.peers.peers import NodeReport, Peers, ask_all_nodes, peers_from_settings
 from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.replication import unreplicated
@@ -111,14 +111,12 @@ def ask_supervisors(settings: LiteFSSettings, peers: Peers) -> dict[str, Mapping
     """Return the answer of each supervisor, or its "error". Without Raft, ask only the supervisor of this node."""
 
     def ask_supervisor(name: str) -> Mapping[str, Any]:
+        if name != settings.cluster.this_name:
+            return ask_status(peers, name, _ANSWER_TIMEOUT)
         try:
-            if name == settings.cluster.this_name:
-                answer: Mapping[str, Any] = ask(settings.run_path, "status", timeout=_ANSWER_TIMEOUT)
-            else:
-                answer = ask_node(peers, name, "status", timeout=_ANSWER_TIMEOUT)
+            return dict(ask(settings.run_path, "status", timeout=_ANSWER_TIMEOUT))
         except SupervisorError as error:
             return {"error": str(error)}
-        return answer
 
     this = settings.cluster.this_name
     names = [this, *(node.name for node in settings.cluster.others if settings.has_relay)]

@@ -9,13 +9,15 @@ from litefs_django._litefs.config.directories import read_cluster_id
 from litefs_django._litefs.config.settings import ClusterConfig, LiteFSSettings
 from litefs_django._litefs.databases.transaction_files import LtxFiles
 from litefs_django._litefs.errors import SupervisorError
-from litefs_django._litefs.peers.control import ask_node
+from litefs_django._litefs.peers.control import ask_status
 from litefs_django._litefs.peers.identity import Identity
 from litefs_django._litefs.peers.peers import NodeReport, Peers, ask_all_nodes, peers_from_settings
 from litefs_django._litefs.raft.lease_status import LeaseStatus
+from litefs_django._litefs.raft.raft_file import RaftFile
 from litefs_django._litefs.system.threads import call_for_each
 
 _TIMEOUT = 1.0  # seconds; nodes that do not answer are ignored
+_MEMBERS_TIMEOUT = 2.5
 # Seconds. After a power failure, the other nodes close their connections within 1.5 s (raft/links/connections.py).
 _DISCONNECT_TIMEOUT = 5.0
 
@@ -37,10 +39,7 @@ def check_name(cluster: ClusterConfig, identity: Identity) -> None:
     peers = Peers({node.name: node.relay_url for node in cluster.nodes if node.name != this}, identity)
 
     def is_connected_to(name: str) -> bool:
-        try:
-            lease = LeaseStatus.read(ask_node(peers, name, "status", timeout=_TIMEOUT)["lease"])
-        except SupervisorError:
-            return False
+        lease = _ask_lease(peers, name, _TIMEOUT)
         return lease is not None and this in lease.reachable
 
     deadline = time.monotonic() + _DISCONNECT_TIMEOUT
@@ -51,6 +50,26 @@ def check_name(cluster: ClusterConfig, identity: Identity) -> None:
                 'correct "NODE" here.'
             )
         time.sleep(0.1)
+
+
+def check_members(cluster: ClusterConfig, peers: Peers, raft_file: RaftFile) -> None:
+    """Raise SupervisorError if a member is not in NODES: this node could not replicate from it."""
+    missing = set(raft_file.record.member_list.names) - {node.name for node in cluster.nodes}
+    for name in peers.urls.keys() - {cluster.this_name}:
+        # They may have been removed while this node was down, so ask the others.
+        if missing and (lease := _ask_lease(peers, name, _MEMBERS_TIMEOUT)) and lease.members:
+            missing.intersection_update(lease.members)
+    if missing:
+        name = min(missing)
+        raise SupervisorError(
+            f'LITEFS["NODES"] does not contain all members of the cluster: {", ".join(sorted(missing))}. Add them, or '
+            f'first run "manage.py litefs_members --remove {name}" on a running node. If a majority of the members is '
+            "lost for good, use --bootstrap."
+        )
+
+
+def _ask_lease(peers: Peers, name: str, timeout: float) -> LeaseStatus | None:
+    return LeaseStatus.read(ask_status(peers, name, timeout).get("lease"))
 
 
 def _check_cluster_id(data_path: Path, reports: list[NodeReport]) -> None:

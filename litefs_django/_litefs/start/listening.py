@@ -14,23 +14,18 @@ from pathlib import Path
 
 import yaml
 
-from litefs_django._litefs.config.generate import ConfigGenerator, parse
-from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.errors import LiteFSApiError
+from litefs_django._litefs.config.generate import ConfigGenerator
+from litefs_django._litefs.config.settings import LiteFSSettings, Node
+from litefs_django._litefs.errors import LiteFSApiError, SupervisorError
 from litefs_django._litefs.peers.litefs_api import LiteFSClient
 from litefs_django._litefs.system.threads import run_in_thread
 
 Address = IPv4Address | IPv6Address
 
 # RFC 1918, 4193 (ULA) and 6598 (CGNAT), loopback, link-local.
-_PRIVATE = tuple(
-    map(
-        ip_network,
-        (
-            *("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "127.0.0.0/8", "169.254.0.0/16"),
-            *("fc00::/7", "fe80::/10", "::1/128"),
-        ),
-    )
+_PRIVATE = (
+    *("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "127.0.0.0/8", "169.254.0.0/16"),
+    *("fc00::/7", "fe80::/10", "::1/128"),
 )
 _DNS_TIMEOUT = 3.0  # seconds
 _ADDRESS_INTERVAL = 0.5  # seconds between two attempts to use the address
@@ -116,6 +111,24 @@ def find_listener(settings: LiteFSSettings) -> Listener | None:
     return Listener(is_ours=Path(info.path) == settings.data_path, pid=pid)
 
 
+def check_litefs_port(settings: LiteFSSettings) -> None:
+    """Raise SupervisorError with the name of the process that uses LiteFS's port. LiteFS does not log it."""
+    if (listener := find_listener(settings)) is not None:
+        host, port = host_and_port(settings)
+        raise SupervisorError(
+            f'LITEFS["NODES"]["{settings.cluster.this_name}"]: LiteFS cannot listen on {host or "all addresses"}, port '
+            f'{port}: {listener} listens there. Stop it, or set another "HTTP_PORT" for this node.'
+        )
+
+
+def check_relay_port(this: Node) -> None:
+    if problem := bind_problem(this.address, this.relay_port):
+        raise SupervisorError(
+            f'LITEFS["NODES"]["{this.name}"]: cannot listen on {this.address}, port {this.relay_port} '
+            f'({problem.strerror}). "ADDRESS" must be an address of this machine, and "RELAY_PORT" a free port.'
+        )
+
+
 def public_addresses(host: str) -> list[Address]:
     """Return the addresses of `host` outside of private networks; none if the name cannot be resolved."""
     try:
@@ -127,7 +140,7 @@ def public_addresses(host: str) -> list[Address]:
 def _is_private(address: Address) -> bool:
     if isinstance(address, IPv6Address) and address.ipv4_mapped:
         address = address.ipv4_mapped
-    return any(address in network for network in _PRIVATE)
+    return any(address in ip_network(network) for network in _PRIVATE)
 
 
 def _resolve(host: str) -> list[Address]:
@@ -172,5 +185,5 @@ def _data_path(pid: int) -> Path | None:
         if "mount" in argv and "-config" in argv:
             # The path may be relative to the directory of the process.
             config = Path(f"/proc/{pid}/cwd", argv[argv.index("-config") + 1])
-            return Path(parse(config.read_text("utf-8"))["data"]["dir"])
+            return Path(yaml.safe_load(config.read_text("utf-8"))["data"]["dir"])
     return None

@@ -61,7 +61,6 @@ class CommitLocks:
         return True
 
     def release(self) -> None:
-        """Release all locks, unless they were taken permanently."""
         with self._lock:
             for commit_lock in () if self._is_permanent else self._commit_locks.values():
                 commit_lock.release()

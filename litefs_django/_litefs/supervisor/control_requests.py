@@ -58,7 +58,6 @@ class ControlRequests:
     start_time: float = field(default_factory=time.monotonic)
 
     def handlers(self) -> dict[str, Handler]:
-        """Return the handler of each request."""
         handlers: dict[str, Handler] = {
             "status": self._status,
             "promote": self._promote,

@@ -34,7 +34,6 @@ class ApplicationProcess:
 
     @property
     def is_serving(self) -> bool:
-        """True while the application runs."""
         return self.application is not None and self.application.is_running
 
     @property

@@ -99,7 +99,6 @@ class DatabaseRepair(Watch):
         return bool(self._refused)
 
     def take_command(self) -> Command:
-        """Return the command that starts LiteFS."""
         self._is_start_wanted, self._opening, self._has_panicked = False, "", False
         command, self._command = self._command, None
         assert command is not None
@@ -109,7 +108,6 @@ class DatabaseRepair(Watch):
     # For other threads.
 
     def on_line(self, line: bytes) -> None:
-        """Process a line of LiteFS's log."""
         if found := _OPENING.search(line):
             self._opening = found[1].decode(errors="surrogateescape")
         self._has_panicked |= line.startswith(_PANIC)

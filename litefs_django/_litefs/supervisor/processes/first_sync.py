@@ -114,7 +114,6 @@ def describe_primary(config: SupervisorConfig, primary: str) -> str:
 
 
 def total_size(directory: Path, pattern: str) -> int:
-    """Return the size of the files in bytes."""
     size = 0
     for file in directory.glob(pattern):
         with suppress(FileNotFoundError):

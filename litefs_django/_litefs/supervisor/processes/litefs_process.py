@@ -71,7 +71,6 @@ class LiteFSProcess:
 
     @property
     def mount_report(self) -> MountReport:
-        """Latest state of the mount."""
         return self._mount_watch.report if self._mount_watch and self._is_up else MountReport()
 
     @property

@@ -96,7 +96,6 @@ class OnPrimaryCommands:
 
     @property
     def children(self) -> list[ChildProcess]:
-        """Their current processes."""
         return [command.child for command in self._commands if command.child is not None]
 
     @property

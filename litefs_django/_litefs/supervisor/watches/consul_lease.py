@@ -74,7 +74,6 @@ class ConsulLease(Watch):
         return self._times.ttl + 3 * self._times.margin
 
     def _holds_lease(self) -> bool:
-        """Return True if this node's session holds the lease."""
         try:
             with urlopen(self._request, timeout=self._times.ttl / 4) as response:
                 (entry,) = json.load(response)

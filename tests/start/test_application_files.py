@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from litefs_django._litefs.config.parse import parse_settings
-from litefs_django._litefs.start.launch import _prepare_metrics
+from litefs_django._litefs.start.application_files import _prepare_metrics
 from tests.configuring import TWO_NODES
 
 
