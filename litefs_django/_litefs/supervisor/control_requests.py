@@ -22,7 +22,6 @@ from litefs_django._litefs.errors import LiteFSApiError, LiteFSError, Supervisor
 from litefs_django._litefs.peers.control import CATCH_UP_TIMEOUT, Handler, ProgressCallback, ask_node
 from litefs_django._litefs.supervisor.primary_change.coordinator import SwitchoverCoordinator
 from litefs_django._litefs.supervisor.processes.application import ApplicationProcess
-from litefs_django._litefs.supervisor.processes.lease_process import LeaseProcess
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.processes.mount_watch import PrimaryHistory
 from litefs_django._litefs.supervisor.processes.on_primary import OnPrimaryCommands
@@ -31,7 +30,6 @@ from litefs_django._litefs.supervisor.run_files import RunFiles
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watches.node_health import NodeHealth
 from litefs_django._litefs.synchronous.received_file import State
-from litefs_django._litefs.system.node_file import NodeFileWriter
 from litefs_django._litefs.system.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
@@ -46,8 +44,6 @@ class ControlRequests:
 
     config: SupervisorConfig
     litefs: LiteFSProcess
-    lease: LeaseProcess | None
-    node_file: NodeFileWriter
     app: ApplicationProcess
     switchovers: SwitchoverCoordinator
     output: Output
@@ -65,8 +61,11 @@ class ControlRequests:
             "stop": partial(request_stop, self.config.name),
             "commands": lambda request, report: self.primary_commands.are_running,
         }
-        if self.lease is not None:
-            handlers |= {"members": self.lease.change_members, "accept_data_loss": self.lease.accept_data_loss}
+        if self.litefs.lease is not None:
+            handlers |= {
+                "members": self.litefs.lease.change_members,
+                "accept_data_loss": self.litefs.lease.accept_data_loss,
+            }
         return handlers
 
     def _status(self, request: Mapping[str, Any], report: ProgressCallback) -> dict[str, Any]:
@@ -81,8 +80,8 @@ class ControlRequests:
             "synced": mount.is_synced,
             "role": "primary" if mount.is_primary else "replica" if mount.is_up else None,
             "primary": config.name if mount.is_primary else mount.primary,
-            "generation": self.node_file.generation,
-            "lease": self.lease.status_json() if self.lease is not None else None,
+            "generation": self.litefs.generation,
+            "lease": self.litefs.lease.status_json() if self.litefs.lease is not None else None,
             "synchronous_mode": config.settings.get('LITEFS["SYNCHRONOUS_MODE"]'),
             "refuses_writes": mount.is_primary and self.health.standby_state is State.REFUSING,
             "positions": {name: str(position) for name, position in positions.items()},

@@ -32,8 +32,7 @@ from litefs_django._litefs.supervisor.processes.output import Output
 from litefs_django._litefs.supervisor.run_files import RunFiles
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watch import restart_dead_watches
-from litefs_django._litefs.supervisor.watches.consul_lease import ConsulLease
-from litefs_django._litefs.supervisor.watches.fence import Fence
+from litefs_django._litefs.supervisor.watches.fence import ConsulLease, Fence
 from litefs_django._litefs.supervisor.watches.hanging_application import ApplicationWatch
 from litefs_django._litefs.supervisor.watches.litefs_deadlock import DeadlockWatch
 from litefs_django._litefs.supervisor.watches.node_health import NodeHealth
@@ -89,8 +88,6 @@ class Supervisor:
         requests = ControlRequests(
             config=config,
             litefs=self._litefs,
-            lease=self._lease,
-            node_file=self._node_file,
             app=self._app,
             switchovers=self._switchovers,
             output=self._output,
