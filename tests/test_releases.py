@@ -116,6 +116,12 @@ def test_lease_processes_of_two_releases(tmp_path: Path) -> None:
         wait_until(lambda: "done" in new.request("PUT", removal), "web1 is removed")
 
 
+def test_lease_process_does_not_need_lz4() -> None:
+    """A supervisor of an earlier release may start it before the new requirement is installed."""
+    code = "import sys; sys.modules['lz4'] = None; import litefs_django._litefs.election.process"
+    subprocess.run([sys.executable, "-c", code], cwd=ROOT, check=True)
+
+
 def test_helper_of_a_running_node() -> None:
     """Its `fusermount3` starts this file."""
     helper = ROOT / "litefs_django" / "_litefs" / "install" / "fusermount.py"

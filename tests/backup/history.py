@@ -10,10 +10,11 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from litefs_django._litefs.backup.database_backup import BackupOwner, DatabaseBackup, Snapshot
-from litefs_django._litefs.backup.litestream_format import Header
 from litefs_django._litefs.backup.restore import restore_at
-from litefs_django._litefs.backup.snapshot import EMPTY, page_checksum
+from litefs_django._litefs.backup.snapshot import page_checksum
 from litefs_django._litefs.backup.store import BackupStore
+from litefs_django._litefs.databases.page_checksums import EMPTY
+from litefs_django._litefs.databases.transaction_files import Header
 
 PAGE_SIZE = 512
 KEEP = 30 * 86400.0

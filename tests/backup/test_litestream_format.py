@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from litefs_django._litefs.backup.litestream_format import FormatError, Header, decode, encode, merge
+from litefs_django._litefs.backup.litestream_format import FormatError, decode, encode, merge
+from litefs_django._litefs.databases.transaction_files import Header
 
 PAGE_SIZES = st.sampled_from([512, 4096, 65536])
 

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from litefs_django._litefs.backup import database_backup
-from litefs_django._litefs.backup.litestream_format import Header, Page
 from litefs_django._litefs.backup.store import BackupError, BackupStore, Conflict
 from litefs_django._litefs.backup.trial_restore import prove
+from litefs_django._litefs.databases.transaction_files import Header, Page
 from tests.backup.history import History, in_rollback_mode, restored
 
 HEADER = Header(page_size=4096, size=5000, first=2, last=3, time=1_700_000_000_000, before=1 << 63, after=1 << 63)

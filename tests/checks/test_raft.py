@@ -69,15 +69,17 @@ class TestExtra:
         assert "E050" not in ids(run())
 
 
-def test_missing_packages_cause_no_traceback(tmp_path: Path) -> None:
-    """Only Django is installed."""
+@pytest.mark.parametrize(
+    ("missing", "fix"), [(("aiohttp", "cryptography", "pysyncobj"), "litefs-django[raft]"), (("lz4",), "lz4>=4.3")]
+)
+def test_missing_packages_cause_no_traceback(tmp_path: Path, missing: tuple[str, ...], fix: str) -> None:
     (tmp_path / "project.py").write_text(
         f"SECRET_KEY = 'x'\nINSTALLED_APPS = ['litefs_django']\nLITEFS = {raft(3)!r}\n"
         f"DATABASES = {{'default': {OURS!r}}}\n"
     )
     code = (
         "import sys\n"
-        "for name in ('aiohttp', 'cryptography', 'pysyncobj'): sys.modules[name] = None\n"
+        f"for name in {missing}: sys.modules[name] = None\n"
         "from django.core.management import execute_from_command_line\n"
         "execute_from_command_line(['manage.py', 'litefs_run', '--', 'true'])"
     )
@@ -90,7 +92,7 @@ def test_missing_packages_cause_no_traceback(tmp_path: Path) -> None:
     )
     assert done.returncode == 1
     assert "Traceback" not in done.stderr
-    assert 'pip install "litefs-django[raft]"' in done.stderr
+    assert f'pip install "{fix}"' in done.stderr
 
 
 @pytest.mark.parametrize(

@@ -10,10 +10,11 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from litefs_django._litefs.backup.litestream_format import read_litefs_pages
 from litefs_django._litefs.backup.snapshot import page_checksum
 from litefs_django._litefs.databases.page_checksums import PageChecksums, read_transaction
-from litefs_django._litefs.databases.transaction_files import LtxFiles
+from litefs_django._litefs.databases.transaction_files import (
+    LtxFiles,
+)
 
 _PAUSE_FACTOR = 100  # the pause after a failed read of the database, as a multiple of its duration
 
@@ -30,9 +31,9 @@ class ChecksumWatch:
         """Read the database if that is necessary. Transactions up to the present one are not checked."""
         if self._pages is not None or (began := time.monotonic()) < self._next_attempt:
             return
-        with suppress(OSError, ValueError):  # the supervisor reports a damaged database
+        with suppress(OSError):  # the supervisor reports a damaged database
             if start := read_transaction(self._ltx.parent, LtxFiles(self._ltx).last):
-                pages = PageChecksums(self._ltx.parent, start, page_checksum, read_litefs_pages)
+                pages = PageChecksums(self._ltx.parent, start, page_checksum)
                 for file in pages.read():
                     pages.apply(file)
                 if pages.matches:
@@ -46,7 +47,7 @@ class ChecksumWatch:
             return False
         try:
             pages.advance(txid)
-        except (OSError, ValueError):
+        except OSError:
             self._pages = None
             return False
         if not pages.matches:

@@ -24,13 +24,7 @@ from itertools import islice, pairwise
 from pathlib import Path
 
 from litefs_django._litefs.backup.checksum_watch import ChecksumWatch
-from litefs_django._litefs.backup.litestream_format import (
-    Header,
-    Page,
-    merge,
-    read_litefs_header,
-    read_litefs_pages,
-)
+from litefs_django._litefs.backup.litestream_format import merge
 from litefs_django._litefs.backup.store import (
     IS_MOUNTED,
     MAX_TRANSACTIONS,
@@ -42,7 +36,14 @@ from litefs_django._litefs.backup.store import (
     OwnerMark,
     StoredFile,
 )
-from litefs_django._litefs.databases.transaction_files import LtxFiles
+from litefs_django._litefs.databases.transaction_files import (
+    Header,
+    LtxFiles,
+    Page,
+    file_name,
+    read_header,
+    read_pages,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -227,7 +228,7 @@ class DatabaseBackup:
             base=base,
             end=end,
             shared=shared,
-            newest=read_litefs_header(newest) if newest else None,
+            newest=read_header(newest) if newest else None,
         )
 
     def _replace_mark(self, known: OwnerMark | None) -> None:
@@ -254,8 +255,8 @@ class DatabaseBackup:
                     return None  # LiteFS has deleted these transactions
                 continue
             header = self._store.header(file)
-            if (ending is not None and read_litefs_header(ending).after == header.after) or (
-                beginning is not None and read_litefs_header(beginning).before == header.after
+            if (ending is not None and read_header(ending).after == header.after) or (
+                beginning is not None and read_header(beginning).before == header.after
             ):
                 return header
         return None
@@ -294,14 +295,14 @@ class DatabaseBackup:
 
     def _is_shared(self, header: Header) -> bool:
         file = LtxFiles(self._ltx).ending(header.last)
-        return file is not None and read_litefs_header(file).after == header.after
+        return file is not None and read_header(file).after == header.after
 
     def _next_batch(self, current: int | None) -> tuple[bool, Header | None, Iterable[Page]]:
         """Return the next transactions as one, and False if there are more."""
         last, first, pages = self.last, None, dict[int, bytes]()
         is_complete = True
         while last is not None and (file := self._following(last)) is not None:
-            header = read_litefs_header(file)
+            header = read_header(file)
             if header.before != last.after or header.time // _SECOND == current:
                 break
             # Another page size means a new database with the same name.
@@ -319,9 +320,9 @@ class DatabaseBackup:
                 self.last, self.needs_snapshot = header, True
                 return False, None, ()
             limit = _MAX_SIZE // header.page_size
-            changed = dict(islice(read_litefs_pages(file), limit + 1))
+            changed = dict(islice(read_pages(file), limit + 1))
             if first is None and len(changed) > limit:
-                return False, replace(header, time=self._time_of(header)), read_litefs_pages(file)
+                return False, replace(header, time=self._time_of(header)), read_pages(file)
             if len(changed) > limit or len(pages) + len(changed) > 2 * limit:
                 is_complete = False
                 break
@@ -350,7 +351,7 @@ class DatabaseBackup:
 
     def _following(self, header: Header) -> Path | None:
         """Return the file with the next transaction. A busy node has too many files to list them each second."""
-        file = self._ltx / f"{header.last + 1:016x}-{header.last + 1:016x}.ltx"
+        file = self._ltx / file_name(header.last + 1)
         return file if file.exists() else None
 
     def maintain(self) -> None:

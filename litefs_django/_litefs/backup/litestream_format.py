@@ -9,29 +9,18 @@ Litestream ignores, contain LiteFS's checksums of the database:
 
 from __future__ import annotations
 
-import errno
-import os
 import struct
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
 from heapq import merge as merge_sorted
 from itertools import accumulate
-from pathlib import Path
-from typing import BinaryIO
 
 import lz4.block
 import lz4.frame
 from fastcrc import crc64
 
-Page = tuple[int, bytes]  # number and content
+from litefs_django._litefs.databases.transaction_files import HEADER, MAGIC, PAGE_SIZES, Header, Page
 
-# Magic, flags, page size, size of the database in pages, first and last TXID, time in ms, checksum before, WAL offset,
-# WAL size, salts, node id; then zeros.
-_HEADER = struct.Struct(">4sIIIQQqQqqQQ")
-HEADER_SIZE = 100
-_MAGIC = b"LTX1"
-_IS_COMPRESSED = 1  # of LiteFS's files
-_HAS_NO_CHECKSUMS = 2  # of Litestream's files
+_HAS_NO_CHECKSUMS = 2  # flag in the header
 
 _PAGE_HEADER = struct.Struct(">IH")  # page number, flags
 _END_OF_PAGES = bytes(_PAGE_HEADER.size)
@@ -39,8 +28,6 @@ _END_OF_PAGES = bytes(_PAGE_HEADER.size)
 _FRAME_HEADER = struct.Struct("<7xI")
 _FRAME_FOOTER_SIZE = 8
 _IS_UNCOMPRESSED = 1 << 31
-_TRAILER_SIZE = 16
-_PAGE_SIZES = [1 << bits for bits in range(9, 17)]
 _CHECKSUM_FLAG = 1 << 63
 
 
@@ -48,37 +35,21 @@ class FormatError(Exception):
     """The content is not a whole transaction file."""
 
 
-@dataclass(frozen=True, slots=True)
-class Header:
-    """`size` is the size of the database in pages, `time` the Unix time of the last commit in milliseconds.
-
-    `before` and `after` are LiteFS's checksums of the database before the first transaction and after the last.
-    """
-
-    page_size: int
-    size: int
-    first: int
-    last: int
-    time: int
-    before: int
-    after: int
-
-    @classmethod
-    def parse(cls, content: bytes) -> Header:
-        """Read the first HEADER_SIZE bytes of a file in the backup. Raise FormatError."""
-        if len(content) < HEADER_SIZE or not content.startswith(_MAGIC):
-            raise FormatError("it has no LTX header")
-        _, _, page_size, size, first, last, time, _, _, _, before, after = _HEADER.unpack_from(content)
-        if page_size not in _PAGE_SIZES:
-            raise FormatError(f"its page size is {page_size}")
-        return cls(page_size, size, first, last, time, before, after)
+def parse_header(content: bytes) -> Header:
+    """Read the first HEADER.size bytes of a file in the backup. Raise FormatError."""
+    if len(content) < HEADER.size or not content.startswith(MAGIC):
+        raise FormatError("it has no LTX header")
+    _, _, page_size, size, first, last, time, _, _, _, before, after = HEADER.unpack_from(content)
+    if page_size not in PAGE_SIZES:
+        raise FormatError(f"its page size is {page_size}")
+    return Header(page_size, size, first, last, time, int.from_bytes(before), after)
 
 
 def encode(header: Header, pages: Iterable[Page]) -> Iterator[bytes]:
     """Yield the content of a file with these pages, which are in ascending order."""
     is_chained = header.first > 1 and header.before
-    content = _HEADER.pack(
-        _MAGIC,
+    content = HEADER.pack(
+        MAGIC,
         _HAS_NO_CHECKSUMS,
         header.page_size,
         header.size,
@@ -88,9 +59,9 @@ def encode(header: Header, pages: Iterable[Page]) -> Iterator[bytes]:
         0,
         1 if is_chained else 0,
         0,
-        header.before if is_chained else 0,
+        header.before.to_bytes(8) if is_chained else bytes(8),
         header.after,
-    ).ljust(HEADER_SIZE, b"\0")
+    )
     yield content
     checksum, offset, index = crc64.go_iso(content), len(content), bytearray()
     for number, page in pages:
@@ -119,8 +90,8 @@ def _varint(number: int) -> bytes:
 def decode(chunks: Iterable[bytes]) -> tuple[Header, Iterator[Page]]:
     """Return the header of a file in the backup, and its pages. Both raise FormatError, also after the last page."""
     stream = _Stream(chunks)
-    start = stream.read(HEADER_SIZE)
-    header = Header.parse(start)
+    start = stream.read(HEADER.size)
+    header = parse_header(start)
     return header, _decode_pages(stream, header.page_size, crc64.go_iso(start))
 
 
@@ -161,32 +132,6 @@ class _Stream:
 
     def read_all(self) -> bytes:
         return b"".join((self._content[self._at :], *map(bytes, self._chunks)))
-
-
-def read_litefs_header(path: Path) -> Header:
-    """Return the header of one of LiteFS's files, and the checksum at its end. Raise OSError."""
-    with path.open("rb") as file:
-        content = file.read(HEADER_SIZE)
-        file.seek(-_TRAILER_SIZE, os.SEEK_END)
-        after = int.from_bytes(file.read(8))
-    _, _, page_size, size, first, last, time, before, *_ = _HEADER.unpack_from(content)
-    return Header(page_size, size, first, last, time, before, after)
-
-
-def read_litefs_pages(path: Path) -> Iterator[Page]:
-    """Yield the pages of one of LiteFS's files, which are in ascending order. Raise OSError."""
-    with path.open("rb") as file:
-        _, flags, page_size, *_ = _HEADER.unpack_from(file.read(HEADER_SIZE))
-        pages: BinaryIO = lz4.frame.open(file, "rb") if flags & _IS_COMPRESSED else file
-        try:
-            # Page number 0 ends the list.
-            while (start := pages.read(4)) != bytes(4):
-                page = pages.read(page_size)
-                if len(page) < page_size:
-                    raise EOFError
-                yield int.from_bytes(start), page
-        except (EOFError, RuntimeError) as error:  # of lz4.frame
-            raise OSError(errno.EIO, "damaged transaction file", str(path)) from error
 
 
 def merge(files: Sequence[tuple[Header, Iterable[Page]]]) -> Iterator[Page]:

@@ -8,9 +8,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from litefs_django._litefs.backup.litestream_format import Header, Page
-from litefs_django._litefs.backup.snapshot import EMPTY, page_checksum
+from litefs_django._litefs.backup.snapshot import page_checksum
 from litefs_django._litefs.backup.store import MERGED, SNAPSHOTS, BackupError, BackupStore, DamagedBackup, StoredFile
+from litefs_django._litefs.databases.page_checksums import EMPTY
+from litefs_django._litefs.databases.transaction_files import Header, Page
 from litefs_django._litefs.databases.wal import leave_wal_mode
 
 logger = logging.getLogger(__name__)

@@ -18,15 +18,17 @@ from urllib.parse import quote, urlsplit
 import lz4.frame
 from fastcrc import crc64
 
-from litefs_django._litefs.backup.litestream_format import Header, Page, read_litefs_header
 from litefs_django._litefs.config.directories import free_space, is_full
-from litefs_django._litefs.databases.transaction_files import LtxFiles
+from litefs_django._litefs.databases.page_checksums import EMPTY, lock_page
+from litefs_django._litefs.databases.transaction_files import (
+    Header,
+    LtxFiles,
+    Page,
+    read_header,
+)
 from litefs_django._litefs.errors import LiteFSApiError
 
 _TIMEOUT = 60.0  # seconds without any data
-EMPTY = 1 << 63  # the checksum of a database without pages
-# SQLite locks the byte at 1 GB, whose page is never used (sqlite.org/fileformat2.html, the lock-byte page).
-_LOCK_BYTE = 1 << 30
 
 
 class NoSnapshot(LiteFSApiError):
@@ -69,7 +71,7 @@ def take_snapshot(
 def _transactions(ltx: Path, txid: int) -> Sequence[Header]:
     """Return the headers of LiteFS's last transactions, from this TXID on."""
     files = LtxFiles(ltx)
-    headers = [read_litefs_header(file) for file in (*files.above(txid), *filter(None, [files.ending(txid)]))]
+    headers = [read_header(file) for file in (*files.above(txid), *filter(None, [files.ending(txid)]))]
     if not headers:
         raise NoSnapshot(f"{ltx} contains no transactions")
     return headers
@@ -88,7 +90,7 @@ def _copy_pages(response: HTTPResponse, page_size: int, copy: Any) -> tuple[int,
     while len(page := response.read(page_size)) == page_size:
         number += 1
         copy.write(page)
-        if number != _LOCK_BYTE // page_size + 1:
+        if number != lock_page(page_size):
             checksum ^= page_checksum(number, page)
     return number, checksum
 
@@ -102,5 +104,5 @@ def _pages(file: IO[bytes], page_size: int, size: int) -> Iterator[Page]:
     with lz4.frame.open(file, "rb") as copy:
         for number in range(1, size + 1):
             page = copy.read(page_size)
-            if number != _LOCK_BYTE // page_size + 1:
+            if number != lock_page(page_size):
                 yield number, page

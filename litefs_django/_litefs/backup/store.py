@@ -24,14 +24,8 @@ import obstore
 from obstore import exceptions
 from obstore.store import LocalStore, from_url
 
-from litefs_django._litefs.backup.litestream_format import (
-    HEADER_SIZE,
-    FormatError,
-    Header,
-    Page,
-    decode,
-    encode,
-)
+from litefs_django._litefs.backup.litestream_format import FormatError, decode, encode, parse_header
+from litefs_django._litefs.databases.transaction_files import HEADER, Header, Page
 from litefs_django._litefs.errors import LiteFSError
 from litefs_django._litefs.system.atomic_file import sync
 
@@ -151,7 +145,7 @@ class BackupStore:
 
     def header(self, file: StoredFile) -> Header:
         with _errors(self.url, file.path):
-            return Header.parse(bytes(obstore.get_range(self._store, file.path, start=0, end=HEADER_SIZE)))
+            return parse_header(bytes(obstore.get_range(self._store, file.path, start=0, end=HEADER.size)))
 
     def open(
         self, file: StoredFile, part: int = _CHUNK // 2, on_read: Callable[[int], object] = lambda size: None

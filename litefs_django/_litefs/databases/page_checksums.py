@@ -7,27 +7,31 @@ following transactions, which then replaces its checksum. Source: LiteFS v0.5.14
 from __future__ import annotations
 
 import os
-import struct
 from array import array
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
-from litefs_django._litefs.databases.transaction_files import LtxFiles, stream_pages
+from litefs_django._litefs.databases.transaction_files import (
+    Header,
+    LtxFiles,
+    as_damaged,
+    file_name,
+    read_header,
+    read_pages,
+)
 
-_FLAG = 1 << 63  # set in each checksum of a database
+EMPTY = 1 << 63  # the checksum of a database without pages; this bit is set in each checksum of a database
 _ALL_BITS = (1 << 64) - 1
-_LOCK_BYTE = 1 << 30  # its page is never used (sqlite.org/fileformat2.html, the lock-byte page)
-_PAGE_SIZES = [1 << bits for bits in range(9, 17)]
 _READ_SIZE = 1 << 16  # bytes; other threads get the GIL at each read
-
-# ltx.Header: magic, page size, size of the database in pages, last TXID, and offset, size and salts in the WAL.
-_LTX_HEADER = struct.Struct(">4s4xII8xQ16xQQ8s28x")
-_LTX_TRAILER_SIZE = 16
 _WAL_HEADER_SIZE, _FRAME_HEADER_SIZE = 32, 24
 _SALTS_OFFSET = 16
+
+
+def lock_page(page_size: int) -> int:
+    """Return the number of the page at 1 GB, which is never used (sqlite.org/fileformat2.html, the lock-byte page)."""
+    return (1 << 30) // page_size + 1
 
 
 def page_checksum(number: int, page: bytes) -> int:
@@ -41,7 +45,7 @@ def page_checksum(number: int, page: bytes) -> int:
         low = value & mask
         low ^= low << scale
         value = value >> bits ^ (low ^ low << 3 * scale) << shift
-    return ~value & _ALL_BITS & ~_FLAG
+    return ~value & _ALL_BITS & ~EMPTY
 
 
 @cache
@@ -56,61 +60,30 @@ def _steps(page_size: int) -> list[tuple[int, int, int, int]]:
     return steps
 
 
-@dataclass(frozen=True, slots=True)
-class Transaction:
-    """An LTX file. `size` and `checksum` are those of the database after it. Its frames end at `wal_end` in the WAL."""
-
-    txid: int
-    page_size: int
-    size: int
-    checksum: int
-    wal_end: int
-    wal_salts: bytes
-
-    @classmethod
-    def read(cls, path: Path) -> Transaction:
-        """Raise OSError, or ValueError if the file is damaged."""
-        with path.open("rb") as file:
-            header = file.read(_LTX_HEADER.size + _LTX_TRAILER_SIZE)
-            if len(header) < _LTX_HEADER.size + _LTX_TRAILER_SIZE:
-                raise ValueError(f"{path} is incomplete.")
-            file.seek(-_LTX_TRAILER_SIZE, os.SEEK_END)
-            checksum = int.from_bytes(file.read(8))
-        magic, page_size, size, txid, offset, length, salts = _LTX_HEADER.unpack_from(header)
-        if magic != b"LTX1" or (size and page_size not in _PAGE_SIZES):
-            raise ValueError(f"{path} has an invalid header.")
-        return cls(txid, page_size, size, checksum, offset + length, salts)
-
-
 class PageChecksums:
     """The checksum of each page of the database in `directory`, which is DATA_PATH/dbs/NAME: 8 bytes for each page.
 
-    `start` is a transaction that LiteFS has applied. Call `read` first. All methods raise OSError, or ValueError if a
-    transaction's file is damaged. The two functions can be replaced by faster ones.
+    `start` is a transaction that LiteFS has applied. Call `read` first. All methods raise OSError, with EIO if a
+    transaction's file is damaged. `checksum_of` can be a faster version of `page_checksum`.
     """
 
     def __init__(
-        self,
-        directory: Path,
-        start: Transaction,
-        checksum_of: Callable[[int, bytes], int] = page_checksum,
-        pages_of: Callable[[Path], Iterable[tuple[int, bytes]]] = stream_pages,
+        self, directory: Path, start: Header, checksum_of: Callable[[int, bytes], int] = page_checksum
     ) -> None:
-        self.last = start
+        self._header = start
         self._directory = directory
         self._checksum_of = checksum_of
-        self._pages_of = pages_of
         self._pages = array("Q")  # without pages at the end that were never set
-        self._total = _FLAG
+        self._total = EMPTY
 
     @property
     def matches(self) -> bool:
-        """True if the pages give the checksum that LiteFS has recorded for the transaction `last`."""
-        return self._total == self.last.checksum
+        """True if the pages give the checksum that LiteFS has recorded for the last applied transaction."""
+        return self._total == self._header.after
 
     def read(self) -> list[Path]:
         """Read the database. Return the files of the transactions since the start, which have to be applied."""
-        if self.last.size:
+        if self._header.size:
             # The WAL comes first: SQLite reuses it only after its pages are in the database file.
             in_wal = self._read_wal()
             for number, page in self._read_database():
@@ -118,31 +91,31 @@ class PageChecksums:
             for number, checksum in in_wal.items():
                 self._set(number, checksum)
         files: list[Path] = []
-        while (file := self._file(self.last.txid + len(files) + 1)).exists():
+        while (file := self._file(self._header.last + len(files) + 1)).exists():
             files.append(file)
         return files
 
     def advance(self, txid: int) -> None:
         """Apply the transactions up to this TXID."""
-        while self.last.txid < txid:
-            self.apply(self._file(self.last.txid + 1))
+        while self._header.last < txid:
+            self.apply(self._file(self._header.last + 1))
 
     def apply(self, file: Path) -> None:
         """Apply the next transaction."""
-        transaction = Transaction.read(file)
-        if transaction.txid != self.last.txid + 1:
-            raise ValueError(f"{file} contains another transaction.")
-        self.last = transaction
-        while len(self._pages) > transaction.size:
+        header = read_header(file)
+        if header.last != self._header.last + 1:
+            raise as_damaged(file)
+        self._header = header
+        while len(self._pages) > header.size:
             self._total ^= self._pages.pop()
-        for number, page in self._pages_of(file):
+        for number, page in read_pages(file):
             self._set(number, self._checksum_of(number, page))
 
     def _file(self, txid: int) -> Path:
-        return self._directory / "ltx" / f"{txid:016x}-{txid:016x}.ltx"
+        return self._directory / "ltx" / file_name(txid)
 
     def _set(self, number: int, checksum: int) -> None:
-        if 1 <= number <= self.last.size and number != _LOCK_BYTE // self.last.page_size + 1:
+        if 1 <= number <= self._header.size and number != lock_page(self._header.page_size):
             if number > len(self._pages):
                 self._pages.frombytes(bytes(8 * (number - len(self._pages))))
             self._total ^= self._pages[number - 1] ^ checksum
@@ -150,14 +123,14 @@ class PageChecksums:
 
     def _read_database(self) -> Iterator[tuple[int, bytes]]:
         with suppress(FileNotFoundError), (self._directory / "database").open("rb", _READ_SIZE) as file:
-            for number in range(1, self.last.size + 1):
-                if len(page := file.read(self.last.page_size)) < self.last.page_size:
+            for number in range(1, self._header.size + 1):
+                if len(page := file.read(self._header.page_size)) < self._header.page_size:
                     return
                 yield number, page
 
     def _read_wal(self) -> dict[int, int]:
-        """Return the checksums of the pages in the WAL up to `last`; none if the WAL has been reset since."""
-        last, found = self.last, {}
+        """Return the checksums of the pages in the WAL up to the start; none if it has been reset since."""
+        last, found = self._header, {}
         frame_size = _FRAME_HEADER_SIZE + last.page_size
         with suppress(FileNotFoundError), (self._directory / "wal").open("rb", _READ_SIZE) as file:
             if file.read(_WAL_HEADER_SIZE)[_SALTS_OFFSET : _SALTS_OFFSET + 8] != last.wal_salts:
@@ -172,9 +145,9 @@ class PageChecksums:
         return {}
 
 
-def read_transaction(directory: Path, txid: int) -> Transaction | None:
-    """Return the transaction with this TXID; None if it has no file. Raise OSError, or ValueError if it is damaged."""
+def read_transaction(directory: Path, txid: int) -> Header | None:
+    """Return the transaction with this TXID; None if it has no file. Raise OSError, with EIO if it is damaged."""
     file = LtxFiles(directory / "ltx").ending(txid)
     with suppress(FileNotFoundError):
-        return Transaction.read(file) if file is not None else None
+        return read_header(file) if file is not None else None
     return None

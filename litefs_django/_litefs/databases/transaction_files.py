@@ -2,28 +2,54 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import struct
 from bisect import bisect
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 
-from litefs_django._litefs.databases import lz4, wal
+from litefs_django._litefs.databases import wal
 from litefs_django._litefs.databases.positions import Position, Positions
 
 # ltx.FormatFilename: first and last TXID.
 _NAME = re.compile(r"[0-9a-f]{16}-[0-9a-f]{16}\.ltx")
+# ltx.Header: magic, flags, page size, size of the database in pages, first and last TXID, time in ms, checksum before,
+# offset, size and salts of the frames in the WAL, node id; then zeros.
+HEADER = struct.Struct(">4sIIIQQqQqq8sQ20x")
+MAGIC = b"LTX1"
+PAGE_SIZES = [1 << bits for bits in range(9, 17)]
 _CHECKSUM_SIZE = 8
 _PRE_APPLY_CHECKSUM_OFFSET = 40  # ltx.Header.PreApplyChecksum
-_HEADER = struct.Struct(">4sIII")  # ltx.Header: magic, flags, page size, size of the database in pages
-_WAL_PLACE = struct.Struct(">8xI36xqq8s")  # ltx.Header: page size; offset, size and salt of the frames in the WAL
-_HEADER_SIZE = 100
 _IS_COMPRESSED = 1  # ltx.HeaderFlagCompressLZ4
 _MAX_STEPS = 200  # takes about as long as reading NAME-pos
 _TRAILER_SIZE = 16  # ltx.Trailer: the checksums of the database after the transaction and of the file
+
+Page = tuple[int, bytes]  # number and content
+
+
+@dataclass(frozen=True, slots=True)
+class Header:
+    """The transactions `first` to `last`. `size` is that of the database after them, in pages.
+
+    - `time`: Unix time of the last commit, in milliseconds
+    - `before`, `after`: LiteFS's checksums of the database
+    - `wal_end`, `wal_salts`: where the frames end in the primary's WAL, and its salts at that time
+    """
+
+    page_size: int
+    size: int
+    first: int
+    last: int
+    time: int
+    before: int
+    after: int
+    wal_end: int = field(default=0, compare=False)
+    wal_salts: bytes = field(default=b"", compare=False)
 
 
 class LtxFiles:
@@ -58,7 +84,7 @@ class LtxFiles:
 
     def ending(self, txid: int) -> Path | None:
         """Return the file whose last TXID this is."""
-        alone = self._directory / f"{txid:016x}-{txid:016x}.ltx"
+        alone = self._directory / file_name(txid)
         if alone.exists():
             return alone
         name = self._containing(txid)
@@ -87,7 +113,7 @@ def find_last_txid(data_path: Path, database: str, earlier: int) -> int | None:
     """
     directory = f"{data_path}/dbs/{database}/ltx"
     for txid in range(earlier, earlier + _MAX_STEPS):
-        if not os.access(f"{directory}/{txid + 1:016x}-{txid + 1:016x}.ltx", os.F_OK):
+        if not os.access(f"{directory}/{file_name(txid + 1)}", os.F_OK):
             return txid if is_end_of_wal(data_path, database, txid) else None
     return None
 
@@ -97,10 +123,10 @@ def is_end_of_wal(data_path: Path, database: str, txid: int) -> bool:
     directory = f"{data_path}/dbs/{database}"
     try:
         with (
-            open(f"{directory}/ltx/{txid:016x}-{txid:016x}.ltx", "rb", buffering=0) as file,
+            open(f"{directory}/ltx/{file_name(txid)}", "rb", buffering=0) as file,
             open(f"{directory}/wal", "rb", buffering=0) as log,
         ):
-            page_size, offset, size, salt = _WAL_PLACE.unpack(file.read(_WAL_PLACE.size))
+            _, _, page_size, *_, offset, size, salt, _ = HEADER.unpack(file.read(HEADER.size))
             frames = wal.count_frames(offset + size, page_size)
             # Read the salt last: SQLite may begin to overwrite the WAL during this check.
             return size > 0 and not wal.has_commit_after(log.fileno(), frames) and wal.read_salt(log.fileno()) == salt
@@ -135,6 +161,11 @@ def history_contains(data_path: Path, database: str, position: Position) -> bool
     return False
 
 
+def file_name(txid: int) -> str:
+    """Return the name of the file that contains only this transaction."""
+    return f"{txid:016x}-{txid:016x}.ltx"
+
+
 def txids(name: str) -> tuple[int, int]:
     """Return the first and last TXID in a file name."""
     return int(name[:16], 16), int(name[17:33], 16)
@@ -154,24 +185,37 @@ def checksum_before(path: Path) -> str:
         return file.read(_CHECKSUM_SIZE).hex()
 
 
-def read_sizes(path: Path) -> tuple[int, int]:
-    """Return the page size, and the size of the database in pages after the transaction. Raise OSError."""
+def read_header(path: Path) -> Header:
+    """Return the header, with the checksum at the end of the file. Raise OSError, with EIO if the file is damaged."""
     with path.open("rb") as file:
-        _, _, page_size, size = _HEADER.unpack(file.read(_HEADER.size))
-    return page_size, size
+        content = file.read(HEADER.size + _TRAILER_SIZE)
+        if len(content) < HEADER.size + _TRAILER_SIZE:
+            raise as_damaged(path)
+        file.seek(-_TRAILER_SIZE, os.SEEK_END)
+        after = int.from_bytes(file.read(_CHECKSUM_SIZE))
+    magic, _, page_size, size, first, last, time, before, offset, length, salts, _ = HEADER.unpack_from(content)
+    if magic != MAGIC or (size and page_size not in PAGE_SIZES):
+        raise as_damaged(path)
+    return Header(page_size, size, first, last, time, before, after, offset + length, salts)
 
 
-def stream_pages(path: Path) -> Iterator[tuple[int, bytes]]:
-    """Yield number and content of each page in a file of any size. Raise OSError, or ValueError if it is damaged."""
+def read_pages(path: Path) -> Iterator[Page]:
+    """Yield the pages of a file of any size, in ascending order. Raise OSError, with EIO if the file is damaged."""
+    # Only here: a supervisor of an earlier release, which did not require it, may have started this process.
+    import lz4.frame
+
     with path.open("rb") as file:
-        _, flags, page_size, _ = _HEADER.unpack_from(file.read(_HEADER_SIZE).ljust(_HEADER_SIZE))
-        blocks = lz4.decompress_blocks(file) if flags & _IS_COMPRESSED else iter(lambda: file.read(1 << 16), b"")
-        rest, step = b"", 4 + page_size
-        for block in blocks:
-            content, at = rest + block, 0
-            while content[at : at + 4] != bytes(4) and at + step <= len(content):
-                yield int.from_bytes(content[at : at + 4]), content[at + 4 : at + step]
-                at += step
-            if (rest := content[at:]).startswith(bytes(4)):  # page number 0 ends the list
-                return
-    raise ValueError(f"{path} is incomplete.")
+        try:
+            _, flags, page_size, *_ = HEADER.unpack(file.read(HEADER.size))
+            pages = lz4.frame.open(file, "rb") if flags & _IS_COMPRESSED else file
+            while (number := pages.read(4)) != bytes(4):  # page number 0 ends the list
+                page = pages.read(page_size)
+                if not number or len(page) < page_size:
+                    raise EOFError
+                yield int.from_bytes(number), page
+        except (struct.error, EOFError, RuntimeError) as error:  # RuntimeError: of lz4.frame
+            raise as_damaged(path) from error
+
+
+def as_damaged(path: Path) -> OSError:
+    return OSError(errno.EIO, "damaged transaction file", str(path))

@@ -15,7 +15,7 @@ from litefs_django._litefs.peers.litefs_api import LiteFSClient, NodeInfo, Relay
 from litefs_django._litefs.system.threads import call_for_each
 
 # setup.cfg has their versions.
-_EXTRAS = {"raft": ("aiohttp", "cryptography", "pysyncobj"), "backup": ("fastcrc", "lz4", "obstore")}
+_EXTRAS = {"raft": ("aiohttp", "cryptography", "pysyncobj"), "backup": ("fastcrc", "obstore")}
 # Nothing listens on the port, or a relay has closed the connection because it cannot reach its LiteFS.
 _NOT_RUNNING = (ConnectionRefusedError, ConnectionResetError, BrokenPipeError, ssl.SSLEOFError)
 
@@ -60,7 +60,10 @@ def missing_packages(extra: str) -> list[str]:
 
 
 def missing_extra(settings: LiteFSSettings) -> SettingProblem | None:
-    """Return a problem if the packages of an extra are required but not installed."""
+    """Return a problem if packages are required but not installed."""
+    if find_spec("lz4") is None:  # after an upgrade without pip: earlier releases did not require it
+        message = "needs lz4, which is not installed here."
+        return SettingProblem("E050", "LITEFS", message, 'Run: pip install "lz4>=4.3"')
     for extra, key, value, is_used in (
         ("raft", "LEADER_ELECTION", settings.leader_election, settings.has_lease_process),
         ("backup", "BACKUP", settings.backup, settings.backup is not None),

@@ -9,14 +9,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from litefs_django._litefs.config.directories import visited_paths
 from litefs_django._litefs.databases.positions import Position
-from litefs_django._litefs.databases.transaction_files import (
-    LtxFiles,
-    checksum,
-    checksum_before,
-    read_sizes,
-    stream_pages,
-    txids,
-)
+from litefs_django._litefs.databases.transaction_files import LtxFiles, read_header, read_pages
 from litefs_django._litefs.databases.wal import leave_wal_mode
 from litefs_django._litefs.system.atomic_file import AtomicFile
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
@@ -163,13 +156,12 @@ def _apply(files: LtxFiles, path: Path, begin: Position, end: Position) -> Posit
     reached = begin
     with path.open("r+b") as target:
         for file in reversed(list(files.above(begin.txid))):
-            first, last = txids(file.name)
-            if last > end.txid or Position(first - 1, checksum_before(file)) != reached:
+            header = read_header(file)
+            if header.last > end.txid or Position(header.first - 1, f"{header.before:016x}") != reached:
                 break
-            page_size, size = read_sizes(file)
-            for number, page in stream_pages(file):
-                target.seek((number - 1) * page_size)
+            for number, page in read_pages(file):
+                target.seek((number - 1) * header.page_size)
                 target.write(page)
-            target.truncate(size * page_size)
-            reached = Position(last, checksum(file))
+            target.truncate(header.size * header.page_size)
+            reached = Position(header.last, f"{header.after:016x}")
     return reached

@@ -24,7 +24,7 @@ _ANSWER_TIMEOUT = 3.0
 # A checkpoint or a rollback can make one comparison fail, so damage has to show this many times in a row.
 _CONFIRMATIONS = 3
 _PAUSE = 0.2  # seconds between them
-_MAX_CHANGES = 64 << 20  # bytes of transactions during one comparison; Python decompresses them slowly
+_MAX_CHANGES = 64 << 20  # bytes of transactions during one comparison; their checksums take long in Python
 
 
 class Verdict(Enum):
@@ -43,8 +43,6 @@ def check(directory: Path, read_position: Callable[[], Position | None]) -> Verd
         position = read_position()
         try:
             verdict = Verdict.UNKNOWN if position is None else _compare(directory, position)
-        except ValueError:
-            verdict = Verdict.DAMAGED
         except FileNotFoundError:  # LiteFS has deleted a transaction during the check
             verdict = Verdict.UNKNOWN
         except OSError as error:
@@ -58,7 +56,7 @@ def check(directory: Path, read_position: Callable[[], Position | None]) -> Verd
 
 def _compare(directory: Path, position: Position) -> Verdict:
     start = read_transaction(directory, position.txid)
-    if start is None or (start.txid, start.checksum) != (position.txid, int(position.checksum, 16)):
+    if start is None or (start.last, start.after) != (position.txid, int(position.checksum, 16)):
         # LiteFS keeps the last file. Only a snapshot from the primary replaces it, and then is the only one.
         files = LtxFiles(directory / "ltx")
         is_replaced = files.beginning(1) is not None and files.beginning(1) == files.ending(files.last)
