@@ -22,7 +22,6 @@ from litefs_django._litefs.election import candidacy
 from litefs_django._litefs.election import lease as lease_module
 from litefs_django._litefs.election.candidacy import Candidacy
 from litefs_django._litefs.election.consul_api import ConsulApi
-from litefs_django._litefs.election.consul_protocol import ReadClusterId, ReadLease
 from litefs_django._litefs.election.lease import LeaseService, Outcome
 from litefs_django._litefs.raft import proposals
 from litefs_django._litefs.raft.links.hello import Hello
@@ -569,7 +568,7 @@ def test_new_process_keeps_the_deadline_until_it_is_current() -> None:
 def test_address_of_the_primary_is_a_port_of_the_relay() -> None:
     async def scenario(lease: LeaseService, member: FakeMember) -> None:
         member.apply(acquired_by_web2())
-        answer = await member.api._answer(ReadLease())
+        answer = await member.api._handle(make_mocked_request("GET", "/v1/kv/litefs"))
         (entry,) = json.loads(answer.text or "")
         assert json.loads(b64decode(entry["Value"])) == {
             "hostname": "web2",
@@ -583,7 +582,7 @@ def test_only_the_first_attempts_of_litefs_are_fast() -> None:
     async def scenario(lease: LeaseService, member: FakeMember) -> None:
         async def delay() -> float:
             asked = now()
-            await member.api._answer(ReadClusterId())
+            await member.api._handle(make_mocked_request("GET", "/v1/kv/litefs/clusterid"))
             return round(now() - asked, 3)
 
         for _ in range(2):
@@ -601,7 +600,9 @@ def test_past_lease_is_not_returned() -> None:
     async def scenario(lease: LeaseService, member: FakeMember) -> None:
         member.apply(acquired_by_web2())
         member.raft_leader = None
-        reading = asyncio.get_running_loop().create_task(member.api._answer(ReadLease()))
+        reading = asyncio.get_running_loop().create_task(
+            member.api._handle(make_mocked_request("GET", "/v1/kv/litefs"))
+        )
         await asyncio.sleep(0.1)
         member.apply(Release(session="s9", grant=1))
         member.raft_leader = "web2"

@@ -2,6 +2,7 @@
 
 LiteFS is the primary from the response "true" until a renewal gets a 404, or no response for longer than the TTL.
 An uncertain result is a 500, after which LiteFS asks again.
+Source: LiteFS v0.5.14, consul/consul.go, and its client, hashicorp/consul/api v1.11.0, session.go and kv.go.
 
 There are more requests, for this node's supervisor:
 - GET /litefs_django/status
@@ -18,12 +19,12 @@ from __future__ import annotations
 import asyncio
 import json
 import uuid
+from base64 import b64encode
 from collections.abc import Mapping
 from dataclasses import asdict, replace
 
 from aiohttp import web
 
-from litefs_django._litefs.election import consul_protocol as consul
 from litefs_django._litefs.election.candidacy import Candidacy, accept_data_loss
 from litefs_django._litefs.election.lease import LeaseService, Outcome
 from litefs_django._litefs.raft import add_or_remove
@@ -67,35 +68,57 @@ class ConsulApi:
                 return web.json_response(await accept_data_loss(self._member, request.query["node"]))
             case "PUT", "/litefs_django/left":
                 return _flag(await self._lease.on_litefs_exit(int(request.query["until"]) / 1e9))
-        parsed = consul.parse(request.method, request.path, request.query, await request.read(), self._key)
-        if parsed is None:
+        answer = await self._answer(request.method, request.path, request.query, await request.read())
+        if answer is None:
             return web.Response(status=400, text=f"Unknown request: {request.method} {request.path}")
-        return await self._answer(parsed)
+        return answer
 
-    async def _answer(self, request: consul.Request) -> web.Response:
-        match request:
-            case consul.ReadLease():
-                if not await self._lease.ensure_current():
-                    return _flag(Outcome.UNKNOWN)
-                lease = self._member.state.lease
-                return _found(consul.entry(self._key, self._as_seen_here(lease), lease.session) if lease else None)
-            case consul.ReadClusterId():
-                await self._limit_attempts()
-                cluster_id = self._lease.read_cluster_id()
-                return _found(consul.entry(f"{self._key}/clusterid", cluster_id) if cluster_id else None)
-            case consul.WriteClusterId(cluster_id):
-                return _flag(Outcome.DONE if await self._lease.write_cluster_id(cluster_id) else Outcome.UNKNOWN)
-            case consul.CreateSession():
-                return _found(consul.created(str(uuid.uuid4())))
-            case consul.AcquireLease(session, value):
-                return _flag(await self._lease.acquire(session, value))
-            case consul.RenewSession(session):
-                outcome = await self._lease.renew(session)
-                if outcome is Outcome.DONE:
-                    return _found(consul.session_entry(session, self._member.times.ttl))
-                return _found(None) if outcome is Outcome.REFUSED else _flag(outcome)
-            case consul.EndSession(session):
+    async def _answer(self, method: str, path: str, query: Mapping[str, str], body: bytes) -> web.Response | None:
+        """Return None for requests that LiteFS does not send."""
+        try:
+            text = body.decode()
+        except UnicodeDecodeError:
+            return None
+        if path == f"/v1/kv/{self._key}":
+            return await self._answer_lease(method, query, text)
+        if path == f"/v1/kv/{self._key}/clusterid":
+            return await self._answer_cluster_id(method, text)
+        match method, *path.split("/", 4):
+            case "PUT", "", "v1", "session", "create":
+                return web.json_response({"ID": str(uuid.uuid4())})
+            case "PUT", "", "v1", "session", "renew", session:
+                return await self._renew(session)
+            case "PUT", "", "v1", "session", "destroy", session:  # follows the release of the key
                 return _flag(await self._lease.release(session))
+        return None
+
+    async def _answer_lease(self, method: str, query: Mapping[str, str], value: str) -> web.Response | None:
+        if method == "GET":
+            if not await self._lease.ensure_current():
+                return _flag(Outcome.UNKNOWN)
+            lease = self._member.state.lease
+            return _entry(self._key, self._as_seen_here(lease), lease.session) if lease else web.Response(status=404)
+        if method == "PUT" and "acquire" in query:
+            return _flag(await self._lease.acquire(query["acquire"], value))
+        if method == "PUT" and "release" in query:
+            return _flag(await self._lease.release(query["release"]))
+        return None
+
+    async def _answer_cluster_id(self, method: str, value: str) -> web.Response | None:
+        if method == "GET":
+            await self._limit_attempts()
+            cluster_id = self._lease.read_cluster_id()
+            return _entry(f"{self._key}/clusterid", cluster_id) if cluster_id else web.Response(status=404)
+        if method == "PUT" and value:  # LiteFS only checks the response's status
+            return _flag(Outcome.DONE if await self._lease.write_cluster_id(value) else Outcome.UNKNOWN)
+        return None
+
+    async def _renew(self, session: str) -> web.Response:
+        outcome = await self._lease.renew(session)
+        if outcome is Outcome.DONE:
+            ttl = f"{self._member.times.ttl:g}s"
+            return web.json_response([{"ID": session, "Name": "litefs", "TTL": ttl, "Behavior": "delete"}])
+        return web.Response(status=404) if outcome is Outcome.REFUSED else _flag(outcome)
 
     async def _limit_attempts(self) -> None:
         """Limit later attempts to one per RETRY, because LiteFS logs them. An attempt first reads the cluster id."""
@@ -121,10 +144,9 @@ class ConsulApi:
         )
 
 
-def _found(text: str | None) -> web.Response:
-    if text is None:
-        return web.Response(status=404)
-    return web.Response(text=text, content_type="application/json")
+def _entry(key: str, value: str, session: str = "") -> web.Response:
+    encoded = b64encode(value.encode()).decode()
+    return web.json_response([{"Key": key, "Value": encoded, "Flags": 0, "Session": session}])
 
 
 def _flag(outcome: Outcome) -> web.Response:

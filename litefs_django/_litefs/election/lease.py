@@ -62,7 +62,7 @@ class LocalLease:
 
 
 class LeaseService:
-    """Used in the event loop. Sessions are LiteFS's (consul_protocol.py).
+    """Used in the event loop. Sessions are LiteFS's (consul_api.py).
 
     - `read_last`: returns the positions at which LiteFS has stopped; may raise OSError
     - `store_start`: stores State.grants and the positions before this node becomes the primary; may raise OSError
