@@ -19,7 +19,7 @@ from typing import Any
 from litefs_django._litefs import unfinished_requests
 from litefs_django._litefs.election.process_config import LeaseProcessConfig
 from litefs_django._litefs.peers.certificates import issue
-from litefs_django._litefs.raft import in_sync_file, raft_file
+from litefs_django._litefs.raft import in_sync_tracker, raft_file
 from litefs_django._litefs.replication import unreplicated, unreplicated_saver
 from litefs_django._litefs.start import launch
 from litefs_django._litefs.supervisor.processes import on_primary
@@ -174,7 +174,7 @@ def test_names_of_shared_files(tmp_path: Path) -> None:
     assert unfinished_requests.NAME == "unfinished_requests"
     assert on_primary._LOCK == "on_primary_lock"
     assert (launch.SUPERVISOR_CONFIG, launch.RAFT_DIRECTORY) == ("node.json", "raft")
-    assert (raft_file.NAME, in_sync_file.NAME) == ("raft.json", "in_sync.json")
+    assert (raft_file.NAME, in_sync_tracker.NAME) == ("raft.json", "in_sync.json")
     saver = unreplicated_saver
     assert (saver.OWN_START, saver.FOLLOWED, saver.INCOMPLETE) == ("own_start.json", "followed.json", "incomplete")
     assert unreplicated.DIRECTORY == "unreplicated"

@@ -12,9 +12,8 @@ import pytest
 from litefs_django._litefs.backup import database_backup
 from litefs_django._litefs.backup.database_backup import BackupOwner, DatabaseBackup
 from litefs_django._litefs.backup.overview import overview
-from litefs_django._litefs.backup.restore import NotInBackup, plan
+from litefs_django._litefs.backup.restore import NotInBackup, plan, prove
 from litefs_django._litefs.backup.store import SNAPSHOTS, BackupError, BackupStore, Conflict, StoredFile
-from litefs_django._litefs.backup.trial_restore import prove
 from tests.backup.history import PAGE_SIZE, History, in_rollback_mode, restored
 
 SECOND = 1.0

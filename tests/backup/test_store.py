@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from litefs_django._litefs.backup import database_backup
+from litefs_django._litefs.backup.restore import prove
 from litefs_django._litefs.backup.store import BackupError, BackupStore, Conflict
-from litefs_django._litefs.backup.trial_restore import prove
 from litefs_django._litefs.databases.transaction_files import Header, Page
 from tests.backup.history import History, in_rollback_mode, restored
 

@@ -7,9 +7,8 @@ import threading
 import time
 
 from litefs_django._litefs.backup.database_backup import DatabaseBackup
-from litefs_django._litefs.backup.restore import NotInBackup
+from litefs_django._litefs.backup.restore import NotInBackup, prove
 from litefs_django._litefs.backup.store import BackupError, BackupStore, Conflict, DamagedBackup
-from litefs_django._litefs.backup.trial_restore import interval, prove
 from litefs_django._litefs.errors import LiteFSError
 
 logger = logging.getLogger("litefs_django.backup")
@@ -17,6 +16,9 @@ logger = logging.getLogger("litefs_django.backup")
 _INTERVAL = 1.0  # seconds
 _MAX_PAUSE = 600.0  # seconds between two attempts after an error
 _PROOF_RETRY = 3600.0
+# Seconds between two test restores: a day for each GB, at most a week.
+_PROOF_INTERVAL = 86400.0
+_MAX_PROOF_INTERVAL = 7 * _PROOF_INTERVAL
 
 
 class Maintenance:
@@ -67,7 +69,8 @@ class Maintenance:
         last, owner = self._backup.last, self._backup.owner
         if last is None or time.monotonic() < self._next_proof:
             return
-        if abs(time.time() - (owner.proved_at or 0.0)) < interval(last.size * last.page_size):
+        interval = min(_MAX_PROOF_INTERVAL, _PROOF_INTERVAL * max(1.0, last.size * last.page_size / 1e9))
+        if abs(time.time() - (owner.proved_at or 0.0)) < interval:
             return
         try:
             txid = prove(self._store, lambda done, total: self._raise_if_stopped())

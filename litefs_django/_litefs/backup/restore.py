@@ -150,3 +150,15 @@ def read_database(store: BackupStore, plan: Plan, report: Callable[[int, int], N
         size = min(size, header.size)
     if checksum != plan.end.after:
         raise DamagedBackup(f"{store.url}: the restored database differs from the one that was stored.")
+
+
+def prove(store: BackupStore, report: Callable[[int, int], None] = lambda done, total: None) -> int:
+    """Restore the newest state without writing it anywhere, and return its TXID.
+
+    `report` receives the bytes done and their total. Raise BackupError if this fails, or if the checksum differs from
+    LiteFS's.
+    """
+    chosen = plan(store)
+    for _ in read_database(store, chosen, report):
+        pass
+    return chosen.end.last

@@ -6,7 +6,6 @@ following transactions, which then replaces its checksum. Source: LiteFS v0.5.14
 
 from __future__ import annotations
 
-import os
 from array import array
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -21,12 +20,12 @@ from litefs_django._litefs.databases.transaction_files import (
     read_header,
     read_pages,
 )
+from litefs_django._litefs.databases.wal import read_salt
 
 EMPTY = 1 << 63  # the checksum of a database without pages; this bit is set in each checksum of a database
 _ALL_BITS = (1 << 64) - 1
 _READ_SIZE = 1 << 16  # bytes; other threads get the GIL at each read
 _WAL_HEADER_SIZE, _FRAME_HEADER_SIZE = 32, 24
-_SALTS_OFFSET = 16
 
 
 def lock_page(page_size: int) -> int:
@@ -133,14 +132,15 @@ class PageChecksums:
         last, found = self._header, {}
         frame_size = _FRAME_HEADER_SIZE + last.page_size
         with suppress(FileNotFoundError), (self._directory / "wal").open("rb", _READ_SIZE) as file:
-            if file.read(_WAL_HEADER_SIZE)[_SALTS_OFFSET : _SALTS_OFFSET + 8] != last.wal_salts:
+            if read_salt(file.fileno()) != last.wal_salts:
                 return {}
+            file.seek(_WAL_HEADER_SIZE)
             for _ in range(_WAL_HEADER_SIZE, last.wal_end, frame_size):
                 if len(frame := file.read(frame_size)) < frame_size:
                     return {}
                 number = int.from_bytes(frame[:4])
                 found[number] = self._checksum_of(number, frame[_FRAME_HEADER_SIZE:])
-            if os.pread(file.fileno(), 8, _SALTS_OFFSET) == last.wal_salts:
+            if read_salt(file.fileno()) == last.wal_salts:
                 return found
         return {}
 

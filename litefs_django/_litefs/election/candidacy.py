@@ -94,7 +94,6 @@ class Candidacy:
             await asyncio.wait_for(self._changed.wait(), timeout)
 
     async def read_positions(self) -> None:
-        """Update `positions`."""
         self.positions = await asyncio.to_thread(self._read_positions)
 
     async def _announce(self) -> None:

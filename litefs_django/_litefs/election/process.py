@@ -53,15 +53,15 @@ def run(config: LeaseProcessConfig, synchronous_mode: SynchronousMode = False) -
     handler.setFormatter(LevelFormatter())
     logging.basicConfig(level=logging.INFO, handlers=[handler])
     logging.getLogger("pysyncobj").setLevel(logging.CRITICAL)
+
+    async def run_services() -> int:
+        return await _Services(config, synchronous_mode).run()
+
     try:
-        return asyncio.run(_run(config, synchronous_mode))
+        return asyncio.run(run_services())
     except LiteFSError as error:
         logger.error(str(error))
         return 1
-
-
-async def _run(config: LeaseProcessConfig, synchronous_mode: SynchronousMode) -> int:
-    return await _Services(config, synchronous_mode).run()
 
 
 class _Services:
@@ -90,16 +90,7 @@ class _Services:
         )
         self._is_saver_active = False
         self._receipts = self._make_receipts(config.litefs_url) if config.litefs_url else None
-        litefs = urlsplit(config.litefs_url or "")
-        self._relay = Relay(
-            config.identity,
-            config.nodes,
-            litefs=(litefs.hostname or "", litefs.port or 0),
-            control=config.run_path / CONTROL,
-            holds=self._try_to_replicate_from,
-            serve_raft=self._member.connections.serve,
-            observe=self._receipts.open_connection if self._receipts else None,
-        )
+        self._relay = self._make_relay()
         candidacy = Candidacy(
             self._member,
             read_positions=self._read_positions,
@@ -127,6 +118,18 @@ class _Services:
             update=self._lease.update_in_sync,
             is_synchronous=bool(synchronous_mode),
             reserved=[OWN_START],
+        )
+
+    def _make_relay(self) -> Relay:
+        litefs = urlsplit(self._config.litefs_url or "")
+        return Relay(
+            self._config.identity,
+            self._config.nodes,
+            litefs=(litefs.hostname or "", litefs.port or 0),
+            control=self._config.run_path / CONTROL,
+            holds=self._try_to_replicate_from,
+            serve_raft=self._member.connections.serve,
+            observe=self._receipts.open_connection if self._receipts else None,
         )
 
     def _make_receipts(self, litefs_url: str) -> ReceiptSender:

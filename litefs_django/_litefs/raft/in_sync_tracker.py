@@ -3,25 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 
 from litefs_django._litefs.config.directories import is_disk_full
 from litefs_django._litefs.databases.positions import Positions, format_positions, has_reached, parse_positions
 from litefs_django._litefs.databases.transaction_files import history_contains
-from litefs_django._litefs.raft.in_sync_file import InSyncFile
 from litefs_django._litefs.raft.local_member import LocalMember
 from litefs_django._litefs.raft.raft_file import NAME as RAFT_FILE
-from litefs_django._litefs.raft.rules.in_sync import InSync
-from litefs_django._litefs.system.atomic_file import reserve_space
+from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync
+from litefs_django._litefs.system.atomic_file import reserve_space, write_atomically
 
 logger = logging.getLogger(__name__)
 
+NAME = "in_sync.json"
 # Seconds between two reports of a node's positions.
 INTERVAL = 1.0
 # Seconds in which a node that could enter the set has to show that it has everything, and between two requests.
@@ -31,6 +32,31 @@ _PAUSE = 0.01
 MAX_LAG = 10.0
 # Seconds between two records that differ only in their positions: each one is written to the disks of all nodes.
 SETTLE_INTERVAL = 10.0
+
+
+class InSyncFile:
+    """The record on this node's disk: a restart of all nodes loses the Raft log.
+
+    A missing or damaged file counts as no record: a majority of the nodes has others.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self.path = directory / NAME
+        self.record = self._read()
+
+    def _read(self) -> InSync:
+        try:
+            return InSync.read(json.loads(self.path.read_text("utf-8")))
+        except FileNotFoundError:
+            return NO_RECORD
+        except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
+            logger.error("Cannot read %s, continuing without it: %s", self.path, error)
+            return NO_RECORD
+
+    def write(self, record: InSync) -> None:
+        """Return once the record is on the disk. Raise OSError."""
+        write_atomically(self.path, json.dumps(asdict(record)))
+        self.record = record
 
 
 class FollowerWatch:

@@ -181,7 +181,6 @@ def _read(part: Callable[[Path], str], file: Path | None) -> str | None:
 
 
 def saved_databases(data_path: Path) -> set[str]:
-    """Return the names of the databases with saved transactions."""
     return {file.parent.name for file in _saved_files(data_path)}
 
 

@@ -28,17 +28,14 @@ ShouldGiveUp = Callable[[], bool]
 
 
 def writer_lock_path(run_path: Path, database: str) -> Path:
-    """Return the path of a database's writer lock."""
     return run_path / f"{database}.writer_lock"
 
 
 def commit_lock_path(run_path: Path, database: str) -> Path:
-    """Return the path of a database's commit lock."""
     return run_path / f"{database}.commit_lock"
 
 
 def migration_lock_path(run_path: Path, database: str) -> Path:
-    """Return the path of a database's migration lock."""
     return run_path / f"{database}.migration_lock"
 
 

@@ -105,12 +105,10 @@ class NodeFileWriter:
 
     @property
     def generation(self) -> int:
-        """The mount generation."""
         return self._words[_GENERATION]
 
     @property
     def deadline(self) -> int:
-        """The lease deadline."""
         return self._words[_DEADLINE]
 
     @property
@@ -168,11 +166,9 @@ class NodeFileLeaseWriter:
         self._words[_DEADLINE] = int(deadline * 1e9)
 
     def set_holder(self, node: str | None) -> None:
-        """Write which node holds the lease."""
         self._words[_HOLDER] = 0 if node is None else name_digest(node)
 
     def set_voting(self, is_voting: bool) -> None:
-        """Write if this node votes."""
         self._words[_VOTING] = self._words[_VOTING] & _IS_UNCONFIRMED | is_voting
 
     def set_confirmed(self, is_confirmed: bool) -> None:

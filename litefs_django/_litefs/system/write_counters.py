@@ -37,7 +37,6 @@ _TRANSACTIONS, _STATEMENTS, _THREAD, _FAILURES, _GENERATION = range(5)
 
 
 def writes_path(run_path: Path, database: str) -> Path:
-    """Return the path of a database's file."""
     return run_path / f"{database}{SUFFIX}"
 
 

@@ -31,8 +31,8 @@ class Command(BaseCommand):
     def _show(self, base: str, file: str, *, verify: bool) -> bool:
         # These need packages that only sites with a backup have.
         from litefs_django._litefs.backup.overview import overview
+        from litefs_django._litefs.backup.restore import prove
         from litefs_django._litefs.backup.store import BackupStore, database_url
-        from litefs_django._litefs.backup.trial_restore import prove
 
         store = BackupStore(database_url(base, file), mkdir=False)
         found = overview(store)

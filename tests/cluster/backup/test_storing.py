@@ -15,9 +15,9 @@ import pytest
 
 from litefs_django._litefs.backup import snapshot
 from litefs_django._litefs.backup.database_backup import BackupOwner, DatabaseBackup
+from litefs_django._litefs.backup.restore import prove
 from litefs_django._litefs.backup.snapshot import NoSnapshot, take_snapshot
 from litefs_django._litefs.backup.store import BackupStore, Conflict
-from litefs_django._litefs.backup.trial_restore import prove
 from tests.backup.history import restored
 from tests.cluster.nodes import DATABASE, LiteFSNode, StaticCluster
 from tests.cluster.plain import write

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from litefs_django._litefs.backup.restore import prove
 from litefs_django._litefs.backup.store import BackupError, BackupStore, database_url
-from litefs_django._litefs.backup.trial_restore import prove
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.peers.control import ask
 from tests.cluster.run.conftest import StartNodes

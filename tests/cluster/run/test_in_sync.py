@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from litefs_django._litefs.peers.control import ask
-from litefs_django._litefs.raft.in_sync_file import InSyncFile
+from litefs_django._litefs.raft.in_sync_tracker import InSyncFile
 from litefs_django._litefs.start.launch import RAFT_DIRECTORY
 from tests.cluster.run.nodes import SupervisedNode, primary_of, raft_nodes, wait_equal
 from tests.cluster.run.test_raft import COUNT, create, others, status

@@ -10,8 +10,7 @@ from pathlib import Path
 import pytest
 
 from litefs_django._litefs.databases.positions import Position, parse_positions
-from litefs_django._litefs.raft.in_sync_file import InSyncFile
-from litefs_django._litefs.raft.in_sync_tracker import MAX_LAG, FollowerWatch, InSyncTracker
+from litefs_django._litefs.raft.in_sync_tracker import MAX_LAG, FollowerWatch, InSyncFile, InSyncTracker
 from litefs_django._litefs.raft.local_member import LocalMember
 from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync, newest
 from litefs_django._litefs.raft.rules.member_list import MemberList

@@ -122,8 +122,6 @@ class StallDetector:
 
 
 class VoteReason(Enum):
-    """The reason for a VoteStatus."""
-
     VOTING = auto()
     NOT_A_MEMBER = auto()
     WAITING_FOR_MEMBERS = auto()
