@@ -19,7 +19,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from itertools import islice, pairwise
 from pathlib import Path
 
@@ -44,6 +44,7 @@ from litefs_django._litefs.databases.transaction_files import (
     read_header,
     read_pages,
 )
+from litefs_django._litefs.system.json_fields import known_fields
 
 logger = logging.getLogger(__name__)
 
@@ -84,8 +85,7 @@ class BackupOwner:
     proved: int | None = None
 
     def encode(self) -> bytes:
-        values = {name: getattr(self, name) for name in self.__slots__}
-        return json.dumps({"version": _VERSION, **values}).encode()
+        return json.dumps({"version": _VERSION, **asdict(self)}).encode()
 
     @classmethod
     def decode(cls, content: bytes, url: str) -> BackupOwner:
@@ -93,7 +93,7 @@ class BackupOwner:
         try:
             values = json.loads(content)
             if values.pop("version") == _VERSION:
-                return cls(**{name: values[name] for name in cls.__slots__ if name in values})
+                return cls(**known_fields(cls, values))
         except (ValueError, TypeError, KeyError, AttributeError) as error:
             raise BackupError(f'{_OWNER} in {url} is damaged. Set LITEFS["BACKUP"] to a new URL.') from error
         raise BackupError(f"{url} was written by a newer release of litefs-django. Upgrade this node.")

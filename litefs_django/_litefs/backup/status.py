@@ -7,11 +7,12 @@ import threading
 import time
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass, fields, replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from litefs_django._litefs.system.atomic_file import AtomicFile
+from litefs_django._litefs.system.json_fields import known_fields
 
 NAME = "backup_status"
 
@@ -83,11 +84,7 @@ def read_json(run_path: Path) -> dict[str, Any]:
 
 def parse(content: Mapping[str, Mapping[str, Any]]) -> dict[str, BackupStatus]:
     """Return the status of each database by file name, also if another release has written it."""
-    known = {field.name for field in fields(BackupStatus)}
-    return {
-        name: BackupStatus(**{key: value for key, value in each.items() if key in known})
-        for name, each in content.items()
-    }
+    return {name: BackupStatus(**known_fields(BackupStatus, each)) for name, each in content.items()}
 
 
 def read(run_path: Path) -> dict[str, BackupStatus]:

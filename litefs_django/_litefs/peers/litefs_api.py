@@ -6,7 +6,8 @@ import json
 import re
 import ssl
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
 from http.client import HTTPConnection, HTTPException, HTTPMessage, HTTPResponse, HTTPSConnection
@@ -68,7 +69,7 @@ class LiteFSClient:
 
     def info(self) -> NodeInfo:
         headers, body = self._request("GET", "/info")
-        try:
+        with self._parsing("/info"):
             answer = json.loads(body)
             return NodeInfo(
                 is_primary=_typed(answer["isPrimary"], bool),
@@ -78,8 +79,6 @@ class LiteFSClient:
                 path=_typed(answer["path"], str),
                 node_id=headers.get("Litefs-Id", ""),
             )
-        except (KeyError, TypeError, AttributeError, ValueError) as error:
-            raise self._as_unexpected("/info") from error
 
     def hand_off(self, node_id: str) -> None:
         """Ask this primary to hand its lease to a connected node. It becomes a replica then.
@@ -109,11 +108,8 @@ class LiteFSClient:
         )
 
     def _read_store(self, read: Callable[[Any], T]) -> T:
-        answer = self._json("/debug/vars")
-        try:
-            return read(answer["store"])
-        except (KeyError, TypeError, AttributeError, ValueError) as error:
-            raise self._as_unexpected("/debug/vars") from error
+        with self._parsing("/debug/vars"):
+            return read(json.loads(self._request("GET", "/debug/vars")[1])["store"])
 
     def lag(self) -> float | None:
         """Return the seconds since this node was last in sync; 0.0 on the primary, None if it never was.
@@ -124,10 +120,8 @@ class LiteFSClient:
         for pause in (0, 0.001, 0.002, 0.004, 0.008):
             time.sleep(pause)
             metrics = dict(_METRIC.findall(self.metrics()))
-            try:
+            with self._parsing("/metrics"):
                 is_primary, lag = (float(metrics[name]) for name in (b"litefs_is_primary", b"litefs_lag_seconds"))
-            except (KeyError, ValueError) as error:
-                raise self._as_unexpected("/metrics") from error
             if is_primary or lag:
                 return 0.0 if is_primary else lag
         return None
@@ -152,17 +146,9 @@ class LiteFSClient:
         before = time.time()
         headers, _ = self._request("GET", "/info")
         after = time.time()
-        try:
+        with self._parsing("/info"):
             date = parsedate_to_datetime(headers["Date"]).timestamp()
-        except (TypeError, ValueError) as error:
-            raise self._as_unexpected("/info") from error
         return date - after, date + 1 - before
-
-    def _json(self, path: str) -> Any:
-        try:
-            return json.loads(self._request("GET", path)[1])
-        except ValueError as error:
-            raise self._as_unexpected(path) from error
 
     def _request(self, method: str, path: str) -> tuple[HTTPMessage, bytes]:
         url = self.base_url + path
@@ -224,8 +210,12 @@ class LiteFSClient:
                 raise TimeoutError
         return bytes(body)
 
-    def _as_unexpected(self, path: str) -> LiteFSApiError:
-        return LiteFSApiError(f"{self.base_url}{path} sent an answer that is not from LiteFS v0.5.14.")
+    @contextmanager
+    def _parsing(self, path: str) -> Iterator[None]:
+        try:
+            yield
+        except (KeyError, TypeError, AttributeError, ValueError) as error:
+            raise LiteFSApiError(f"{self.base_url}{path} sent an answer that is not from LiteFS v0.5.14.") from error
 
 
 def _positions(store: Any) -> dict[str, Position]:

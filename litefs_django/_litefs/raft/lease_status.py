@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from litefs_django._litefs.raft.rules.in_sync import InSync
-from litefs_django._litefs.raft.rules.member_list import known_fields
 from litefs_django._litefs.raft.rules.state import State
+from litefs_django._litefs.system.json_fields import known_fields
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

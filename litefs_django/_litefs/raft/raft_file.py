@@ -9,8 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from litefs_django._litefs.errors import LeaseError
-from litefs_django._litefs.raft.rules.member_list import NO_MEMBERS, MemberList, known_fields
+from litefs_django._litefs.raft.rules.member_list import NO_MEMBERS, MemberList
 from litefs_django._litefs.system.atomic_file import reserve_space, write_atomically
+from litefs_django._litefs.system.json_fields import known_fields
 
 NAME = "raft.json"
 VERSION = 1

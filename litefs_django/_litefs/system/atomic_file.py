@@ -8,7 +8,6 @@ import os
 import struct
 from contextlib import suppress
 from pathlib import Path
-from types import TracebackType
 from typing import Self
 
 from litefs_django._litefs.system.system_calls import exchange_files
@@ -66,9 +65,7 @@ class AtomicFile:
         self.path.rename(target)
         sync(target.parent)
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *error: object) -> None:
         if _is_at(self._descriptor, self.path):
             self.path.unlink()
         os.close(self._descriptor)

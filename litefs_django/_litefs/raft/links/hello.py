@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 from litefs_django._litefs.databases.positions import Txids
 from litefs_django._litefs.raft.links.connections import Message
 from litefs_django._litefs.raft.rules.in_sync import InSync
-from litefs_django._litefs.raft.rules.member_list import MemberList, known_fields
+from litefs_django._litefs.raft.rules.member_list import MemberList
+from litefs_django._litefs.system.json_fields import known_fields
 
 # The version of this release's messages, and the oldest version that it supports.
 VERSION = OLDEST_VERSION = 1

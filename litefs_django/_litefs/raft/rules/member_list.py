@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 
@@ -38,8 +38,3 @@ class MemberList:
 
 
 NO_MEMBERS = MemberList()
-
-
-def known_fields(record: type[Any], content: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the fields that this release knows: other releases may send more."""
-    return {field.name: content[field.name] for field in fields(record) if field.init and field.name in content}

@@ -18,7 +18,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any, get_args
 
 from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync, newest
-from litefs_django._litefs.raft.rules.member_list import known_fields
+from litefs_django._litefs.system.json_fields import known_fields
 
 VERSION = 1
 # Grants whose start is kept, so that a node that was away can find its unreplicated transactions (unreplicated.py).
