@@ -26,8 +26,8 @@ def check_lease(settings: LiteFSSettings, supervisors: Supervisors, *, is_superv
     status, error = LeaseStatus.read(own.get("lease")), own.get("error")
     yield _check_port(settings, is_supervised=is_supervised)
     if status:
-        for problem in status.refused.values():
-            yield Finding("error", "settings", problem, _RESTART_HINT)
+        for reason in status.refused.values():
+            yield Finding("error", "settings", reason, _RESTART_HINT)
         yield from _check_synchronous_mode(this, supervisors)
         yield _check_leader(status)
         yield from _check_voters(this, status)

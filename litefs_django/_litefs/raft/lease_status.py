@@ -39,5 +39,8 @@ class LeaseStatus:
         """Return the status that JSON contains. A supervisor sends {} if its lease process does not answer."""
         if not content:
             return None
-        in_sync = InSync.read(content["in_sync"]) if content.get("in_sync") else None
-        return cls(**known_fields(cls, content) | {"in_sync": in_sync, "state": State.read(content["state"])})
+        fields = known_fields(cls, content)
+        fields["state"] = State.read(content["state"])
+        if content.get("in_sync") is not None:
+            fields["in_sync"] = InSync.read(content["in_sync"])
+        return cls(**fields)
