@@ -75,11 +75,11 @@ class Primary:
         unfinished_requests.create_file(run_path)
         self.writer_lock = FileLock(writer_lock_path(run_path, DATABASE))
         self.switchovers: list[Sequence[str]] = []
-        self.litefs: Any = SimpleNamespace(mount_report=SimpleNamespace(is_primary=True))
-        self.app: Any = SimpleNamespace(application=SimpleNamespace(pid=os.getpgid(0), is_running=True))
+        litefs: Any = SimpleNamespace(mount_report=SimpleNamespace(is_primary=True))
+        app: Any = SimpleNamespace(application=SimpleNamespace(pid=os.getpgid(0), is_running=True))
         role: Any = SimpleNamespace(is_stopping=False, most_advanced=self._note, promote=lambda name, report: "done")
-        self.role = role
-        self.watch = ApplicationWatch(config, role, self.litefs, self.app)
+        self.role, self.litefs, self.app = role, litefs, app
+        self.watch = ApplicationWatch(config, role, litefs, app)
 
     def _note(self, names: Sequence[str]) -> str:
         self.switchovers.append(names)

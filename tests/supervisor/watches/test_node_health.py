@@ -38,7 +38,7 @@ def test_give_up(
     suspended: list[float] = []
     litefs: Any = SimpleNamespace(repair=SimpleNamespace(is_damaged=False), suspend=suspended.append)
     (port,) = free_ports(1)
-    peers = Peers({"b": f"http://127.0.0.1:{port}"})
+    peers = Peers(dict.fromkeys("ab", f"http://127.0.0.1:{port}"))
     config: Any = SimpleNamespace(
         name="a", others=["b"], is_elected=True, databases=[], data_path=tmp_path, peers=peers
     )
