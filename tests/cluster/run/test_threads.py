@@ -41,7 +41,7 @@ TASKS = {
     "LeaseService._propose_renewal",
     "NodeConnections.run",
     "LocalMember.run",
-    "Receipts._start",
+    "ReceiptSender._start",
     "Relay._accept",
     "Standby.run",
     "UnreplicatedSaver._follow",
