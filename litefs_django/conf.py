@@ -12,6 +12,7 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import setting_changed
 from django.db.utils import load_backend
+from django.dispatch import receiver
 
 from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.config.settings import LiteFSSettings
@@ -45,11 +46,7 @@ def _is_litefs_engine(engine: str) -> bool:
 @lru_cache(maxsize=1)
 def read() -> LiteFSSettings:
     """Return the validated settings. Raise SettingsError, which lists all problems."""
-    names = {
-        alias: database.get("NAME")
-        for alias, database in settings.DATABASES.items()
-        if uses_litefs(database) and not _is_in_memory_for_tests(alias, database)
-    }
+    names = {alias: each.get("NAME") for alias, each in databases().items() if not _is_in_memory_for_tests(alias, each)}
     if not hasattr(settings, "LITEFS"):
         hint = "Write LITEFS = {...} in the settings. LITEFS = {} makes this machine a cluster of one node."
         raise SettingsError([SettingProblem("E005", "LITEFS", "is missing.", hint)])
@@ -98,9 +95,14 @@ def _has_test_file(database: Mapping[str, Any]) -> bool:
     return bool(name) and uses_litefs(database) and not is_in_memory_name(str(name))
 
 
-def has_databases() -> bool:
-    """Return True if any database is on LiteFS. Django's test runner replaces them by in-memory databases."""
-    return any(uses_litefs(database) and not is_in_memory(database) for database in settings.DATABASES.values())
+def databases() -> dict[str, dict[str, Any]]:
+    """Return the entries of DATABASES that use LiteFS."""
+    return {alias: database for alias, database in settings.DATABASES.items() if uses_litefs(database)}
+
+
+def database_files() -> dict[str, Any]:
+    """Return the NAME of each of these that is a file. Django's test runner replaces them by in-memory databases."""
+    return {alias: database.get("NAME") for alias, database in databases().items() if not is_in_memory(database)}
 
 
 def is_in_memory(database: Mapping[str, Any]) -> bool:
@@ -114,8 +116,7 @@ def prepare_tests() -> None:
     Set each missing TEST NAME to ":memory:". Otherwise, pytest-django sets a file name under pytest-xdist.
     """
     _names_at_setup.update((alias, database.get("NAME")) for alias, database in settings.DATABASES.items())
-    databases: Mapping[str, dict[str, Any]] = settings.DATABASES
-    for database in filter(uses_litefs, databases.values()):
+    for database in databases().values():
         test = database.setdefault("TEST", {})
         test["NAME"] = test.get("NAME") or ":memory:"
 
@@ -138,9 +139,7 @@ def plain_file_path(name: str | Path) -> Path:
     return Path(getattr(settings, "BASE_DIR", "")) / path
 
 
+@receiver(setting_changed)
 def _forget(*, setting: str, **kwargs: object) -> None:
     if setting in ("LITEFS", "DATABASES", "BASE_DIR"):
         read.cache_clear()
-
-
-setting_changed.connect(_forget)

@@ -26,7 +26,7 @@ def LiteFSMiddleware(get_response: Callable[[HttpRequest], Any]) -> ForwardingMi
     """Return the middleware. Django skips it if LiteFS is disabled, and in tests: they must not reach other nodes."""
     if not apps.is_installed("litefs_django"):
         raise ImproperlyConfigured('"litefs_django" is missing in INSTALLED_APPS.')
-    if not conf.is_enabled() or not conf.has_databases() or conf.is_test_run():
+    if not conf.is_enabled() or not conf.database_files() or conf.is_test_run():
         raise MiddlewareNotUsed
     # Needs Linux.
     from litefs_django.forwarding.flow_runner import ForwardingMiddleware

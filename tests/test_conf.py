@@ -60,7 +60,7 @@ def test_databases_on_litefs() -> None:
 @pytest.mark.parametrize("engine", OTHER_ENGINES)
 def test_engines_that_extend_ours(configure: Configure, engine: str) -> None:
     configure(ONE_NODE, default=database("a", engine))
-    assert conf.has_databases()
+    assert conf.database_files()
     assert [(it.alias, it.name) for it in conf.read().databases] == [("default", "a")]
 
 

@@ -2,8 +2,6 @@
 
 Importing this package registers them with Django. Checks of the machine are registered with `deploy=True`, so that
 tests and other commands also run on machines without LiteFS.
-
-Each check has two tags: TAG, and the subject under which `litefs_check` reports it.
 """
 
 from __future__ import annotations

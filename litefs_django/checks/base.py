@@ -1,14 +1,46 @@
-"""Settings and state that several checks read."""
+"""The decorator that registers a check, and the conditions under which checks run."""
 
 from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable
+from functools import update_wrapper
+from typing import Any, TypeVar
+
+from django.core.checks import CheckMessage, Error, register
 
 from litefs_django import conf
 from litefs_django._litefs.config.directories import real_mount_path
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.errors import SettingsError
+from litefs_django._litefs.errors import SettingProblem, SettingsError
 from litefs_django._litefs.system.mount_table import is_mounted
 
+T = TypeVar("T")
+
 TAG = "litefs"
+
+
+def check(
+    subject: str, given: Callable[[], T | None], *, deploy: bool = False, linux_only: bool = False
+) -> Callable[[Callable[[T], Iterable[CheckMessage]]], Callable[..., list[CheckMessage]]]:
+    """Register a function that gets the result of `given` and yields messages. It is skipped if that result is false.
+
+    `litefs_check` reports the messages under `subject`.
+    """
+
+    def decorate(function: Callable[[T], Iterable[CheckMessage]]) -> Callable[..., list[CheckMessage]]:
+        @register(TAG, f"litefs_{subject}", deploy=deploy)
+        def run(app_configs: object, **kwargs: Any) -> list[CheckMessage]:
+            found = given()
+            return list(function(found)) if found and (sys.platform == "linux" or not linux_only) else []
+
+        return update_wrapper(run, function)
+
+    return decorate
+
+
+def as_error(problem: SettingProblem) -> Error:
+    return Error(f"{problem.setting}: {problem.message}", hint=problem.hint, id=f"litefs_django.{problem.code}")
 
 
 def valid_settings() -> LiteFSSettings | None:
@@ -27,11 +59,10 @@ def data_node_settings() -> LiteFSSettings | None:
     return None if configured is None or configured.cluster.this_node.is_witness else configured
 
 
-def node_count() -> int:
-    """Return the number of nodes that store the databases; 0 if there is only one, or LiteFS is disabled."""
+def cluster_settings() -> LiteFSSettings | None:
+    """Return valid_settings(), but None if only one node stores the databases."""
     configured = valid_settings()
-    count = 0 if configured is None else len(configured.cluster.data_nodes)
-    return count if count > 1 else 0
+    return configured if configured is not None and len(configured.cluster.data_nodes) > 1 else None
 
 
 def is_litefs_mounted(settings: LiteFSSettings) -> bool:

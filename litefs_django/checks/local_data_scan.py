@@ -21,7 +21,7 @@ from django.utils.encoding import force_bytes
 from litefs_django import conf
 from litefs_django._litefs.system.mount_table import is_mounted
 from litefs_django.checks.caches_sessions_uploads import cache_warnings, session_warnings, upload_warnings
-from litefs_django.checks.configuration import engine_warnings, is_other_sqlite
+from litefs_django.checks.configuration import engine_warnings, other_sqlite_files
 
 SYSTEM_CRONTABS = Path("/etc/crontab"), Path("/etc/cron.d")
 
@@ -69,8 +69,8 @@ def _find_data_files() -> Iterator[CheckMessage]:
 
 def _paths_in_settings() -> Iterator[tuple[str, Path]]:
     """Yield each text in the site's settings as a path, with the name of the setting."""
-    for name in _own_settings():
-        for text in filter(None, _texts(getattr(settings, name))):
+    for name, value in _own_settings().items():
+        for text in filter(None, _texts(value)):
             # Without the scheme of a URL such as "sqlite:////srv/jobs.sqlite3".
             yield name, Path(text.rpartition("sqlite:///")[2])
 
@@ -95,10 +95,10 @@ def _is_copy(path: Path) -> bool:
     return False
 
 
-def _own_settings() -> list[str]:
-    """Return the names of the site's settings that may contain an address or a path."""
+def _own_settings() -> dict[str, object]:
+    """Return the site's settings that may contain an address or a path."""
     own = filter(settings.is_overridden, dir(settings))  # type: ignore[misc]  # unknown to django-stubs
-    return sorted(set(own) - {"DATABASES", "LITEFS", "SECRET_KEY"})
+    return {name: getattr(settings, name) for name in sorted(set(own) - {"DATABASES", "LITEFS", "SECRET_KEY"})}
 
 
 def _texts(value: object) -> Iterator[str]:
@@ -154,8 +154,7 @@ def _find_other_directories() -> Iterator[CheckMessage]:
     base = _base_directory()
     general = base, *base.parents, Path(os.path.expanduser("~"))
     found = []
-    for name in _own_settings():
-        value = getattr(settings, name)
+    for name, value in _own_settings().items():
         if hasattr(global_settings, name) or not isinstance(value, str | Path) or not Path(value).is_absolute():
             continue
         path = Path(value)
@@ -174,8 +173,7 @@ def _find_other_directories() -> Iterator[CheckMessage]:
 def _find_local_servers() -> Iterator[CheckMessage]:
     """Find caches and queues in a server on this machine, such as Redis."""
     found: dict[str, set[str]] = {}
-    for name in _own_settings():
-        value = getattr(settings, name)
+    for name, value in _own_settings().items():
         if hasattr(global_settings, name) and name != "CACHES":
             continue
         for text in _texts(value):
@@ -236,27 +234,21 @@ def _find_cron_jobs() -> Iterator[CheckMessage]:
 
 def _cron_lines() -> Iterable[tuple[str, str]]:
     """Yield each line of this user's crontab and of the system's, with the name of the crontab."""
-    try:
-        own = subprocess.run(["crontab", "-l"], capture_output=True, text=True, check=False).stdout
-    except OSError:  # there is no cron
-        own = ""
-    texts = {"crontab -l": own}
+    texts = {}
+    with suppress(OSError):  # there is no cron
+        texts["crontab -l"] = subprocess.run(["crontab", "-l"], capture_output=True, text=True, check=False).stdout
     for place in SYSTEM_CRONTABS:
         for path in place.iterdir() if place.is_dir() else [place]:
-            try:
+            with suppress(OSError):
                 texts[str(path)] = path.read_text(errors="replace")
-            except OSError:
-                continue
     for name, text in texts.items():
         yield from ((name, line) for line in text.splitlines() if not line.lstrip().startswith("#"))
 
 
 def _database_files() -> dict[Path, str]:
     """Return the alias of each SQLite file of DATABASES. For a database on LiteFS, include files that it has left."""
-    files = {
-        Path(each["NAME"]).absolute(): alias for alias, each in settings.DATABASES.items() if is_other_sqlite(each)
-    }
-    names = {each["NAME"]: alias for alias, each in settings.DATABASES.items() if conf.uses_litefs(each)}
+    files = {Path(each["NAME"]).absolute(): alias for alias, each in other_sqlite_files().items()}
+    names = {each["NAME"]: alias for alias, each in conf.databases().items()}
     files |= {conf.plain_file_path(name).absolute(): alias for name, alias in names.items()}
     if conf.is_enabled():
         aliases = {Path(name).name: alias for name, alias in names.items()}

@@ -5,116 +5,89 @@ from __future__ import annotations
 import errno
 import os
 import sys
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Iterator
 
-from django.apps import AppConfig
-from django.core.checks import CheckMessage, Error, Warning, register
+from django.core.checks import CheckMessage, Error, Warning
 
 from litefs_django._litefs.config.directories import directory_problem, temporary_directory
+from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import BinaryError
-from litefs_django.checks.base import TAG, data_node_settings, is_litefs_mounted, valid_settings
+from litefs_django._litefs.install import binary, requirements
+from litefs_django.checks.base import check, data_node_settings, is_litefs_mounted, valid_settings
 
 
-@register(TAG, "litefs_machine", deploy=True)
-def check_machine(app_configs: Sequence[AppConfig] | None, **kwargs: Any) -> list[CheckMessage]:
+@check("machine", data_node_settings, deploy=True)
+def check_machine(configured: LiteFSSettings) -> Iterator[CheckMessage]:
     """Report what this machine or user lacks to mount LiteFS (E010 to E013, E016, E040)."""
-    configured = data_node_settings()
-    if configured is None:
-        return []
     if sys.platform != "linux":
-        return [
-            Error(
-                f"LiteFS runs only on Linux, not on {sys.platform}.",
-                hint='To develop without LiteFS, set LITEFS["ENABLED"] to False.',
-                id="litefs_django.E016",
-            )
-        ]
-    from litefs_django._litefs.install.requirements import missing_requirements
-
-    return [
-        Error(
+        yield Error(
+            f"LiteFS runs only on Linux, not on {sys.platform}.",
+            hint='To develop without LiteFS, set LITEFS["ENABLED"] to False.',
+            id="litefs_django.E016",
+        )
+        return
+    for requirement in requirements.missing_requirements(os.geteuid() == 0, configured.allow_other):
+        yield Error(
             f"This machine lacks {requirement.missing}, so LiteFS cannot be mounted.",
             hint=requirement.command,
             id=f"litefs_django.{requirement.code}",
         )
-        for requirement in missing_requirements(os.geteuid() == 0, configured.allow_other)
-    ]
 
 
-@register(TAG, "litefs_binary", deploy=True)
-def check_binary(app_configs: Sequence[AppConfig] | None, **kwargs: Any) -> list[CheckMessage]:
+@check("binary", data_node_settings, deploy=True)
+def check_binary(configured: LiteFSSettings) -> Iterator[CheckMessage]:
     """Report a litefs binary that is missing (E014), does not run here or has another version (E015)."""
-    configured = data_node_settings()
-    if configured is None:
-        return []
-    from litefs_django._litefs.install import binary
-
+    path = None
     try:
         path = binary.find(configured.binary)
-    except BinaryError as error:
-        return [Error(str(error), id="litefs_django.E014")]
-    try:
         binary.verify(path)
     except BinaryError as error:
-        return [Error(str(error), id="litefs_django.E015")]
-    return []
+        yield Error(str(error), id="litefs_django.E014" if path is None else "litefs_django.E015")
 
 
-@register(TAG, "litefs_directories", deploy=True)
-def check_directories(app_configs: Sequence[AppConfig] | None, **kwargs: Any) -> list[CheckMessage]:
+@check("directories", valid_settings, deploy=True, linux_only=True)
+def check_directories(configured: LiteFSSettings) -> Iterator[CheckMessage]:
     """Report directories that litefs_run could neither use nor create (E018)."""
-    configured = valid_settings()
-    if configured is None or sys.platform != "linux":
-        return []
     paths = {"RUN_PATH": configured.run_path, "DATA_PATH": configured.data_path}
     if not configured.cluster.this_node.is_witness and not is_litefs_mounted(configured):
         paths["MOUNT_PATH"] = configured.mount_path
-    return [
-        Error(
-            f'LITEFS["{key}"]: {str(path)!r} {problem}.',
-            hint="Run this check as the user that runs litefs_run. That user must own the directory or be able to "
-            "create it.",
-            id="litefs_django.E018",
-        )
-        for key, path in paths.items()
-        if (problem := directory_problem(path, may_be_link=key != "MOUNT_PATH"))
-    ]
+    for key, path in paths.items():
+        if problem := directory_problem(path, may_be_link=key != "MOUNT_PATH"):
+            yield Error(
+                f'LITEFS["{key}"]: {str(path)!r} {problem}.',
+                hint="Run this check as the user that runs litefs_run. That user must own the directory or be able to "
+                "create it.",
+                id="litefs_django.E018",
+            )
 
 
-@register(TAG, "litefs_directories", deploy=True)
-def check_temporary_directory(app_configs: Sequence[AppConfig] | None, **kwargs: Any) -> list[CheckMessage]:
+@check("directories", data_node_settings, deploy=True, linux_only=True)
+def check_temporary_directory(configured: LiteFSSettings) -> Iterator[CheckMessage]:
     """Warn if there is no directory for temporary files (W010)."""
-    if data_node_settings() is None or sys.platform != "linux" or temporary_directory() is not None:
-        return []
-    return [
-        Warning(
+    if temporary_directory() is None:
+        yield Warning(
             f"User {os.geteuid()} cannot create temporary files, neither in TMPDIR nor in /tmp or /var/tmp: queries "
             "that sort many rows fail.",
             hint="Mount a tmpfs or a volume on /tmp, or set the environment variable TMPDIR. litefs_run provides a "
             "directory for its own processes, but not for other commands.",
             id="litefs_django.W010",
         )
-    ]
 
 
-@register(TAG, "litefs_port", deploy=True)
-def check_port(app_configs: Sequence[AppConfig] | None, **kwargs: Any) -> list[CheckMessage]:
+@check("port", data_node_settings, deploy=True, linux_only=True)
+def check_port(configured: LiteFSSettings) -> Iterator[CheckMessage]:
     """Report a port that LiteFS cannot listen on (E019)."""
-    configured = data_node_settings()
-    if configured is None or sys.platform != "linux":
-        return []
     from litefs_django._litefs.start.listening import bind_problem, find_listener, host_and_port
 
     host, port = host_and_port(configured)
     problem = bind_problem(host, port)
     if problem is None:
-        return []
+        return
     message, hint = f"{problem.strerror}.", 'Set "ADDRESS" to an address or host name of this machine.'
     if problem.errno == errno.EADDRINUSE:
         listener = find_listener(configured)
         if listener is None or listener.is_ours:
-            return []
+            return
         message = f"{listener} listens there."
         hint = 'Stop it, or change LITEFS["HTTP_PORT"] or "HTTP_PORT" of this node.'
     elif problem.errno == errno.EADDRNOTAVAIL:
@@ -123,21 +96,16 @@ def check_port(app_configs: Sequence[AppConfig] | None, **kwargs: Any) -> list[C
     elif problem.errno in (errno.EACCES, errno.EPERM):
         hint = f'User {os.geteuid()} may not use this port. Set "HTTP_PORT" to 1024 or above.'
     node = configured.cluster.this_name
-    return [
-        Error(
-            f'LITEFS["NODES"]["{node}"]: LiteFS cannot listen on {host or "every interface"}, port {port}: {message}',
-            hint=hint,
-            id="litefs_django.E019",
-        )
-    ]
+    yield Error(
+        f'LITEFS["NODES"]["{node}"]: LiteFS cannot listen on {host or "every interface"}, port {port}: {message}',
+        hint=hint,
+        id="litefs_django.E019",
+    )
 
 
-@register(TAG, "litefs_port", deploy=True)
-def check_exposure(app_configs: Sequence[AppConfig] | None, **kwargs: Any) -> list[CheckMessage]:
+@check("port", data_node_settings, deploy=True)
+def check_exposure(configured: LiteFSSettings) -> Iterator[CheckMessage]:
     """Warn about a public address for LiteFS's HTTP API, which has no authentication (W003)."""
-    configured = data_node_settings()
-    if configured is None:
-        return []
     from litefs_django._litefs.start.listening import host_and_port, public_addresses
 
     host, port = host_and_port(configured)
@@ -146,13 +114,11 @@ def check_exposure(app_configs: Sequence[AppConfig] | None, **kwargs: Any) -> li
     elif public := public_addresses(host):
         where = f"on {', '.join(sorted(map(str, public)))}, a public address"
     else:
-        return []
-    return [
-        Warning(
-            f'LITEFS["NODES"]["{configured.cluster.this_name}"]: LiteFS listens {where} (port {port}) without '
-            "authentication: anyone who can connect can read and replace every database.",
-            hint="Use an address on a private network. If a firewall admits only the other nodes, silence "
-            '"litefs_django.W003".',
-            id="litefs_django.W003",
-        )
-    ]
+        return
+    yield Warning(
+        f'LITEFS["NODES"]["{configured.cluster.this_name}"]: LiteFS listens {where} (port {port}) without '
+        "authentication: anyone who can connect can read and replace every database.",
+        hint="Use an address on a private network. If a firewall admits only the other nodes, silence "
+        '"litefs_django.W003".',
+        id="litefs_django.W003",
+    )
