@@ -1,35 +1,93 @@
-"""Settings for the commands that need LiteFS, and messages when LITEFS["ENABLED"] is False."""
+"""The base class of the litefs_* commands, and their settings, errors and questions."""
 
 from __future__ import annotations
 
-from django.conf import settings
-from django.core.management.base import CommandError
+import sqlite3
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.db import DatabaseError
 
 from litefs_django import conf
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.errors import SettingsError
+from litefs_django._litefs.errors import LiteFSError
+from litefs_django.exceptions import CommitOutcomeUnknown
+from litefs_django.management.progress import InterruptibleProgress
 
 HINT = 'On a server, ENABLED must be True, also for commands in a shell. If it is "not DEBUG", set DEBUG = False.'
+
+
+class LiteFSCommand(BaseCommand):
+    """A command that ends with CommandError after a LiteFSError.
+
+    It runs no system checks. They may open the databases, which need LiteFS, and backups must work even if one fails.
+    """
+
+    requires_system_checks = []
+
+    def execute(self, *args: Any, **options: Any) -> str | None:
+        self.verbosity: int = options["verbosity"]
+        try:
+            return super().execute(*args, **options)
+        except LiteFSError as error:
+            raise CommandError(str(error)) from error
+
+    def log(self, line: str) -> None:
+        """Write a line at once, also into a pipe, unless the verbosity is 0."""
+        if self.verbosity > 0:
+            self.stdout.write(line)
+            self.stdout.flush()
+
+    def progress(self) -> InterruptibleProgress:
+        return InterruptibleProgress(self.stdout, self.verbosity)
 
 
 def disabled_message() -> str:
     """Return a message that names the plain file of each database."""
     if conf.is_enabled_in_settings():
         return 'LiteFS is disabled in tests, unless DATABASES has a TEST["NAME"].'
-    files = [
-        f"{alias}: {conf.plain_file_path(database['NAME'])}"
-        for alias, database in settings.DATABASES.items()
-        if conf.uses_litefs(database) and not conf.is_in_memory(database)
-    ]
+    files = [f"{alias}: {conf.plain_file_path(name)}" for alias, name in conf.database_files().items()]
     where = f"The databases are only on this machine ({', '.join(files) or 'none'})."
     return f'LiteFS is disabled, because LITEFS["ENABLED"] is False. {where}'
 
 
 def require_settings() -> LiteFSSettings:
-    """Return the validated settings. Raise CommandError if they are invalid, or if LiteFS is disabled."""
+    """Return the validated settings. Raise SettingsError if they are invalid, CommandError if LiteFS is disabled."""
     if not conf.is_enabled():
         raise CommandError(f"{disabled_message()} {HINT}")
+    return conf.read()
+
+
+@contextmanager
+def command_errors(unchanged: str) -> Iterator[None]:
+    """Turn errors into CommandError. Their messages end with `unchanged`, a sentence about what was not changed."""
     try:
-        return conf.read()
-    except SettingsError as error:
+        yield
+    except KeyboardInterrupt:
+        raise CommandError(f"Interrupted. {unchanged}", returncode=130) from None
+    except OSError as error:
+        where = f"{error.filename}: " if error.filename else ""
+        raise CommandError(f"{where}{error.strerror or error}. {unchanged}") from error
+    except CommitOutcomeUnknown as error:
         raise CommandError(str(error)) from error
+    except (LiteFSError, DatabaseError, sqlite3.Error) as error:
+        raise CommandError(f"{str(error).removesuffix('.')}. {unchanged}") from error
+
+
+def add_noinput_argument(parser: CommandParser, help: str) -> None:
+    parser.add_argument("--noinput", "--no-input", action="store_false", dest="interactive", help=help)
+
+
+def format_size(size: int) -> str:
+    """Return a size like "34.1 MB" or "512 bytes"."""
+    return f"{size / 1e6:,.1f} MB" if size >= 100_000 else f"{size:,} bytes"
+
+
+def confirm(question: str) -> bool:
+    """Ask on the terminal. Return False without one."""
+    try:
+        return input(f"{question}? [y/N] ").strip().lower() in ("y", "yes")
+    except EOFError:
+        return False

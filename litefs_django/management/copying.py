@@ -13,7 +13,6 @@ v0.5.14):
 from __future__ import annotations
 
 import inspect
-import os
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -24,21 +23,19 @@ from urllib.parse import quote
 
 from django.core.management.base import CommandError
 from django.db import DEFAULT_DB_ALIAS, connections
-from django.db.utils import ConnectionHandler, DatabaseError
+from django.db.utils import ConnectionHandler
 
 from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.databases.wal import leave_wal_mode
 from litefs_django._litefs.errors import LiteFSError
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
-from litefs_django.db.backends.sqlite3.open_files import find_descriptor
-from litefs_django.exceptions import CommitOutcomeUnknown
 from litefs_django.management.base import require_settings
 from litefs_django.management.progress import InterruptibleProgress
 
 _PAGES_PER_STEP = 4096
 
 
-class CopyError(Exception):
+class CopyError(LiteFSError):
     """A database cannot be copied, or is damaged."""
 
 
@@ -59,22 +56,6 @@ def find_database(name: str) -> DatabaseWrapper:
         known = ", ".join(f"{database.alias} ({database.name})" for database in databases)
         raise CommandError(f"{name!r} is not a database on LiteFS. Choose from: {known or 'none'}.")
     return cast(DatabaseWrapper, connections[aliases[name]])
-
-
-@contextmanager
-def command_errors(unchanged: str) -> Iterator[None]:
-    """Turn errors into CommandError. Their messages end with `unchanged`, a sentence about what was not changed."""
-    try:
-        yield
-    except KeyboardInterrupt:
-        raise CommandError(f"Interrupted. {unchanged}", returncode=130) from None
-    except OSError as error:
-        where = f"{error.filename}: " if error.filename else ""
-        raise CommandError(f"{where}{error.strerror or error}. {unchanged}") from error
-    except CommitOutcomeUnknown as error:
-        raise CommandError(str(error)) from error
-    except (CopyError, LiteFSError, DatabaseError, sqlite3.Error) as error:
-        raise CommandError(f"{str(error).removesuffix('.')}. {unchanged}") from error
 
 
 @contextmanager
@@ -102,7 +83,7 @@ def begin_snapshot(reader: DatabaseWrapper) -> Snapshot:
     """Begin a read transaction. On a replica LiteFS cannot apply transactions until the connection closes.
 
     A commit between the transaction's start and the reading of the position makes the position wrong: on the primary
-    call this inside `block_commits`.
+    call this while other writers are blocked.
     """
     reader.connection.execute("BEGIN")
     reader.connection.execute("SELECT count(*) FROM sqlite_master").fetchone()
@@ -110,18 +91,6 @@ def begin_snapshot(reader: DatabaseWrapper) -> Snapshot:
     if position is None:
         raise CopyError(f"{reader.database_file.path} was removed during the copy.")
     return Snapshot(reader.connection, position)
-
-
-@contextmanager
-def block_commits(database: DatabaseWrapper) -> Iterator[None]:
-    """Block other writers on the primary."""
-    connect(database)
-    with database.cursor() as cursor:
-        cursor.execute("BEGIN IMMEDIATE")
-        try:
-            yield
-        finally:
-            cursor.execute("ROLLBACK")
 
 
 def copy(source: sqlite3.Connection, path: Path, progress: InterruptibleProgress, label: str) -> None:
@@ -147,19 +116,6 @@ def backup(source: sqlite3.Connection, target: sqlite3.Connection, progress: Int
     source.backup(target, pages=_PAGES_PER_STEP, progress=step)
 
 
-def read_into_cache(path: Path, progress: InterruptibleProgress) -> None:
-    """Read an open database's file on the mount into the kernel's cache.
-
-    A copy blocks replication. It runs at 500 MB/s from the cache, and at 50 MB/s from LiteFS.
-    """
-    status = path.stat()
-    descriptor = find_descriptor(path, status.st_dev)
-    done = 0
-    while descriptor is not None and (read := len(os.pread(descriptor, 1 << 20, done))):
-        done += read
-        progress.step("Reading", min(done, status.st_size), status.st_size)
-
-
 def open_plain_file(path: Path, parameters: str = "") -> sqlite3.Connection:
     """Open a database outside of the mount, with Django's SQL functions. `parameters` are those of its URI."""
     name = plain_file_uri(path, parameters)
@@ -175,16 +131,3 @@ def open_plain_file(path: Path, parameters: str = "") -> sqlite3.Connection:
 def plain_file_uri(path: Path, parameters: str = "") -> str:
     """Return SQLite's URI for a file."""
     return f"file:{quote(str(path))}?{parameters}"
-
-
-def format_size(size: int) -> str:
-    """Return a size like "34.1 MB" or "512 bytes"."""
-    return f"{size / 1e6:,.1f} MB" if size >= 100_000 else f"{size:,} bytes"
-
-
-def confirm(question: str) -> bool:
-    """Ask on the terminal. Return False without one."""
-    try:
-        return input(f"{question}? [y/N] ").strip().lower() in ("y", "yes")
-    except EOFError:
-        return False

@@ -6,7 +6,6 @@ import shlex
 import sys
 from pathlib import Path
 from types import TracebackType
-from typing import Any
 
 from litefs_django.exceptions import NotPrimaryError
 
@@ -17,12 +16,14 @@ def install_excepthook() -> None:
     if getattr(before, "__module__", None) == __name__:
         return
 
-    def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> Any:
-        not_primary = _find_not_primary_error(error)
-        if not_primary is None or "--traceback" in sys.argv:
-            return before(kind, error, trace)
-        sys.stderr.write(f"{format_error(not_primary, sys.argv)}\n")
-        return None
+    def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        cause: BaseException | None = error
+        while cause is not None and not isinstance(cause, NotPrimaryError):
+            cause = cause.__cause__
+        if cause is None or "--traceback" in sys.argv:
+            before(kind, error, trace)
+        else:
+            sys.stderr.write(f"{format_error(cause, sys.argv)}\n")
 
     sys.excepthook = hook
 
@@ -43,10 +44,3 @@ def format_error(error: NotPrimaryError, arguments: list[str]) -> str:
     else:
         place = f"on the primary, {error.primary.name!r} ({error.primary.address})"
     return f"Node {error.node.name!r} is a replica and cannot write. Run this command {place}: {command}"
-
-
-def _find_not_primary_error(error: BaseException | None) -> NotPrimaryError | None:
-    """Return the error itself, or the cause that is a NotPrimaryError."""
-    while error is not None and not isinstance(error, NotPrimaryError):
-        error = error.__cause__
-    return error

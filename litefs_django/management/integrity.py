@@ -41,42 +41,29 @@ def check_integrity(cursor: sqlite3.Cursor, name: str, schema: str = "main") -> 
 
     SQLite cannot check a table with a collation or function that is not registered. The result names these tables.
     """
-    try:
-        _raise_if_damaged(cursor, name, f"{schema}.integrity_check(5)")
-    except sqlite3.OperationalError as error:
-        _raise_unless_in_sql(error)
-    else:
+    if not _check(cursor, name, f"{schema}.integrity_check(5)"):
         return "integrity check passed"
-    unchecked = []
-    for table in _tables(cursor, schema):
-        try:
-            _raise_if_damaged(cursor, name, f"{schema}.integrity_check({_quoted(table)})")
-        except sqlite3.OperationalError as error:
-            _raise_unless_in_sql(error)
-            unchecked.append(f"{table} ({error})")
+    reasons = {
+        table: _check(cursor, name, f"{schema}.integrity_check({_quoted(table)})") for table in _tables(cursor, schema)
+    }
+    unchecked = [f"{table} ({reason})" for table, reason in reasons.items() if reason]
     return f"integrity check passed, except for tables that SQLite cannot check here: {', '.join(unchecked)}"
 
 
-def _raise_if_damaged(cursor: sqlite3.Cursor, name: str, pragma: str) -> None:
+def _check(cursor: sqlite3.Cursor, name: str, pragma: str) -> str:
+    """Return the error if SQLite cannot compile the SQL of the schema, otherwise "". Raise CopyError for damage."""
     try:
         found = [str(line) for (line,) in cursor.execute(f"PRAGMA {pragma}")]
     except sqlite3.DatabaseError as error:
-        if _code(error) != sqlite3.SQLITE_CORRUPT:
+        code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # an error of a guarded connection has none
+        if code == sqlite3.SQLITE_ERROR:
+            return str(error)
+        if code != sqlite3.SQLITE_CORRUPT:
             raise
         found = [str(error)]
     if found != ["ok"]:
         raise CopyError(f"{name} is damaged. SQLite reports: {'; '.join(found[:5])}.")
-
-
-def _raise_unless_in_sql(error: sqlite3.OperationalError) -> None:
-    """Raise `error`, unless SQLite could not compile the SQL of the schema."""
-    if _code(error) != sqlite3.SQLITE_ERROR:
-        raise error
-
-
-def _code(error: sqlite3.Error) -> int:
-    """Return SQLite's primary result code, 0 for an error of a guarded connection."""
-    return getattr(error, "sqlite_errorcode", 0) & 0xFF
+    return ""
 
 
 def count_rows(cursor: sqlite3.Cursor, schema: str = "main") -> dict[str, int]:

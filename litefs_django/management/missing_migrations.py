@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from django.db import connections
 from django.db.migrations.executor import MigrationExecutor
@@ -12,9 +12,7 @@ from django.db.migrations.executor import MigrationExecutor
 from litefs_django import conf
 from litefs_django._litefs.diagnosis.results import Finding
 from litefs_django._litefs.system.threads import call_for_each
-
-if TYPE_CHECKING:
-    from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
+from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 
 _TIMEOUT = 5.0  # seconds
 _HINT = "Run: manage.py litefs_migrate --check"
@@ -45,7 +43,7 @@ def find_missing_migrations(database: DatabaseWrapper) -> tuple[str, str] | None
 
 def check_migrations() -> Iterator[Finding]:
     """Yield a finding for each database on LiteFS. Each is read in a thread, because the mount can hang."""
-    aliases = [alias for alias in connections if conf.uses_litefs(connections.settings[alias])]
+    aliases = list(conf.databases())
     found = call_for_each(aliases, _check_database, _TIMEOUT)
     for alias in aliases:
         yield found.get(alias) or _unchecked(alias, f"no answer within {_TIMEOUT:g} s.")
@@ -53,7 +51,7 @@ def check_migrations() -> Iterator[Finding]:
 
 def _check_database(alias: str) -> Finding:
     try:
-        with closing(cast("DatabaseWrapper", connections[alias])) as database:
+        with closing(cast(DatabaseWrapper, connections[alias])) as database:
             missing = find_missing_migrations(database)
     except Exception as error:  # the project's migration files can raise anything
         return _unchecked(alias, str(error) or type(error).__name__)

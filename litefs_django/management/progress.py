@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import signal
 import threading
-from types import TracebackType
 from typing import Any, Self
 
 from django.core.management.base import OutputWrapper
@@ -28,9 +27,7 @@ class InterruptibleProgress:
             }
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         for number, handler in self._handlers.items():
             signal.signal(number, handler)
         self._draw("")

@@ -136,10 +136,10 @@ def record_failure(connection: BaseDatabaseWrapper, failure: str) -> None:
     MigrationRecorder(connection).record_applied(_FAILURE, failure)
 
 
-def recorded_failures(connection: BaseDatabaseWrapper) -> dict[int, str]:
-    """Return the failures since migrations last succeeded, by primary key. Raise OperationalError."""
+def recorded_failures(connection: BaseDatabaseWrapper) -> set[tuple[int, str]]:
+    """Return the failures since migrations last succeeded, with their primary keys. Raise OperationalError."""
     recorded = MigrationRecorder(connection).applied_migrations()
-    return {row.pk: row.name for (app, _), row in recorded.items() if app == _FAILURE}
+    return {(row.pk, row.name) for (app, _), row in recorded.items() if app == _FAILURE}
 
 
 def delete_records(connection: BaseDatabaseWrapper) -> None:

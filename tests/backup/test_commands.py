@@ -13,7 +13,7 @@ from django.core.management import CommandError, call_command
 from django.test import override_settings
 
 from litefs_django._litefs.backup.store import BackupStore
-from litefs_django.management.backups import parse_moment
+from litefs_django.management.commands.litefs_restore import parse_moment
 from tests.backup.history import PAGE_SIZE, History, in_rollback_mode
 
 NAME = "my db.sqlite3"

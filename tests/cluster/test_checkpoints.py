@@ -17,13 +17,11 @@ CODE = """
 import os, struct
 from django.db import connection, transaction
 from litefs_django.db.backends.sqlite3.write_locks import WriteLocks
-from litefs_django.db.backends.sqlite3.open_files import find_descriptor
 from tests.cluster.connections import create_tables
 from tests.cluster.models import Author
 
 def state():
-    path = connection.database_file.path
-    index = find_descriptor(path.with_name(f"{path.name}-shm"), connection.connection.device)
+    index = connection.database_file.find_descriptor("-shm", connection.connection.device)
     return struct.unpack("=8xI4xI76xI", os.pread(index, 100, 0))
 
 def release_writer_lock(locks):

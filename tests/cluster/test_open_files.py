@@ -1,4 +1,4 @@
-"""`open_files.py` on a real node: a process must not lose SQLite's locks."""
+"""`DatabaseFile.find_descriptor` on a real node: a process must not lose SQLite's locks."""
 
 from __future__ import annotations
 

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser
 
-from litefs_django.management.backups import add_url_argument, database_names, find_file, find_url, format_moment
-from litefs_django.management.copying import command_errors, format_size
+from litefs_django.management.backup_options import add_url_argument, database_names, find_file, find_url, format_moment
+from litefs_django.management.base import LiteFSCommand, command_errors, format_size
 
 
-class Command(BaseCommand):
+class Command(LiteFSCommand):
     help = "Shows from when to when each database can be restored."
-    requires_system_checks = []  # it must work even if a check fails
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("name", nargs="?", metavar="NAME", help="One database: its alias, or its file name.")

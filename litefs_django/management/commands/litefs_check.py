@@ -8,25 +8,24 @@ from collections.abc import Iterator
 from dataclasses import asdict
 
 from django.core.checks import ERROR, WARNING, CheckMessage, run_checks
-from django.core.management.base import BaseCommand, CommandParser
+from django.core.management.base import CommandParser
 
 from litefs_django import conf
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.install import binary
 from litefs_django.checks.configuration import check_settings
 from litefs_django.checks.local_data_scan import local_data_warnings
-from litefs_django.management.base import HINT, disabled_message
+from litefs_django.management.base import HINT, LiteFSCommand, disabled_message
 
 # The system checks of each subject have the tag "litefs_" and its name.
 SUBJECTS = ("settings", "project", "machine", "binary", "directories", "port")
 
 
-class Command(BaseCommand):
+class Command(LiteFSCommand):
     help = (
         "Runs the system checks of `check --deploy --tag litefs`, and checks the running node and its cluster. "
         "Exits with 1 if there is an error."
     )
-    requires_system_checks = []  # handle() runs them
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("--format", choices=["text", "json"], default="text", help="json prints one object.")
@@ -47,10 +46,7 @@ class Command(BaseCommand):
             for finding in findings:
                 if verbosity > 0 or finding["level"] != "ok":
                     self._show(finding)
-            if verbosity > 0:
-                self.stdout.write(
-                    f"\n{_pluralize(count['error'], 'error')}, {_pluralize(count['warning'], 'warning')}."
-                )
+            self.log(f"\n{_pluralize(count['error'], 'error')}, {_pluralize(count['warning'], 'warning')}.")
         if count["error"]:
             sys.exit(1)
 
@@ -82,8 +78,7 @@ def _findings() -> Iterator[dict[str, str]]:
         findings = list(check_up(conf.read()))
         if any((found.subject, found.level) == ("mount", "ok") for found in findings):
             findings += check_migrations()
-        for found in findings:
-            yield {**asdict(found), "id": ""}
+        yield from (_finding(**asdict(found)) for found in findings)
 
 
 def _site_findings() -> Iterator[dict[str, str]]:

@@ -2,22 +2,21 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser
 
 from litefs_django._litefs.config.generate import ConfigGenerator
-from litefs_django.management.base import require_settings
+from litefs_django.management.base import LiteFSCommand, require_settings
 
 
-class Command(BaseCommand):
+class Command(LiteFSCommand):
     help = "Prints the litefs.yml that litefs_run generates for this node from settings.LITEFS."
-    requires_system_checks = []
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument(
             "--output", type=Path, metavar="FILE", help="Write to FILE instead. Only its owner may read it."
         )
 
-    def handle(self, *, output: Path | None, verbosity: int, **options: object) -> None:
+    def handle(self, *, output: Path | None, **options: object) -> None:
         generator = ConfigGenerator(require_settings())
         if output is None:
             self.stdout.write(generator.render(), ending="")
@@ -29,5 +28,4 @@ class Command(BaseCommand):
             generator.write(target)
         except OSError as error:
             raise CommandError(f"--output {output} cannot be written: {error.strerror}.") from error
-        if verbosity > 0:
-            self.stdout.write(f"Written to {output}.")
+        self.log(f"Written to {output}.")

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser
 
 from litefs_django._litefs.config.directories import visited_paths
 from litefs_django._litefs.databases.positions import Position
@@ -13,38 +15,23 @@ from litefs_django._litefs.databases.transaction_files import LtxFiles, read_hea
 from litefs_django._litefs.databases.wal import leave_wal_mode
 from litefs_django._litefs.system.atomic_file import AtomicFile
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
-from litefs_django.management.copying import (
-    CopyError,
-    begin_snapshot,
-    block_commits,
-    command_errors,
-    confirm,
-    connect,
-    copy,
-    find_database,
-    format_size,
-    open_reader,
-    read_into_cache,
-)
+from litefs_django.management.base import LiteFSCommand, add_noinput_argument, command_errors, confirm, format_size
+from litefs_django.management.copying import CopyError, begin_snapshot, connect, copy, find_database, open_reader
 from litefs_django.management.integrity import check_integrity, open_like_site
 from litefs_django.management.progress import InterruptibleProgress
 
 _CHUNK = 1 << 20  # bytes
 
 
-class Command(BaseCommand):
+class Command(LiteFSCommand):
     help = "Copies a database to a plain SQLite file, on any node, while the site runs."
-    # Backups must work even if a check fails.
-    requires_system_checks = []
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("name", metavar="NAME", help="The database's alias in DATABASES, or its file name.")
         parser.add_argument("file", type=Path, metavar="FILE", help="The copy. Only its owner may read it.")
-        parser.add_argument(
-            "--noinput", "--no-input", action="store_false", dest="interactive", help="Replace FILE without asking."
-        )
+        add_noinput_argument(parser, "Replace FILE without asking.")
 
-    def handle(self, *, name: str, file: Path, interactive: bool, verbosity: int, **options: object) -> None:
+    def handle(self, *, name: str, file: Path, interactive: bool, **options: object) -> None:
         database = find_database(name)
         with command_errors(f"{file} was not written."):
             target = _resolve_target(database, file)
@@ -52,10 +39,9 @@ class Command(BaseCommand):
         if exists and interactive and not confirm(f"{file} exists. Replace it"):
             raise CommandError(f"{file} was not changed. Choose another name, or replace it with --noinput.")
         unchanged = f"{file} was not {'changed' if exists else 'created'}."
-        with command_errors(unchanged), InterruptibleProgress(self.stdout, verbosity) as progress:
+        with command_errors(unchanged), self.progress() as progress:
             summary = _export(database, target, progress)
-        if verbosity > 0:
-            self.stdout.write(f"{file}: {summary}")
+        self.log(f"{file}: {summary}")
 
 
 def _resolve_target(database: DatabaseWrapper, file: Path) -> Path:
@@ -89,9 +75,9 @@ def _export(database: DatabaseWrapper, target: Path, progress: InterruptibleProg
         lag = database_file.mount.lag()
         position = copy_live(database, part.path, progress)
         if position is None:
-            read_into_cache(database_file.path, progress)
+            _read_into_cache(database, progress)
             with open_reader(database) as reader:
-                with block_commits(database):
+                with _block_commits(database):
                     source = begin_snapshot(reader)
                 position = source.position
                 copy(source.connection, part.path, progress, "Copying")
@@ -107,6 +93,31 @@ def _export(database: DatabaseWrapper, target: Path, progress: InterruptibleProg
         role = "the primary" if lag == 0 else "a replica that has never heard from a primary"
     node = database_file.settings.cluster.this_name
     return f"{name} at {position}, from {node!r}, {role}; {size}, {checked}."
+
+
+@contextmanager
+def _block_commits(database: DatabaseWrapper) -> Iterator[None]:
+    """Block other writers on the primary."""
+    connect(database)
+    with database.cursor() as cursor:
+        cursor.execute("BEGIN IMMEDIATE")
+        try:
+            yield
+        finally:
+            cursor.execute("ROLLBACK")
+
+
+def _read_into_cache(database: DatabaseWrapper, progress: InterruptibleProgress) -> None:
+    """Read an open database's file on the mount into the kernel's cache.
+
+    A copy blocks replication. It runs at 500 MB/s from the cache, and at 50 MB/s from LiteFS.
+    """
+    status = database.database_file.path.stat()
+    descriptor = database.database_file.find_descriptor("", status.st_dev)
+    done = 0
+    while descriptor is not None and (read := len(os.pread(descriptor, 1 << 20, done))):
+        done += read
+        progress.step("Reading", min(done, status.st_size), status.st_size)
 
 
 def copy_live(database: DatabaseWrapper, path: Path, progress: InterruptibleProgress) -> Position | None:

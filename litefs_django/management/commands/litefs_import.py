@@ -9,7 +9,7 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from pathlib import Path
 
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser
 from django.db import DatabaseError
 
 from litefs_django._litefs.databases.positions import Position
@@ -20,17 +20,15 @@ from litefs_django.db.backends.sqlite3.database_file import Role
 from litefs_django.db.backends.sqlite3.large_transactions import extend
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
 from litefs_django.exceptions import CommitOutcomeUnknown
+from litefs_django.management.base import LiteFSCommand, add_noinput_argument, command_errors, confirm, format_size
 from litefs_django.management.copying import (
     CopyError,
     Snapshot,
     backup,
     begin_snapshot,
-    command_errors,
-    confirm,
     connect,
     copy,
     find_database,
-    format_size,
     open_plain_file,
     open_reader,
 )
@@ -41,18 +39,15 @@ from litefs_django.management.progress import InterruptibleProgress
 _COPIES = 4
 
 
-class Command(BaseCommand):
+class Command(LiteFSCommand):
     help = "Replaces a database on all nodes with a SQLite file, and keeps the old content. Run it on the primary."
-    requires_system_checks = []
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("name", metavar="NAME", help="The database's alias in DATABASES, or its file name.")
         parser.add_argument("file", type=Path, metavar="FILE", help="The SQLite file. It is not changed.")
-        parser.add_argument(
-            "--noinput", "--no-input", action="store_false", dest="interactive", help="Replace without asking."
-        )
+        add_noinput_argument(parser, "Replace without asking.")
 
-    def handle(self, *, name: str, file: Path, interactive: bool, verbosity: int, **options: object) -> None:
+    def handle(self, *, name: str, file: Path, interactive: bool, **options: object) -> None:
         database = find_database(name)
         name = f"database {database.alias!r} ({database.database_file.path.name})"
         with ExitStack() as stack:
@@ -62,22 +57,18 @@ class Command(BaseCommand):
                 replaced = _database_size(database)
                 _check_room(directory, _COPIES * max(size, replaced) + replaced)
                 part = stack.enter_context(_part(directory, database, "import"))
-                with InterruptibleProgress(self.stdout, verbosity) as progress:
-                    content = _copy_and_check(database, file, part, progress)
+                with self.progress() as progress:
+                    content = _copy_and_check(database, file, part.path, progress)
                 question = f"Replace {name}, now {format_size(replaced)}, on all nodes with {file} ({content})"
                 if replaced and interactive and not confirm(question):
                     raise CommandError("Nothing was imported. Use --noinput to import without a question.")
-                with InterruptibleProgress(self.stdout, verbosity) as progress:
+                with self.progress() as progress:
                     source = _convert(database, part.path, directory, stack, progress)
                     done = _replace(database, source, directory if replaced else None, stack, progress)
             kept = f" The old content is kept in {done.kept}." if done.kept else ""
-            with (
-                command_errors(f"{file} was imported.{kept}"),
-                InterruptibleProgress(self.stdout, verbosity) as progress,
-            ):
+            with command_errors(f"{file} was imported.{kept}"), self.progress() as progress:
                 checked = _verify(content, done, progress)
-        if verbosity > 0:
-            self.stdout.write(f"Imported {file} ({content}) into {name}, now at {done.new.position}; {checked}.{kept}")
+        self.log(f"Imported {file} ({content}) into {name}, now at {done.new.position}; {checked}.{kept}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,23 +128,21 @@ def _part(directory: Path, database: DatabaseWrapper, purpose: str) -> AtomicFil
     return AtomicFile(directory / f"{database.database_file.path.name}-{purpose}")
 
 
-def _copy_and_check(
-    database: DatabaseWrapper, file: Path, part: AtomicFile, progress: InterruptibleProgress
-) -> _Content:
+def _copy_and_check(database: DatabaseWrapper, file: Path, path: Path, progress: InterruptibleProgress) -> _Content:
     """Make a checked copy of FILE, which is then imported. Raise CopyError if it cannot be."""
-    _copy_file(file, part.path, progress)
+    _copy_file(file, path, progress)
     progress.step(f"Checking {file.name}")
-    with closing(open_plain_file(part.path, "mode=ro")) as connection:
+    with closing(open_plain_file(path, "mode=ro")) as connection:
         (encoding,) = connection.execute("PRAGMA encoding").fetchone()
     if encoding != "UTF-8":
         # Open connections would keep the old encoding, and each of their statements would fail.
         raise CopyError(f"{file} is in {encoding}, but must be in UTF-8: convert it with sqlite3's .dump.")
-    with open_like_site(database, part.path) as (cursor, schema):
+    with open_like_site(database, path) as (cursor, schema):
         check_integrity(cursor, str(file), schema)
         rows = count_rows(cursor, schema)
     if not rows:
         raise CopyError(f"{file} has no tables.")
-    return _Content(part.path.stat().st_size, rows)
+    return _Content(path.stat().st_size, rows)
 
 
 def _copy_file(file: Path, path: Path, progress: InterruptibleProgress) -> None:
@@ -230,11 +219,7 @@ def _convert(
 
 
 def _replace(
-    database: DatabaseWrapper,
-    path: Path,
-    keep_in: Path | None,
-    stack: ExitStack,
-    progress: InterruptibleProgress,
+    database: DatabaseWrapper, path: Path, keep_in: Path | None, stack: ExitStack, progress: InterruptibleProgress
 ) -> _Done:
     """Keep the old content and import the new, with no write in between, under the writer lock and the commit lock."""
     kept: Path | None = None
@@ -251,7 +236,7 @@ def _replace(
         is_committed = True
         try:
             return _Done(old.position, begin_snapshot(new_reader), kept)
-        except (CopyError, LiteFSError, DatabaseError, sqlite3.Error) as error:
+        except (LiteFSError, DatabaseError, sqlite3.Error) as error:
             raise CommitOutcomeUnknown(f"The import was committed, but then: {error}", database.alias) from error
 
     try:

@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Any
+from django.core.management.base import CommandError, CommandParser
 
-from django.core.management.base import BaseCommand, CommandError, CommandParser
-
-from litefs_django._litefs.errors import SupervisorError
+from litefs_django._litefs.peers.control import ask
 from litefs_django._litefs.raft.lease_status import LeaseStatus
-from litefs_django.management.base import require_settings
+from litefs_django.management.base import LiteFSCommand, require_settings
 
 # Seconds; longer than litefs_run waits for a change.
 _TIMEOUT = 15.0
 
 
-class Command(BaseCommand):
+class Command(LiteFSCommand):
     help = "Lists the members of a Raft cluster, or adds or removes one. Members vote and can become the primary."
-    requires_system_checks = []
 
     def add_arguments(self, parser: CommandParser) -> None:
         change = parser.add_mutually_exclusive_group()
@@ -29,18 +26,10 @@ class Command(BaseCommand):
             raise CommandError(
                 f'LITEFS["LEADER_ELECTION"] is {settings.leader_election!r}. litefs_members needs "raft".'
             )
-        # Only on Linux.
-        from litefs_django._litefs.peers.control import ask
-
-        def ask_supervisor(request: str, **arguments: Any) -> Any:
-            return ask(settings.run_path, request, timeout=_TIMEOUT, **arguments)
-
-        try:
-            if add or remove:
-                self.stdout.write(self.style.SUCCESS(ask_supervisor("members", add=add, remove=remove)))
-                return
-            if not (lease := LeaseStatus.read(ask_supervisor("status")["lease"])):
-                raise CommandError("The lease process of this node does not respond. See the output of litefs_run.")
-        except SupervisorError as error:
-            raise CommandError(str(error)) from error
+        if add or remove:
+            result = ask(settings.run_path, "members", timeout=_TIMEOUT, add=add, remove=remove)
+            self.stdout.write(self.style.SUCCESS(result))
+            return
+        if not (lease := LeaseStatus.read(ask(settings.run_path, "status", timeout=_TIMEOUT)["lease"])):
+            raise CommandError("The lease process of this node does not respond. See the output of litefs_run.")
         self.stdout.write("\n".join(lease.members) or "The cluster has not started yet.")

@@ -17,19 +17,15 @@ from django.db import DatabaseError, OperationalError, connections
 from litefs_django import conf
 from litefs_django._litefs.config.settings import ClusterConfig
 from litefs_django._litefs.databases.mount import LiteFSMount
-from litefs_django._litefs.errors import LiteFSApiError, MountError, SettingsError
+from litefs_django._litefs.errors import LiteFSApiError, MountError
 from litefs_django._litefs.peers.peers import Peers, peers_from_settings
 from litefs_django._litefs.system.file_lock import migration_lock_path
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.database_file import Role
 from litefs_django.db.backends.sqlite3.write_locks import open_lock
+from litefs_django.management.base import LiteFSCommand
 from litefs_django.management.missing_migrations import find_missing_migrations
-from litefs_django.management.resumable_migrate import (
-    create_command,
-    delete_records,
-    record_failure,
-    recorded_failures,
-)
+from litefs_django.management.resumable_migrate import create_command, delete_records, record_failure, recorded_failures
 
 _PAUSE = 0.5
 # Seconds between two lines that say what a replica still waits for. It changes with every migration.
@@ -38,17 +34,11 @@ _LOG_INTERVAL = 10.0
 _SYNC_TIMEOUT = 1.0
 
 
-class Command(BaseCommand):
+class Command(LiteFSCommand):
     help = "Migrates the databases on LiteFS on the primary. On a replica waits until the migrations are replicated."
-    # `migrate` runs the checks.
-    requires_system_checks = []
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument(
-            "--check",
-            action="store_true",
-            help="Only check: exit with 1 if a node lacks migrations.",
-        )
+        parser.add_argument("--check", action="store_true", help="Only check: exit with 1 if a node lacks migrations.")
         parser.add_argument(
             "--timeout",
             type=float,
@@ -58,23 +48,19 @@ class Command(BaseCommand):
             help="Time a replica waits for the migrations. Default: no limit.",
         )
 
-    def handle(self, *, check: bool, timeout: float, verbosity: int, **options: object) -> None:
+    def handle(self, *, check: bool, timeout: float, **options: object) -> None:
         if not timeout >= 0:
             raise CommandError(f"--timeout {timeout:g}: give 0 or more seconds.")
-        self._verbosity = verbosity
         self._stdout, self._stderr = options.get("stdout"), options.get("stderr")
-        aliases = [alias for alias in connections if conf.uses_litefs(connections.settings[alias])]
+        aliases = list(conf.databases())
         if not aliases:
             raise CommandError(f"No database in DATABASES has the ENGINE {conf.ENGINE!r}.")
         if not conf.is_enabled():
             for alias in aliases:
                 self._call_migrate(alias, check_unapplied=check)
             return
-        try:
-            settings = conf.read()
-            LiteFSMount(settings.mount_path).check_access()
-        except (SettingsError, MountError) as error:
-            raise CommandError(str(error)) from error
+        settings = conf.read()
+        LiteFSMount(settings.mount_path).check_access()
         if check:
             self._check([cast(DatabaseWrapper, connections[alias]) for alias in aliases], settings.cluster)
             return
@@ -92,12 +78,12 @@ class Command(BaseCommand):
                 raise CommandError(f"Timed out after {timeout:g} s: {reason}")
             if reason != last_reason and now >= next_line:
                 last_reason, next_line = reason, now + _LOG_INTERVAL
-                self._log(f"Waiting: {reason}")
+                self.log(f"Waiting: {reason}")
             time.sleep(_PAUSE)
             # Just before the next attempt: it must not repeat an operation that has failed in another process.
             if failures := _failures(alias) - earlier_failures:
                 raise CommandError(f"The primary could not migrate. {max(failures)[1]}")
-        self._log(f"Database {alias!r} has all migrations.")
+        self.log(f"Database {alias!r} has all migrations.")
 
     def _try_to_migrate(self, database: DatabaseWrapper) -> str:
         """Migrate if this node is the primary. Return why it still lacks migrations, "" if it has all."""
@@ -135,7 +121,7 @@ class Command(BaseCommand):
             interactive=False,
             check_unapplied=check_unapplied,
             skip_checks=False,
-            verbosity=self._verbosity,
+            verbosity=self.verbosity,
             # Not self.stdout: wrapped twice, it would end each piece of a line with a newline.
             stdout=self._stdout,
             stderr=self._stderr,
@@ -163,12 +149,7 @@ class Command(BaseCommand):
         if problems:
             sys.exit(1)
         exceptions = f" ({', '.join(unreachable)} not checked)" if unreachable else ""
-        self._log(f"All nodes have all migrations{exceptions}.")
-
-    def _log(self, line: str) -> None:
-        if self._verbosity > 0:
-            self.stdout.write(line)
-            self.stdout.flush()
+        self.log(f"All nodes have all migrations{exceptions}.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -199,7 +180,7 @@ def _failures(alias: str) -> set[tuple[int, str]]:
     """Return the recorded failures, none if the database cannot be read. Uses a connection of its own."""
     _discard_connection(alias)
     try:
-        return set(recorded_failures(connections[alias]).items())
+        return recorded_failures(connections[alias])
     except OperationalError:
         return set()
     finally:

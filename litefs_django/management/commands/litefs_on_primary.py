@@ -6,14 +6,14 @@ import argparse
 import sys
 
 from django.core.management import execute_from_command_line
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser
 
 from litefs_django import node
+from litefs_django.management.base import LiteFSCommand
 
 
-class Command(BaseCommand):
+class Command(LiteFSCommand):
     help = "Runs a management command if this node is the primary. Does nothing on replicas."
-    requires_system_checks = []  # the command has its own
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("name", metavar="COMMAND", help="The management command, for example clearsessions.")

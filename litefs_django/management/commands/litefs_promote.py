@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import sys
 
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser
 
+from litefs_django import node as nodes
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.errors import SupervisorError
-from litefs_django.management.base import require_settings
+from litefs_django.management.base import LiteFSCommand, add_noinput_argument, confirm, require_settings
 
 
-class Command(BaseCommand):
+class Command(LiteFSCommand):
     help = (
         "Makes a node the primary without losing a write. With Raft run it on any node, with Consul on the current "
         "primary."
     )
-    requires_system_checks = []
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("node", nargs="?", metavar="NODE", help='One of LITEFS["NODES"]. Default: this node.')
@@ -25,50 +24,31 @@ class Command(BaseCommand):
             action="store_true",
             help="Make NODE the primary although it lacks the newest data, because the machines that have it are lost.",
         )
-        parser.add_argument(
-            "--noinput",
-            "--no-input",
-            action="store_false",
-            dest="interactive",
-            help="Accept the loss without asking.",
-        )
+        add_noinput_argument(parser, "Accept the loss without asking.")
 
-    def handle(
-        self, *, node: str | None, accept_data_loss: bool, interactive: bool, verbosity: int, **options: object
-    ) -> None:
+    def handle(self, *, node: str | None, accept_data_loss: bool, interactive: bool, **options: object) -> None:
         settings = require_settings()
         name = node or settings.cluster.this_name
         if accept_data_loss:
             _check_loss(settings, name, interactive=interactive)
-        # Only on Linux.
-        from litefs_django import node as nodes
-
-        def log(text: str) -> None:
-            if verbosity > 0:
-                self.stdout.write(text)
-                self.stdout.flush()
-
         try:
-            result = nodes.accept_data_loss(name, log) if accept_data_loss else nodes.promote(name, log)
+            result = nodes.accept_data_loss(name, self.log) if accept_data_loss else nodes.promote(name, self.log)
         except KeyboardInterrupt:
             raise CommandError(
                 "Interrupted. litefs_run continues the switchover: see litefs_status.", returncode=130
             ) from None
-        except SupervisorError as error:
-            raise CommandError(str(error)) from error
-        log(self.style.SUCCESS(result))
+        self.log(self.style.SUCCESS(result))
 
 
 def _check_loss(settings: LiteFSSettings, name: str, *, interactive: bool) -> None:
     """Raise CommandError if the data that only other nodes have cannot be given up, or the user does not agree."""
-    from litefs_django._litefs.diagnosis.status import cluster_status
-    from litefs_django.management.copying import confirm
-
     if not settings.has_lease_process:
         raise CommandError(
             f'LITEFS["LEADER_ELECTION"] is {settings.leader_election!r}. --accept-data-loss is only for "raft", where '
             "nodes without the newest data cannot become the primary."
         )
+    from litefs_django._litefs.diagnosis.status import cluster_status  # only on Linux
+
     status = cluster_status(settings)
     node = next((node for node in status.nodes if node.name == name), None)
     if node is None:

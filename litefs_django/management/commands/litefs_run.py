@@ -9,20 +9,18 @@ import sys
 from pathlib import Path
 from typing import Any, NoReturn
 
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser
 
 from litefs_django import conf
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.errors import LiteFSError, SettingsError
-from litefs_django.management.base import disabled_message
+from litefs_django._litefs.errors import SettingsError
+from litefs_django.management.base import LiteFSCommand, disabled_message
 
 
-class Command(BaseCommand):
+class Command(LiteFSCommand):
     """Reads and checks the settings, then replaces this process by the supervisor, which does not load the project."""
 
     help = "Runs LiteFS and, when it is in sync, the application server. Exits with the server's exit code."
-    # Checks may open the databases, which need LiteFS.
-    requires_system_checks: list[str] = []
 
     def create_parser(self, prog_name: str, subcommand: str, **kwargs: Any) -> CommandParser:
         usage = "%(prog)s [--migrate] [--on-primary CMD ...] [OPTIONS] -- CMD ..."
@@ -77,14 +75,17 @@ class Command(BaseCommand):
             raise CommandError(
                 'The command to run is missing. Example: "manage.py litefs_run -- gunicorn mysite.wsgi".', returncode=2
             )
+        migration = _manage(options, "litefs_migrate") if migrate else ()
         if not conf.is_enabled():
             if witness:
                 raise CommandError('--witness needs LiteFS, and LITEFS["ENABLED"] is False.')
-            self._run_without_litefs(command, migrate=migrate, has_commands=bool(commands), options=options)
+            if commands:
+                raise CommandError(
+                    '--on-primary needs LiteFS, and LITEFS["ENABLED"] is False. Start these commands separately.'
+                )
+            self._run_without_litefs(command, migration)
         if sys.platform != "linux":
-            raise CommandError(
-                'LiteFS runs on Linux only. To develop without it set LITEFS["ENABLED"] to False.', returncode=1
-            )
+            raise CommandError('LiteFS runs on Linux only. To develop without it set LITEFS["ENABLED"] to False.')
         from litefs_django._litefs.start.launch import become_supervisor, prepare, prepare_witness
 
         try:
@@ -97,13 +98,13 @@ class Command(BaseCommand):
                     settings,
                     tuple(command),
                     on_primary=commands,
-                    migrate=_manage(options, "litefs_migrate") if migrate else (),
+                    migrate=migration,
                     is_bootstrap=bootstrap,
                     report=self._report,
                 )
         except SettingsError as error:
             raise CommandError(f"The settings are invalid:\n{error}") from error
-        except (LiteFSError, OSError) as error:
+        except OSError as error:
             raise CommandError(str(error)) from error
         become_supervisor(description)
 
@@ -128,16 +129,10 @@ class Command(BaseCommand):
                 f'--bootstrap needs LITEFS["LEADER_ELECTION"] = "raft", but it is {settings.leader_election!r}.'
             )
 
-    def _run_without_litefs(
-        self, command: list[str], *, migrate: bool, has_commands: bool, options: dict[str, Any]
-    ) -> None:
+    def _run_without_litefs(self, command: list[str], migration: tuple[str, ...]) -> None:
         """Replace this process by the command."""
-        if has_commands:
-            raise CommandError(
-                '--on-primary needs LiteFS, and LITEFS["ENABLED"] is False. Start these commands separately.'
-            )
-        self.stderr.write(disabled_message(), style_func=str)
-        if migrate and (code := subprocess.call(_manage(options, "litefs_migrate"))):
+        self._report(disabled_message())
+        if migration and (code := subprocess.call(migration)):
             raise CommandError("The migrations failed.", returncode=code)
         self.stdout.flush()
         try:

@@ -8,22 +8,21 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser
 
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.diagnosis.backup_report import BackupReport, formatted_duration
 from litefs_django._litefs.diagnosis.results import Lease, NodeStatus
 from litefs_django._litefs.diagnosis.status import ClusterStatus, cluster_status
 from litefs_django._litefs.replication import unreplicated
-from litefs_django.management.base import require_settings
+from litefs_django.management.base import LiteFSCommand, require_settings
 
 _HEAD = ("NODE", "ROLE", "CANDIDATE", "LAG", "DATABASE", "POSITION")
 _CLEAR_SCREEN = "\x1b[H\x1b[J"
 
 
-class Command(BaseCommand):
+class Command(LiteFSCommand):
     help = "Shows the nodes of the cluster as this node sees them. Exits with 1 if the cluster is not healthy."
-    requires_system_checks = []  # it must work even if a check fails
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument(

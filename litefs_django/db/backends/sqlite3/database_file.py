@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
 from functools import lru_cache
@@ -56,6 +57,21 @@ class DatabaseFile:
     settings: LiteFSSettings
     mount: LiteFSMount
     node_file: NodeFile
+
+    def find_descriptor(self, suffix: str, device: int) -> int | None:
+        """Return SQLite's descriptor of the database or its "-shm" file on this mount; None if it is not open.
+
+        Always use this one. Linux releases all locks that a process has on a file when the process closes any
+        descriptor of it (https://sqlite.org/howtocorrupt.html, section 2.2). Another process could then remove the WAL
+        that this one still uses. The descriptor stays open as long as any connection that has the database open now.
+        """
+        for descriptor in map(int, os.listdir("/proc/self/fd")):
+            with suppress(OSError):  # another thread has closed it, or its LiteFS has stopped
+                # Only the name, because MOUNT_PATH may contain symbolic links.
+                name = Path(os.readlink(f"/proc/self/fd/{descriptor}")).name
+                if name == self.path.name + suffix and os.fstat(descriptor).st_dev == device:
+                    return descriptor
+        return None
 
     def role(self, device: int) -> Role:
         """Return this node's role now. Costs one stat. `device` is the st_dev of the mount."""

@@ -25,7 +25,6 @@ from contextlib import suppress
 from time import thread_time
 from typing import TypeVar
 
-from litefs_django.db.backends.sqlite3.open_files import find_descriptor
 from litefs_django.db.backends.sqlite3.role_tracking import RoleTrackingConnection
 
 T = TypeVar("T")
@@ -157,8 +156,7 @@ class SpillGuard:
 
     def _find_shm(self) -> int | None:
         """Return SQLite's descriptor of the -shm file, or None if the database is not in WAL mode."""
-        path = self._connection.database_file.path
-        return find_descriptor(path.with_name(f"{path.name}-shm"), self._connection.device)
+        return self._connection.database_file.find_descriptor("-shm", self._connection.device)
 
 
 def extend(connection: sqlite3.Connection, pages: int) -> None:

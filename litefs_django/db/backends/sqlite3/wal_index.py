@@ -14,7 +14,6 @@ from urllib.parse import quote
 from litefs_django._litefs.databases import wal
 from litefs_django._litefs.system.file_lock import writer_lock_path
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
-from litefs_django.db.backends.sqlite3.open_files import find_descriptor
 from litefs_django.db.backends.sqlite3.write_locks import open_lock
 
 logger = logging.getLogger("litefs_django.db")
@@ -118,8 +117,7 @@ class WalIndex:
 
     def _find_index(self) -> int | None:
         if self._index is None and not self._is_closed:
-            path = self._database_file.path
-            self._index = find_descriptor(path.with_name(f"{path.name}-shm"), self._device)
+            self._index = self._database_file.find_descriptor("-shm", self._device)
         return self._index
 
     def _open(self) -> tuple[int, int] | None:
