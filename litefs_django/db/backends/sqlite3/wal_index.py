@@ -95,7 +95,7 @@ class WalIndex:
 
     def store_size(self) -> None:
         """Store the database's size if it is missing, unless another connection writes, whose commit stores it."""
-        with suppress(sqlite3.Error, OSError):  # LiteFS has stopped, or the file is too short
+        with suppress(sqlite3.Error, OSError):  # LiteFS has stopped, or the file is too short or too new
             index = self._find_index()
             if index is None or _read_header(index)[_PAGES]:
                 return
@@ -107,9 +107,11 @@ class WalIndex:
                     # Takes SQLite's lock for changes of the WAL index, also on a replica. LiteFS respects it.
                     connection.execute("BEGIN IMMEDIATE")
                     header = _read_header(index)
-                    if header[_VERSION] == _KNOWN_VERSION and not header[_PAGES]:
+                    if not header[_PAGES]:
                         (header[_PAGES],) = connection.execute("PRAGMA page_count").fetchone()
-                        _write_header(index, header)
+                        header[_CHECKSUM:] = wal.checksum(header[:_CHECKSUM])
+                        # SQLite reads the first copy first, so it must be the last to change.
+                        _write_header(index, header, copies=(1, 0))
 
     def _connect(self, timeout: float) -> sqlite3.Connection:
         uri = f"file:{quote(str(self._database_file.path))}?mode=rw"
@@ -146,11 +148,12 @@ def _read_header(index: int) -> list[int]:
     return list(_HEADER.unpack(_read(index, _HEADER.size)))
 
 
-def _write_header(index: int, header: list[int]) -> None:
-    data = _HEADER.pack(*header[:_CHECKSUM], *wal.checksum(header[:_CHECKSUM]))
-    # SQLite reads the first copy first, so it must be the last to change.
-    os.pwrite(index, data, _HEADER.size)
-    os.pwrite(index, data, 0)
+def _write_header(index: int, header: list[int], copies: tuple[int, ...]) -> None:
+    """Overwrite these copies of the header that was read. Raise OperationalError if its format may be another one."""
+    if header[_VERSION] != _KNOWN_VERSION:
+        raise sqlite3.OperationalError(f"Cannot write: the WAL index has the unknown version {header[_VERSION]}.")
+    for copy in copies:
+        os.pwrite(index, _HEADER.pack(*header), copy * _HEADER.size)
 
 
 def _invalidate(index: int, deadline: float) -> None:
@@ -161,10 +164,8 @@ def _invalidate(index: int, deadline: float) -> None:
             raise sqlite3.OperationalError("database is locked")
         time.sleep(_PAUSE)
     header = _read_header(index)
-    if header[_VERSION] != _KNOWN_VERSION:
-        raise sqlite3.OperationalError(f"Cannot write: the WAL index has the unknown version {header[_VERSION]}.")
     header[_CHECKSUM] ^= 1
-    os.pwrite(index, _HEADER.pack(*header), 0)
+    _write_header(index, header, copies=(0,))
 
 
 def _is_locked(index: int, byte: int) -> bool:
