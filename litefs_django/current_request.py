@@ -56,7 +56,8 @@ class RequestState:
         # By alias, the backend's `standby_wait.UnconfirmedReads` since the last commit of this request.
         self.reads: dict[str, Any] = {}
         self.on_end: Callable[[], None] = lambda: None
-        self._hooks: list[Callable[[], None]] = []
+        # Called after the view, unless the request is forwarded or runs again.
+        self.hooks: list[Callable[[], None]] = []
 
     def stop(self, error: OperationalError, reason: StopReason) -> ForwardRequest:
         """Record that this node cannot process the request. Return the exception that ends the view."""
@@ -74,17 +75,9 @@ class RequestState:
             self.has_written = self.may_write = True
             self.on_end = unfinished_requests.remove
 
-    def defer(self, hook: Callable[[], None]) -> None:
-        """Call `hook` after the view, unless the request is forwarded or runs again."""
-        self._hooks.append(hook)
-
-    @property
-    def has_hooks(self) -> bool:
-        return bool(self._hooks)
-
     def run_hooks(self) -> None:
-        while self._hooks:
-            self._hooks.pop(0)()
+        while self.hooks:
+            self.hooks.pop(0)()
 
 
 _current: ContextVar[RequestState | None] = ContextVar("litefs_django_request", default=None)

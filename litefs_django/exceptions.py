@@ -7,42 +7,36 @@ from django.db.utils import OperationalError
 from litefs_django._litefs.config.settings import Node
 
 
-class NotPrimaryError(OperationalError):
+class _ErrorWithAlias(OperationalError):
+    """An error of the database `alias`. All arguments are in `args`, so that it can be pickled."""
+
+    def __init__(self, message: str, alias: str) -> None:
+        super().__init__(message, alias)
+        self.alias = alias
+
+    def __str__(self) -> str:
+        return str(self.args[0])
+
+
+class NotPrimaryError(_ErrorWithAlias):
     """A write on a node that is not the primary. Nothing was written.
 
     `alias` is the alias of the database, `node` is this node, `primary` is None if no primary is known.
     """
 
     def __init__(self, message: str, alias: str, node: Node, primary: Node | None) -> None:
-        super().__init__(message, alias, node, primary)
-        self.alias = alias
+        super().__init__(message, alias)
+        self.args += (node, primary)
         self.node = node
         self.primary = primary
 
-    def __str__(self) -> str:
-        return str(self.args[0])
 
-
-class CommitOutcomeUnknown(OperationalError):
+class CommitOutcomeUnknown(_ErrorWithAlias):
     """LiteFS stopped or lost its role during a commit, which may or may not have succeeded. Check before you retry."""
 
-    def __init__(self, message: str, alias: str) -> None:
-        super().__init__(message, alias)
-        self.alias = alias
 
-    def __str__(self) -> str:
-        return str(self.args[0])
-
-
-class ReadCanceled(OperationalError):
+class ReadCanceled(_ErrorWithAlias):
     """The read blocked replication for too long, or a new primary. Use shorter transactions, or read on the primary."""
-
-    def __init__(self, message: str, alias: str) -> None:
-        super().__init__(message, alias)
-        self.alias = alias
-
-    def __str__(self) -> str:
-        return str(self.args[0])
 
 
 class ForwardRequest(BaseException):

@@ -193,7 +193,7 @@ def _run(request: HttpRequest, wait: Wait, state: RequestState) -> Steps[HttpRes
     began = time.monotonic()
     try:
         response: HttpResponseBase = yield RunView(request)
-        if state.stopped_by is None and state.has_hooks:
+        if state.stopped_by is None and state.hooks:
             yield RunSync(state.run_hooks)
     except BaseException as error:
         if not is_forward_request(error):

@@ -208,7 +208,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
         if request is None or self.in_atomic_block or not self.get_autocommit() or not self._is_on_replica():
             super().on_commit(func, robust)
         else:
-            request.defer(lambda: super(DatabaseWrapper, self).on_commit(func, robust))
+            request.hooks.append(lambda: super(DatabaseWrapper, self).on_commit(func, robust))
 
     def run_and_clear_commit_hooks(self) -> None:
         request = current_request.get()
@@ -217,7 +217,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
             return
         # If the request is forwarded after all, the hooks run on the primary.
         hooks, self.run_on_commit = self.run_on_commit, []
-        request.defer(lambda: self._run_deferred(hooks))
+        request.hooks.append(lambda: self._run_deferred(hooks))
 
     def _run_deferred(self, hooks: list[Any]) -> None:
         self.run_on_commit = hooks

@@ -6,7 +6,6 @@ import sys
 from collections.abc import Iterable
 from contextlib import closing
 from typing import Any
-from urllib.parse import quote
 
 from django.db.backends.sqlite3 import client
 
@@ -33,16 +32,15 @@ class DatabaseClient(client.DatabaseClient):
             name = database.settings_dict["NAME"]
             self._run(name if database.is_in_memory_db() else conf.plain_file_path(name), parameters)
             return
-        uri = f"file:{quote(str(database.database_file.path))}"
         # Without LiteFS the shell would create a plain file: this raises an error, or creates the database on LiteFS.
         # The open connection keeps the shell from deleting the WAL, which may contain the commit of a writer that died.
         with closing(database.get_new_connection(database.get_connection_params())) as connection:
             if connection.is_writable:
-                self._run_on_primary(connection, f"{uri}?mode=rw", parameters)
+                self._run_on_primary(connection, parameters)
                 return
-        self._run(f"{uri}?mode=ro", ["-readonly", *parameters])
+        self._run(database.database_file.uri("ro"), ["-readonly", *parameters])
 
-    def _run_on_primary(self, connection: Any, uri: str, parameters: Iterable[str]) -> None:
+    def _run_on_primary(self, connection: Any, parameters: Iterable[str]) -> None:
         from litefs_django.db.backends.sqlite3 import standby_wait  # only on Linux
 
         file = connection.database_file
@@ -50,7 +48,7 @@ class DatabaseClient(client.DatabaseClient):
         if reads.must_wait and len(file.settings.cluster.data_nodes) > 1:
             sys.stderr.write(_WARNING)
         try:
-            self._run(uri, [*(word for line in _NO_CHECKPOINTS for word in ("-cmd", line)), *parameters])
+            self._run(file.uri("rw"), [*(word for line in _NO_CHECKPOINTS for word in ("-cmd", line)), *parameters])
         finally:  # the shell fails if any statement has failed, also after others were committed
             try:
                 standby_wait.wait(file, reads.are_received)

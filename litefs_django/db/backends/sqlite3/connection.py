@@ -97,13 +97,8 @@ class GuardedConnection(LockingConnection):
                 self.wal_index.try_to_repair()
         finally:
             self.wal_index.close()
-            self._close_files()
-
-    def _close_files(self) -> None:
-        try:
-            super().close()
-        finally:
-            self.locks.close()
+            with closing(self.locks):
+                super().close()
 
     def __del__(self) -> None:
         # Without `statement_lock`: after a fork, a thread that does not exist may hold it.
@@ -132,7 +127,6 @@ class GuardedConnection(LockingConnection):
         _ISOLATION_LEVEL.__set__(self, level)
 
     def backup(self, target: sqlite3.Connection, **kwargs: Any) -> None:
-        copy = super().backup
         if isinstance(target, GuardedConnection):
             target.raise_if_stale()
             if target.is_writable and target.in_transaction:
@@ -140,7 +134,7 @@ class GuardedConnection(LockingConnection):
                 raise sqlite3.OperationalError("destination database is in use")
             target.run(StatementKind.WRITE, lambda: self._copy_extended(target, **kwargs))
         else:
-            copy(target, **kwargs)
+            super().backup(target, **kwargs)
 
     def _copy_extended(self, target: sqlite3.Connection, **kwargs: Any) -> None:
         """Copy this database without making the target smaller: LiteFS stops replicating a database that shrinks."""

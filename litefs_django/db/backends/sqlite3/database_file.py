@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from enum import Enum
 from functools import lru_cache
 from pathlib import Path
+from urllib.parse import quote
 
 from django.core.exceptions import ImproperlyConfigured
 
@@ -57,6 +58,10 @@ class DatabaseFile:
     settings: LiteFSSettings
     mount: LiteFSMount
     node_file: NodeFile
+
+    def uri(self, mode: str) -> str:
+        """Return SQLite's URI for "ro" or "rw". Neither creates a missing file."""
+        return f"file:{quote(str(self.path))}?mode={mode}"
 
     def find_descriptor(self, suffix: str, device: int) -> int | None:
         """Return SQLite's descriptor of the database or its "-shm" file on this mount; None if it is not open.

@@ -25,7 +25,9 @@ from contextlib import suppress
 from time import thread_time
 from typing import TypeVar
 
+from litefs_django._litefs.databases import wal
 from litefs_django.db.backends.sqlite3.role_tracking import RoleTrackingConnection
+from litefs_django.db.backends.sqlite3.wal_index import WalIndex, committed_frames, read_salt
 
 T = TypeVar("T")
 
@@ -41,9 +43,6 @@ _MIN_CPU_SECONDS = 0.05  # to spill a page twice, a statement has to spill all o
 _BLOCK_SIZE = 32768
 _BLOCK_FRAMES = 4096
 _HEADER_FRAMES = 34
-_COMMITTED_FRAMES = slice(16, 20)
-_SALT = slice(32, 40)
-_WAL_SALT = slice(16, 24)
 _WAL_HEADER_SIZE = 32
 _FRAME_HEADER_SIZE = 24
 
@@ -53,8 +52,9 @@ _MAX_ROW_SIZE = 1 << 20  # bytes
 class SpillGuard:
     """Decides when a connection's transaction may spill, and prepares its COMMIT."""
 
-    def __init__(self, connection: RoleTrackingConnection) -> None:
+    def __init__(self, connection: RoleTrackingConnection, wal_index: WalIndex) -> None:
         self._connection = connection
+        self._wal_index = wal_index
         self._is_forbidden = False
         self._has_rolled_back = False
         self._is_damaged = False
@@ -122,8 +122,7 @@ class SpillGuard:
     def _spilled_pages(self, shm: int) -> array[int]:
         """Return the page numbers of the transaction's frames in the WAL, without those that were rolled back."""
         spilled = array("I")
-        (frame,) = array("I", os.pread(shm, 48, 0)[_COMMITTED_FRAMES])
-        frame += _HEADER_FRAMES
+        frame = committed_frames(shm) + _HEADER_FRAMES
         while True:
             block, index = divmod(frame, _BLOCK_FRAMES)
             pages = array("I", os.pread(shm, 4 * (_BLOCK_FRAMES - index), _BLOCK_SIZE * block + 4 * index))
@@ -134,29 +133,22 @@ class SpillGuard:
                 return spilled
 
     def _highest_spilled_page(self) -> int:
-        shm = self._find_shm()
+        shm = self._wal_index.find_index()
         # SQLite initialises a block of page numbers with its first frame. Before that, its content can be anything.
         return 0 if shm is None or not self._has_spilled() else max(self._spilled_pages(shm), default=0)
 
     def _has_spilled(self) -> bool:
         """True if the WAL has frames after the last commit, even if they have been rolled back."""
-        shm = self._find_shm()
+        shm = self._wal_index.find_index()
         if shm is None:
             return False
-        header = os.pread(shm, 48, 0)
-        (frames,) = array("I", header[_COMMITTED_FRAMES])
         (page_size,) = sqlite3.Cursor(self._connection).execute("PRAGMA main.page_size").fetchone()
-        path = self._connection.database_file.path
-        with path.with_name(f"{path.name}-wal").open("rb", buffering=0) as wal:
-            wal_salt = wal.read(_WAL_HEADER_SIZE)[_WAL_SALT]
-            wal.seek(_WAL_HEADER_SIZE + frames * (_FRAME_HEADER_SIZE + page_size))
-            frame = wal.read(_FRAME_HEADER_SIZE)
-        # SQLite writes the salt of some frames, and that of a new WAL into the -shm file, only at COMMIT.
-        return len(frame) == _FRAME_HEADER_SIZE and frame[8:16] in (header[_SALT], wal_salt, bytes(8))
-
-    def _find_shm(self) -> int | None:
-        """Return SQLite's descriptor of the -shm file, or None if the database is not in WAL mode."""
-        return self._connection.database_file.find_descriptor("-shm", self._connection.device)
+        with open(f"{self._connection.database_file.path}-wal", "rb", buffering=0) as log:
+            # SQLite writes the salt of some frames, and that of a new WAL into the -shm file, only at COMMIT.
+            salts = read_salt(shm), wal.read_salt(log.fileno()), bytes(8)
+            log.seek(_WAL_HEADER_SIZE + committed_frames(shm) * (_FRAME_HEADER_SIZE + page_size))
+            frame = log.read(_FRAME_HEADER_SIZE)
+        return len(frame) == _FRAME_HEADER_SIZE and frame[8:16] in salts
 
 
 def extend(connection: sqlite3.Connection, pages: int) -> None:

@@ -155,16 +155,12 @@ class _Watcher:
         self._node_file = NodeFile(settings.run_path)
         self._blocked_since: float | None = None
 
-    def start(self) -> None:
-        with suppress(RuntimeError):  # the interpreter is shutting down
-            Loop("long-reads", self._check, _INTERVAL).start()
-
-    def _check(self) -> None:
-        reads = [
-            (connection, read)
-            for each in list(self.connections)
-            if (connection := each()) is not None and (read := _long_read(connection))
-        ]
+    def check(self) -> None:
+        reads = []
+        for each in list(self.connections):
+            with suppress(sqlite3.ProgrammingError):  # it is closed
+                if (connection := each()) is not None and (read := connection.long_read()):
+                    reads.append((connection, read))
         if not reads or not self._is_replication_blocked():
             self._blocked_since = None
             return
@@ -193,12 +189,6 @@ class _Watcher:
             return False
 
 
-def _long_read(connection: CancelableConnection) -> str | None:
-    with suppress(sqlite3.ProgrammingError):  # it is closed
-        return connection.long_read()
-    return None
-
-
 # By process id, because threads do not survive a fork, and by RUN_PATH.
 _watchers: dict[tuple[int, Path], _Watcher] = {}
 
@@ -211,6 +201,7 @@ def _watch(connection: CancelableConnection) -> None:
     if key not in _watchers:
         watcher = _Watcher(settings)
         if _watchers.setdefault(key, watcher) is watcher:
-            watcher.start()
+            with suppress(RuntimeError):  # the interpreter is shutting down
+                Loop("long-reads", watcher.check, _INTERVAL).start()
     connections = _watchers[key].connections
     connections.add(ref(connection, connections.discard))

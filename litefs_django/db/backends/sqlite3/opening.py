@@ -8,7 +8,6 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote
 
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.system.node_file import ACCESS_HINT, is_litefs_up
@@ -32,8 +31,8 @@ def opening_parameters(database_file: DatabaseFile) -> dict[str, Any]:
     generation = database_file.node_file.generation()
     if generation is None and database_file.node_file.is_forbidden:
         raise _as_forbidden_error(database_file.settings.run_path)
-    node = database_file.settings.cluster.this_name
     if generation is not None and not is_litefs_up(generation):
+        node = database_file.settings.cluster.this_name
         raise LiteFSUnavailable(f"LiteFS is down on node {node!r}; litefs_run is restarting it.")
     device = _mounted_device(database_file, generation)
     try:
@@ -46,41 +45,34 @@ def opening_parameters(database_file: DatabaseFile) -> dict[str, Any]:
         if is_empty and not is_primary:
             raise _as_not_replicated_error(database_file)
     except FileNotFoundError:
-        is_primary = is_empty = _create(database_file, device)
+        _create(database_file, device)
+        is_primary = is_empty = True
     except OSError as error:
         raise _as_no_answer_error(database_file, error) from error
-    mode = "rw" if is_primary else "ro"
-    return {
-        "database": f"file:{quote(str(database_file.path))}?mode={mode}",
-        "uri": True,
-        "factory": partial(
-            _connect,
-            database_file=database_file,
-            is_writable=is_primary,
-            device=device,
-            generation=generation,
-            is_empty=is_empty,
-        ),
-    }
+    factory = partial(
+        _connect, is_empty, database_file=database_file, is_writable=is_primary, device=device, generation=generation
+    )
+    return {"database": database_file.uri("rw" if is_primary else "ro"), "uri": True, "factory": factory}
 
 
-def _connect(*args: Any, database_file: DatabaseFile, device: int, **kwargs: Any) -> GuardedConnection:
+def _connect(is_empty: bool, *args: Any, **kwargs: Any) -> GuardedConnection:
+    database_file: DatabaseFile = kwargs["database_file"]
     try:
-        return _open(*args, database_file=database_file, device=device, **kwargs)
+        return _prepare(GuardedConnection(*args, **kwargs), is_empty=is_empty)
     except (sqlite3.DatabaseError, OSError) as error:
-        if database_file.role(device) is not Role.GONE:
-            if database_file.is_disk_full():  # opening writes the -shm file
-                raise database_file.as_disk_full_error() from error
-            # SQLite cannot build the WAL index while LiteFS exports the database for a backup. That is no failure.
-            is_exporting = getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_PROTOCOL
-            if kwargs["is_writable"] and is_storage_error(error) and not is_exporting:
-                database_file.writes_file(kwargs["generation"]).record_failure(kwargs["generation"])
-            raise
-        raise LiteFSUnavailable(f"LiteFS stopped while {database_file.path} was being opened.") from error
+        if database_file.role(kwargs["device"]) is Role.GONE:
+            raise LiteFSUnavailable(f"LiteFS stopped while {database_file.path} was being opened.") from error
+        if database_file.is_disk_full():  # opening writes the -shm file
+            raise database_file.as_disk_full_error() from error
+        # SQLite cannot build the WAL index while LiteFS exports the database for a backup. That is no failure.
+        is_exporting = getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_PROTOCOL
+        if kwargs["is_writable"] and is_storage_error(error) and not is_exporting:
+            database_file.writes_file(kwargs["generation"]).record_failure(kwargs["generation"])
+        raise
 
 
-def _open(*args: Any, database_file: DatabaseFile, is_empty: bool, **kwargs: Any) -> GuardedConnection:
-    connection = GuardedConnection(*args, database_file=database_file, **kwargs)
+def _prepare(connection: GuardedConnection, *, is_empty: bool) -> GuardedConnection:
+    database_file = connection.database_file
     try:
         if not connection.read_lock.is_open:
             _open_shm(connection, database_file)
@@ -91,7 +83,7 @@ def _open(*args: Any, database_file: DatabaseFile, is_empty: bool, **kwargs: Any
             # LiteFS replicates a new database from the moment it is in WAL mode.
             cursor = sqlite3.Cursor(connection)
             connection.run(StatementKind.WRITE, lambda: cursor.execute("PRAGMA journal_mode = WAL"))
-        _complete_shm(database_file.path.with_name(f"{database_file.path.name}-shm"))
+        _complete_shm(f"{database_file.path}-shm")
         if connection.is_writable:
             # LiteFS syncs the WAL in each commit, so SQLite does not have to (v0.5.14, db.go: CommitWAL).
             sqlite3.Cursor(connection).execute("PRAGMA synchronous = NORMAL")
@@ -110,11 +102,11 @@ def _open_shm(connection: GuardedConnection, database_file: DatabaseFile) -> Non
     sqlite3.Cursor(connection).execute("SELECT 1 FROM sqlite_master LIMIT 1").fetchone()
     if database_file.role(connection.device) is Role.GONE:
         if database_file.mount.device() is None:
-            database_file.path.with_name(f"{database_file.path.name}-shm").unlink(missing_ok=True)
+            Path(f"{database_file.path}-shm").unlink(missing_ok=True)
         raise LiteFSUnavailable(f"LiteFS stopped while {database_file.path} was being opened.")
 
 
-def _complete_shm(path: Path) -> None:
+def _complete_shm(path: str) -> None:
     """Extend the -shm file to the size that SQLite has mapped.
 
     LiteFS drops SQLite's writes to this file while it writes to it itself: when the role changes, and for each
@@ -173,8 +165,8 @@ def _as_not_replicated_error(database_file: DatabaseFile) -> LiteFSUnavailable:
     )
 
 
-def _create(database_file: DatabaseFile, device: int) -> bool:
-    """Create the database's empty file and return True. Raise LiteFSUnavailable on a replica."""
+def _create(database_file: DatabaseFile, device: int) -> None:
+    """Create the database's empty file. Raise LiteFSUnavailable on a replica."""
     settings = database_file.settings
     try:
         if not database_file.mount.is_primary(database_file.path.name):
@@ -190,4 +182,3 @@ def _create(database_file: DatabaseFile, device: int) -> bool:
         raise LiteFSUnavailable(str(error)) from error
     except OSError as error:
         raise _as_no_answer_error(database_file, error) from error
-    return True

@@ -31,23 +31,20 @@ def _unused_connections(database_file: DatabaseFile) -> list[GuardedConnection]:
 def keep(connection: GuardedConnection) -> bool:
     """Keep the connection for `take`. Return False if it must be closed."""
     connections = _unused_connections(connection.database_file)
-    if len(connections) >= _MAX_UNUSED or not is_serving() or connection.is_inherited or not _reset(connection):
+    if len(connections) >= _MAX_UNUSED or not is_serving() or connection.is_inherited or not _is_unchanged(connection):
         return False
+    connection.row_factory, connection.text_factory = None, str
     connections.append(connection)
     return True
 
 
-def _reset(connection: GuardedConnection) -> bool:
+def _is_unchanged(connection: GuardedConnection) -> bool:
     """Return False if the next request could notice what this one did with the connection."""
-    try:
+    with suppress(sqlite3.ProgrammingError):  # it is closed
         if connection.is_customized or connection.in_transaction or connection.cursors or connection.generation is None:
             return False
-        if connection.locks.has_writer_lock:  # an exception of a signal handler has interrupted a write
-            return False
-        connection.row_factory, connection.text_factory = None, str
-    except sqlite3.ProgrammingError:  # it is closed
-        return False
-    return True
+        return not connection.locks.has_writer_lock  # held if an exception of a signal handler has interrupted a write
+    return False
 
 
 def take(database_file: DatabaseFile) -> GuardedConnection | None:

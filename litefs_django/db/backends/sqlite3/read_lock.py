@@ -26,6 +26,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 from django.core.signals import request_started
+from django.dispatch import receiver
 
 from litefs_django._litefs.databases.mount import WRITABLE
 from litefs_django._litefs.system.node_file import NOT_WAITING, NodeFile, boottime_ns
@@ -165,14 +166,12 @@ class ReadLock:
 _serving: set[int] = set()
 
 
+@receiver(request_started)
 def _begin_serving(**kwargs: object) -> None:
     uwsgi = sys.modules.get("uwsgi")
     # Without threads, a uWSGI worker keeps the GIL while it waits for requests, so `_watch` could not release the lock.
     if uwsgi is None or uwsgi.has_threads:
         _serving.add(os.getpid())
-
-
-request_started.connect(_begin_serving)
 
 
 def is_serving() -> bool:

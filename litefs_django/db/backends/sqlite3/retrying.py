@@ -12,11 +12,8 @@ from django.db.utils import OperationalError
 from litefs_django.db.backends.sqlite3.error_handling import raise_for_request, was_not_run
 
 
-class _RetryMixin:
-    """Runs a statement again on a new connection if its own was stale."""
-
+class RetryingCursor(utils.CursorWrapper):
     db: Any  # the DatabaseWrapper of base.py
-    cursor: Any
 
     def _execute(self, *args: Any) -> Any:
         try:
@@ -30,15 +27,16 @@ class _RetryMixin:
             return self._fail(error, args[0])
 
     def _executemany(self, sql: str, param_list: Iterable[Any], *args: Any) -> Any:
-        rows = _Rows(param_list)
+        taken: list[Any] = []
+        rows = _keeping_first_two(param_list, taken)
         try:
             return super()._executemany(sql, rows, *args)  # type: ignore[misc]
         except OperationalError as error:
             # All rows before the last one taken are committed.
-            if len(rows.taken) > 1 or not self._replace_cursor(error):
+            if len(taken) > 1 or not self._replace_cursor(error):
                 return self._fail(error, sql)
         try:
-            return super()._executemany(sql, chain(rows.taken, rows), *args)  # type: ignore[misc]
+            return super()._executemany(sql, chain(taken, rows), *args)  # type: ignore[misc]
         except OperationalError as error:
             return self._fail(error, sql)
 
@@ -60,26 +58,12 @@ class _RetryMixin:
         return True
 
 
-class _Rows:
-    """The rows of executemany(). `taken` holds the first two that were taken."""
-
-    def __init__(self, rows: Iterable[Any]) -> None:
-        self.taken: list[Any] = []
-        self._rows = iter(rows)
-
-    def __iter__(self) -> Iterator[Any]:
-        return self
-
-    def __next__(self) -> Any:
-        row = next(self._rows)
-        if len(self.taken) < 2:
-            self.taken.append(row)
-        return row
+class RetryingDebugCursor(utils.CursorDebugWrapper, RetryingCursor):
+    """The same with Django's log of queries."""
 
 
-class RetryingCursor(_RetryMixin, utils.CursorWrapper):
-    """Django's cursor, which retries."""
-
-
-class RetryingDebugCursor(_RetryMixin, utils.CursorDebugWrapper):
-    """Django's logging cursor, which retries."""
+def _keeping_first_two(rows: Iterable[Any], taken: list[Any]) -> Iterator[Any]:
+    for row in rows:
+        if len(taken) < 2:
+            taken.append(row)
+        yield row

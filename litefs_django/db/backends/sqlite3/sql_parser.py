@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 import sqlite3
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from enum import Enum
 from functools import lru_cache
@@ -161,51 +161,47 @@ def is_empty(sql: str) -> bool:
     return bool(_NOTHING.fullmatch(sql))
 
 
-@lru_cache(maxsize=256)
-def parse_pragma(sql: str) -> Pragma | None:
-    """Return the PRAGMA that this PRAGMA or EXPLAIN statement runs, None if it runs none.
+@contextmanager
+def _refusing(refused: int, found: list[tuple[Any, ...]]) -> Iterator[sqlite3.Connection]:
+    """Yield an empty database on which SQLite only parses this action. Add its arguments to `found`; ignore errors.
 
-    SQLite parses it on an empty database, whose authorizer gets the name and the value and forbids to run it
-    (sqlite3_set_authorizer, SQLITE_PRAGMA).
+    The authorizer gets the arguments, and forbids to run the statement (sqlite3_set_authorizer).
     """
-    found: list[Pragma] = []
 
-    def authorize(action: int, name: str | None, value: str | None, schema: str | None, _: str | None) -> int:
-        if action != sqlite3.SQLITE_PRAGMA or name is None:
+    def authorize(action: int, *arguments: str | None) -> int:
+        if action != refused:
             return sqlite3.SQLITE_OK
-        found.append(Pragma(name.lower(), value, schema))
-        return sqlite3.SQLITE_DENY
-
-    with closing(sqlite3.connect(":memory:")) as scratch, suppress(sqlite3.Error):
-        try:
-            scratch.set_authorizer(authorize)
-            scratch.execute(sql)
-        except sqlite3.OperationalError as error:
-            # A PRAGMA of an attached database. The error quotes its name as the statement does.
-            scratch.set_authorizer(None)
-            scratch.execute(f"ATTACH ':memory:' AS {str(error).removeprefix('unknown database ')}")
-            scratch.set_authorizer(authorize)
-            scratch.execute(sql)
-    return found[0] if found else None
-
-
-def attached_file(sql: str, parameters: Any) -> str | None:
-    """Return the file that this ATTACH opens, None if it is an expression. SQLite parses it as in `parse_pragma`."""
-    found: list[str | None] = []
-
-    def authorize(action: int, file: str | None, *_: str | None) -> int:
-        if action != sqlite3.SQLITE_ATTACH:
-            return sqlite3.SQLITE_OK
-        found.append(file)
+        found.append(arguments)
         return sqlite3.SQLITE_DENY
 
     with closing(sqlite3.connect(":memory:")) as scratch, suppress(sqlite3.Error):
         scratch.set_authorizer(authorize)
+        yield scratch
+
+
+@lru_cache(maxsize=256)
+def parse_pragma(sql: str) -> Pragma | None:
+    """Return the PRAGMA that this PRAGMA or EXPLAIN statement runs, None if it runs none."""
+    found: list[tuple[Any, ...]] = []
+    with _refusing(sqlite3.SQLITE_PRAGMA, found) as scratch:
+        try:
+            scratch.execute(sql)
+        except sqlite3.OperationalError as error:
+            # A PRAGMA of an attached database. The error quotes its name as the statement does.
+            scratch.execute(f"ATTACH ':memory:' AS {str(error).removeprefix('unknown database ')}")
+            scratch.execute(sql)
+    return next((Pragma(name.lower(), value, schema) for name, value, schema, _ in found), None)
+
+
+def attached_file(sql: str, parameters: Any) -> str | None:
+    """Return the file that this ATTACH opens, None if it is an expression."""
+    found: list[tuple[Any, ...]] = []
+    with _refusing(sqlite3.SQLITE_ATTACH, found) as scratch:
         scratch.execute(sql, parameters)
-    if found and found[0] is None and _ATTACH_PARAMETER.search(sql):
+    if found and found[0][0] is None and _ATTACH_PARAMETER.search(sql):
         values = list(parameters.values() if isinstance(parameters, Mapping) else parameters)
         return str(values[0]) if len(values) == 1 else None
-    return found[0] if found else None
+    return found[0][0] if found else None
 
 
 def vacuum_target(sql: str, parameters: Any) -> str | None:

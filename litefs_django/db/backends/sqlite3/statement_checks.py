@@ -7,16 +7,9 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qs, unquote, urlsplit
 
+from litefs_django.db.backends.sqlite3 import sql_parser
 from litefs_django.db.backends.sqlite3.long_reads import CancelableConnection
-from litefs_django.db.backends.sqlite3.sql_parser import (
-    Pragma,
-    StatementKind,
-    attached_file,
-    classify_sql,
-    explains_write,
-    parse_pragma,
-    vacuum_target,
-)
+from litefs_django.db.backends.sqlite3.sql_parser import Pragma, StatementKind
 
 # A query without rows, in place of a PRAGMA that must not run.
 _NOTHING = "SELECT NULL LIMIT 0"
@@ -30,20 +23,20 @@ def check_statement(connection: CancelableConnection, sql: str, parameters: Any)
 
     Raise NotSupportedError, on every node, for one that would break LiteFS.
     """
-    kind = classify_sql(sql)
+    kind = sql_parser.classify_sql(sql)
     if kind in _CUSTOMIZING:
         connection.is_customized = True
     mount_path = connection.database_file.settings.mount_path
     if kind is StatementKind.PRAGMA:
-        pragma = parse_pragma(sql)
+        pragma = sql_parser.parse_pragma(sql)
         return (StatementKind.READ, sql) if pragma is None else _check_pragma(connection, pragma, sql)
     if kind is StatementKind.ATTACH:
-        _check_attached(attached_file(sql, parameters), mount_path)
+        _check_attached(sql_parser.attached_file(sql, parameters), mount_path)
         return StatementKind.READ, sql
     if kind is StatementKind.VACUUM:
         raise _as_shrinking_error("VACUUM")
     if kind is StatementKind.VACUUM_INTO:
-        _check_vacuum_target(vacuum_target(sql, parameters), mount_path)
+        _check_vacuum_target(sql_parser.vacuum_target(sql, parameters), mount_path)
         return StatementKind.READ, sql
     if kind is None:
         return (StatementKind.WRITE if _is_known_to_write(connection, sql, parameters) else StatementKind.READ), sql
@@ -106,7 +99,7 @@ def _is_known_to_write(connection: CancelableConnection, sql: str, parameters: A
 def _explains_write(connection: CancelableConnection, sql: str, parameters: Any, **options: bool) -> bool | None:
     """Return None if SQLite raises an error. Running the statement will raise the same."""
     try:
-        return explains_write(_fetch(connection, f"EXPLAIN {sql}", parameters), **options)
+        return sql_parser.explains_write(_fetch(connection, f"EXPLAIN {sql}", parameters), **options)
     except sqlite3.Error:
         return None
 

@@ -9,7 +9,6 @@ import sqlite3
 import struct
 import time
 from contextlib import closing, suppress
-from urllib.parse import quote
 
 from litefs_django._litefs.databases import wal
 from litefs_django._litefs.system.file_lock import writer_lock_path
@@ -57,19 +56,19 @@ class WalIndex:
         frames, copied = _FRAMES.unpack(_read(index, _FRAMES.size))
         # If such a program died while this connection waits for it, LiteFS would not reject the write in a new log.
         is_at_risk = frames == copied and _is_locked(index, _WRITE_LOCK)
-        if not is_at_risk and not wal.has_commit_after(log, _committed_frames(index)):
+        if not is_at_risk and not wal.has_commit_after(log, committed_frames(index)):
             return
         deadline = time.monotonic() + timeout
         with closing(self._connect(timeout)) as connection:
             connection.execute("BEGIN IMMEDIATE")
             if self.lacks_commit():
-                frames = _committed_frames(index)
-                is_same_log = _read(index, _SALT.stop)[_SALT] == wal.read_salt(log)
+                frames = committed_frames(index)
+                is_same_log = read_salt(index) == wal.read_salt(log)
                 _invalidate(index, deadline)
                 connection.execute("ROLLBACK")
                 connection.execute("PRAGMA schema_version")  # SQLite rebuilds the index from the WAL
                 # Otherwise the commit lacks its last page, or the writer died before it had begun to overwrite the log.
-                if is_same_log and _committed_frames(index) > frames:
+                if is_same_log and committed_frames(index) > frames:
                     logger.warning(
                         "A process ended in the middle of a commit to database %r. Its transaction is committed now.",
                         self._database_file.alias,
@@ -78,10 +77,10 @@ class WalIndex:
     def try_to_repair(self) -> None:
         """Do the same as `repair`, unless that has to wait or fails. The next writer repeats it."""
         with suppress(sqlite3.Error, OSError):
-            if (files := self._open()) is None or not wal.has_frame_after(files[1], _committed_frames(files[0])):
+            if (files := self._open()) is None or not wal.has_frame_after(files[1], committed_frames(files[0])):
                 return
             # The frames of a transaction that has not committed remain until the next write.
-            state = _committed_frames(files[0]), os.fstat(files[1]).st_mtime_ns
+            state = committed_frames(files[0]), os.fstat(files[1]).st_mtime_ns
             if state != self._checked:
                 with closing(open_lock(self._database_file, writer_lock_path)) as writer_lock:
                     if writer_lock.acquire(0):
@@ -91,12 +90,12 @@ class WalIndex:
     def lacks_commit(self) -> bool:
         """Return True if the WAL has a commit that is not in the index. Raise OSError."""
         files = self._open()
-        return files is not None and wal.has_commit_after(files[1], _committed_frames(files[0]))
+        return files is not None and wal.has_commit_after(files[1], committed_frames(files[0]))
 
     def store_size(self) -> None:
         """Store the database's size if it is missing, unless another connection writes, whose commit stores it."""
         with suppress(sqlite3.Error, OSError):  # LiteFS has stopped, or the file is too short or too new
-            index = self._find_index()
+            index = self.find_index()
             if index is None or _read_header(index)[_PAGES]:
                 return
             with (
@@ -114,17 +113,17 @@ class WalIndex:
                         _write_header(index, header, copies=(1, 0))
 
     def _connect(self, timeout: float) -> sqlite3.Connection:
-        uri = f"file:{quote(str(self._database_file.path))}?mode=rw"
-        return sqlite3.Connection(uri, uri=True, timeout=timeout, isolation_level=None)
+        return sqlite3.Connection(self._database_file.uri("rw"), uri=True, timeout=timeout, isolation_level=None)
 
-    def _find_index(self) -> int | None:
+    def find_index(self) -> int | None:
+        """Return SQLite's descriptor of the -shm file, or None if the database is not in WAL mode."""
         if self._index is None and not self._is_closed:
             self._index = self._database_file.find_descriptor("-shm", self._device)
         return self._index
 
     def _open(self) -> tuple[int, int] | None:
         """Return descriptors of the index and the WAL; None if the database is not in WAL mode."""
-        if (index := self._find_index()) is None:
+        if (index := self.find_index()) is None:
             return None
         if self._wal is None:
             file = self._database_file
@@ -140,8 +139,12 @@ def _read(index: int, size: int) -> bytes:
     return os.pread(index, size, 0).ljust(size, b"\0")  # SQLite rebuilds an index that is too short
 
 
-def _committed_frames(index: int) -> int:
+def committed_frames(index: int) -> int:
     return int(_FRAMES.unpack(_read(index, _FRAMES.size))[0])
+
+
+def read_salt(index: int) -> bytes:
+    return _read(index, _SALT.stop)[_SALT]
 
 
 def _read_header(index: int) -> list[int]:

@@ -32,14 +32,9 @@ class WriteLocks:
 
     def __init__(self, database_file: DatabaseFile, timeout: float) -> None:
         self._database_file = database_file
-        self._timeout = timeout
+        self.timeout = timeout
         self._writer_lock: FileLock | None = None
         self._commit_lock: FileLock | None = None
-
-    @property
-    def timeout(self) -> float:
-        """Seconds that a writer waits for the locks."""
-        return self._timeout
 
     @property
     def has_writer_lock(self) -> bool:
@@ -58,35 +53,35 @@ class WriteLocks:
             self._writer_lock = open_lock(self._database_file, writer_lock_path)
         begin = time.monotonic()
         try:
-            self._acquire(self._writer_lock, self._timeout, should_give_up)
+            self._acquire(self._writer_lock, self.timeout, should_give_up)
         finally:
             metrics.observe_duration(metrics.writer_lock_wait, begin, self._database_file.alias)
         self.taken_by = threading.get_ident()
         if with_commit_lock:
             try:
-                self.take_commit_lock(should_give_up, begin + self._timeout)
+                self.take_commit_lock(should_give_up, begin + self.timeout)
             except BaseException:
                 self._writer_lock.release()
                 raise
         waited = time.monotonic() - begin
-        return waited if waited > self._timeout / 10 else 0.0
+        return waited if waited > self.timeout / 10 else 0.0
 
     def take_commit_lock(self, should_give_up: ShouldGiveUp, deadline: float | None = None) -> bool:
         """Take the commit lock and return True if another holder had it before."""
         if self._commit_lock is None:
             self._commit_lock = open_lock(self._database_file, commit_lock_path)
-        timeout = self._timeout if deadline is None else max(0, deadline - time.monotonic())
+        timeout = self.timeout if deadline is None else max(0, deadline - time.monotonic())
         self._acquire(self._commit_lock, timeout, should_give_up)
         return self._commit_lock.has_waited
 
     @contextmanager
     def without_waiting(self) -> Iterator[None]:
         """Raise OperationalError in the `with` block immediately if a lock is taken."""
-        timeout, self._timeout = self._timeout, 0
+        timeout, self.timeout = self.timeout, 0
         try:
             yield
         finally:
-            self._timeout = timeout
+            self.timeout = timeout
 
     def release_writer_lock(self) -> None:
         """Release the writer lock, if it is held."""

@@ -66,8 +66,8 @@ class LockingConnection(CancelableConnection):
         self.locks = WriteLocks(database_file, kwargs["timeout"])
         # Threads that share a connection share its locks, too.
         self.one_at_a_time = threading.RLock()
-        self.spill_guard = SpillGuard(self)
         self.wal_index = WalIndex(database_file, kwargs["device"])
+        self.spill_guard = SpillGuard(self, self.wal_index)
         self.writes_file = database_file.writes_file(kwargs["generation"])
         self._committed_changes = 0  # `total_changes` at the last commit
         self._has_written = False
