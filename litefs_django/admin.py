@@ -42,14 +42,10 @@ class ClusterAdmin(ModelAdmin):
             path("<str:name>/promote/", view(self.promote_view), name="litefs_django_node_promote"),
         ]
 
-    def has_add_permission(self, request: HttpRequest) -> bool:
-        return False
-
     def has_change_permission(self, request: HttpRequest, obj: Node | None = None) -> bool:
         return False
 
-    def has_delete_permission(self, request: HttpRequest, obj: Node | None = None) -> bool:
-        return False
+    has_add_permission = has_delete_permission = has_change_permission
 
     def has_promote_permission(self, request: HttpRequest) -> bool:
         return self.has_view_permission(request) and request.user.has_perm("litefs_django.promote_node")

@@ -41,7 +41,7 @@ def handles_not_primary(view: View) -> View:
 def _marked(view: View, mark: str) -> View:
     # Mark a wrapper: the function itself may also be used without the mark.
     marked: Any = view if isinstance(view, type) else _with_context(view, nullcontext)
-    read_or_write.set_on(marked, mark)
+    read_or_write.mark_view(marked, mark)
     return marked  # type: ignore[no-any-return]
 
 

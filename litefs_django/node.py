@@ -184,17 +184,14 @@ def wait_for(position: Position | str | None, timeout: float, using: str = "defa
     """
     wanted = Position.parse(position) if isinstance(position, str) else position
     deadline = time.monotonic() + timeout
-    while not has_reached(wanted.txid if wanted else 0, using):
+    while wanted and wanted.txid and conf.is_enabled() and not _has_reached(wanted.txid, using):
         if time.monotonic() >= deadline:
             return False
         time.sleep(PAUSE)
     return True
 
 
-def has_reached(txid: int, using: str = "default") -> bool:
-    """Return True if this node has reached the TXID, or LiteFS is disabled."""
-    if not txid or not conf.is_enabled():
-        return True
+def _has_reached(txid: int, using: str) -> bool:
     current = position(using)
     return current is not None and current.txid >= txid
 

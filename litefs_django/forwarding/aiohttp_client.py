@@ -13,12 +13,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 import aiohttp
-from aiohttp.client_exceptions import (
-    ClientConnectorError,
-    ClientOSError,
-    ConnectionTimeoutError,
-    ServerDisconnectedError,
-)
+from aiohttp import ClientConnectorError, ClientOSError, ConnectionTimeoutError, ServerDisconnectedError
 from multidict import CIMultiDict
 from yarl import URL
 

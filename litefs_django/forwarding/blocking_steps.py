@@ -1,4 +1,4 @@
-"""Blocking operations of flow.py, which LiteFSMiddleware executes for WSGI or ASGI.
+"""Blocking operations of flow.py, which flow_runner.py executes for WSGI or ASGI.
 
 A generator of type Steps yields a Step. The middleware sends back its result, or throws its exception.
 """
@@ -25,24 +25,20 @@ class RunView:
 
 
 @dataclass(frozen=True, slots=True)
-class RunSync:
+class _Call:
+    function: Callable[[], Any]
+
+
+class RunSync(_Call):
     """Call `function` where Django runs synchronous code."""
 
-    function: Callable[[], Any]
 
-
-@dataclass(frozen=True, slots=True)
-class ReadMount:
+class ReadMount(_Call):
     """Call `function`, which reads the LiteFS mount. LiteFS may be slow or hang."""
 
-    function: Callable[[], Any]
 
-
-@dataclass(frozen=True, slots=True)
-class RunInThread:
+class RunInThread(_Call):
     """Call `function`, which may block, in a new thread: all threads of the pool may be waiting for LiteFS."""
-
-    function: Callable[[], Any]
 
 
 @dataclass(frozen=True, slots=True)

@@ -56,20 +56,8 @@ class UnclosedFile:
         pass
 
 
-def receive(stream: Readable, length: int) -> IO[bytes]:
-    """Receive a body of this length, as Django does under ASGI. Raise Abort if the client disconnects before its end.
-
-    There is no time limit.
-    """
-    return _store(_chunks(stream, length))
-
-
-def receive_chunked(stream: Readable, max_length: int) -> IO[bytes]:
-    """Receive a body of unknown length. Raise Abort like `receive`, or if the body is longer than `max_length`."""
-    return _store(_chunks_to_end(stream, max_length))
-
-
-def _store(chunks: Iterator[bytes]) -> IO[bytes]:
+def store(chunks: Iterator[bytes]) -> IO[bytes]:
+    """Receive a body, as Django does under ASGI. There is no time limit. Raise Abort if the disk is full."""
     limit, directory = settings.FILE_UPLOAD_MAX_MEMORY_SIZE, settings.FILE_UPLOAD_TEMP_DIR
     file = SpooledTemporaryFile(max(limit, 1), dir=directory)  # noqa: SIM115 - OriginalRequest.close() closes it
     try:
@@ -83,7 +71,8 @@ def _store(chunks: Iterator[bytes]) -> IO[bytes]:
     return file
 
 
-def _chunks(stream: Readable, length: int) -> Iterator[bytes]:
+def read_length(stream: Readable, length: int) -> Iterator[bytes]:
+    """Yield a body of this length. Raise Abort if the client disconnects before its end."""
     while length > 0:
         try:
             chunk = stream.read(min(length, CHUNK_SIZE))
@@ -95,7 +84,8 @@ def _chunks(stream: Readable, length: int) -> Iterator[bytes]:
         yield chunk
 
 
-def _chunks_to_end(stream: Readable, max_length: int) -> Iterator[bytes]:
+def read_to_end(stream: Readable, max_length: int) -> Iterator[bytes]:
+    """Yield a body of unknown length. Raise Abort like `read_length`, or if the body is longer than `max_length`."""
     while True:
         try:
             chunk = stream.read(CHUNK_SIZE)

@@ -12,6 +12,7 @@ from django.utils.encoding import escape_uri_path
 from litefs_django import conf, current_request, node
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django.current_request import RequestState, StopReason
+from litefs_django.db.backends.sqlite3 import standby_wait
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.error_handling import DiskFull
 from litefs_django.exceptions import NotPrimaryError
@@ -116,7 +117,9 @@ class _Flow:
                     return response
                 self.skips_cache_writes = True
             else:
-                page = _error_page(state)
+                # The page to show if no other node can process the request either.
+                is_full = state.stopped_by is not None and isinstance(state.stopped_by.__cause__, DiskFull)
+                page = error_pages.DISK_FULL if is_full else error_pages.NOT_AVAILABLE
                 if self.is_from_node:
                     return receiving.refuse(self.original, self.settings, page)
                 self.forwarder.error_page = page
@@ -154,12 +157,6 @@ class _Flow:
                 name,
                 request.method,
             )
-
-
-def _error_page(state: RequestState) -> error_pages.ErrorPage:
-    """Return the page to show if no other node can process the request either."""
-    is_full = state.stopped_by is not None and isinstance(state.stopped_by.__cause__, DiskFull)
-    return error_pages.DISK_FULL if is_full else error_pages.NOT_AVAILABLE
 
 
 def _run_view(
@@ -212,8 +209,6 @@ def _wait_for_standby(request: HttpRequest, response: HttpResponseBase, state: R
 
     A view that finds the row of an earlier request answers "saved", too.
     """
-    from litefs_django.db.backends.sqlite3 import standby_wait  # only on Linux
-
     try:
         for reads in list(state.reads.values()):
             pauses = standby_wait.pauses(reads.database_file)

@@ -30,16 +30,13 @@ from litefs_django.forwarding.blocking_steps import (
     Step,
 )
 from litefs_django.forwarding.flow import handle
-from litefs_django.forwarding.transport import OutgoingRequest, PrimaryResponse
 from litefs_django.monitoring import signal_sender
-
-GetResponse = Callable[[HttpRequest], Any]
 
 
 class ForwardingMiddleware:
     """Forwards requests to the primary. Raise ImproperlyConfigured if LITEFS lacks a setting that FORWARDING needs."""
 
-    def __init__(self, get_response: GetResponse) -> None:
+    def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
         settings = conf.get_settings()
         if problems := forwarding_problems(settings):
             raise ImproperlyConfigured("\n".join(map(str, problems)))
@@ -47,7 +44,13 @@ class ForwardingMiddleware:
         self.is_async = iscoroutinefunction(get_response)
         if self.is_async:
             markcoroutinefunction(self)
-            self._send = _asgi_client()
+            try:
+                from litefs_django.forwarding import aiohttp_client
+            except ImportError as error:
+                raise ImproperlyConfigured(
+                    f"LiteFSMiddleware under ASGI needs aiohttp ({error}): install 'litefs-django[asgi]'."
+                ) from error
+            self._send = aiohttp_client.send
         other_databases.track_commits()
         metrics.create_series(database.alias for database in settings.databases)
         signal_sender.start()
@@ -122,13 +125,3 @@ class ForwardingMiddleware:
                 return await asyncio.sleep(seconds)
             case Forward(outgoing):
                 return await self._send(outgoing)
-
-
-def _asgi_client() -> Callable[[OutgoingRequest], Awaitable[PrimaryResponse]]:
-    try:
-        from litefs_django.forwarding import aiohttp_client
-    except ImportError as error:
-        raise ImproperlyConfigured(
-            f"LiteFSMiddleware under ASGI needs aiohttp ({error}): install 'litefs-django[asgi]'."
-        ) from error
-    return aiohttp_client.send

@@ -111,16 +111,14 @@ class _Pool:
     def take(self, url: str) -> HTTPConnection:
         """Return an open connection, or a new one that is not connected yet."""
         with self._lock:
-            waiting, self._idle[url] = self._idle.get(url, []), []
-            oldest = time.monotonic() - MAX_IDLE
-            fresh = [(since, each) for since, each in waiting if since >= oldest and not _is_closed(each)]
-            found = fresh.pop()[1] if fresh else None
-            self._idle[url] = fresh
-            kept = {id(each) for _, each in fresh} | {id(found)}
-        for _, connection in waiting:
-            if id(connection) not in kept:
-                connection.close()
-        return found or self._new(url)
+            idle, oldest = self._idle.setdefault(url, []), time.monotonic() - MAX_IDLE
+            for since, connection in idle.copy():
+                if since < oldest or _is_closed(connection):
+                    idle.remove((since, connection))
+                    connection.close()
+            if idle:
+                return idle.pop()[1]
+        return self._new(url)
 
     def give(self, url: str, connection: HTTPConnection) -> None:
         with self._lock:
@@ -130,11 +128,9 @@ class _Pool:
         parts = urlsplit(url)
         assert parts.hostname is not None
         if parts.scheme == "http":
-            connection = HTTPConnection(parts.hostname, parts.port)
-        else:
-            self._tls = self._tls or ssl.create_default_context()
-            connection = HTTPSConnection(parts.hostname, parts.port, context=self._tls)
-        return connection
+            return HTTPConnection(parts.hostname, parts.port)
+        self._tls = self._tls or ssl.create_default_context()
+        return HTTPSConnection(parts.hostname, parts.port, context=self._tls)
 
 
 def _is_closed(connection: HTTPConnection) -> bool:

@@ -20,9 +20,9 @@ from django.utils.functional import cached_property
 
 from litefs_django import conf
 from litefs_django.forwarding import error_pages, headers
-from litefs_django.forwarding.body import Body, UnclosedFile, receive, receive_chunked
+from litefs_django.forwarding.body import Body, UnclosedFile, read_length, read_to_end, store
 from litefs_django.forwarding.error_pages import Abort
-from litefs_django.forwarding.headers import Headers, as_environ
+from litefs_django.forwarding.headers import Headers
 from litefs_django.forwarding.signing import Hop, SignedParts
 
 _OURS = "HTTP_LITEFS_DJANGO_"
@@ -186,7 +186,7 @@ class _WsgiOriginal(OriginalRequest):
         """Read a body without Content-Length, which Django would ignore, and set Content-Length."""
         if not self._environ.get("wsgi.input_terminated"):
             raise Abort(error_pages.LENGTH_REQUIRED)
-        self._file = receive_chunked(self._environ["wsgi.input"], conf.get_settings().max_upload_size)
+        self._file = store(read_to_end(self._environ["wsgi.input"], conf.get_settings().max_upload_size))
         self.length = self._file.tell()
         self._file.seek(0)
         for environ in (self.request.META, self._environ):
@@ -220,7 +220,7 @@ class _WsgiOriginal(OriginalRequest):
         request: Any = self.request
         if request._read_started:
             raise Abort(error_pages.NOT_AVAILABLE)
-        file = receive(request, self.length)
+        file = store(read_length(request, self.length))
         self._let_view_read(file)
         return file
 
@@ -272,7 +272,7 @@ def _restored_environ(environ: Mapping[str, Any], hop: Hop, parts: SignedParts) 
     dropped = _CONNECTION | _SERVER if variables else _CONNECTION
     restored = {name: value for name, value in environ.items() if name not in dropped and not name.startswith("HTTP_")}
     restored |= {"REMOTE_ADDR": hop.client, "wsgi.url_scheme": hop.scheme, "HTTP_HOST": parts.host}
-    restored |= as_environ(parts.headers)
+    restored |= headers.as_environ(parts.headers)
     if variables:
         script_name, path = variables["SCRIPT_NAME"], variables.pop("PATH")
         restored |= variables | {

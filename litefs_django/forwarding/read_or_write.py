@@ -1,9 +1,8 @@
-"""Marks that the decorators @writes and @reads set on views."""
+"""Decides before the view runs if a request writes: by its method, LITEFS["WRITES"], @writes and @reads."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
@@ -17,7 +16,7 @@ WRITES, READS = "litefs_writes", "litefs_reads"
 _in_use: set[str] = set()
 
 
-def set_on(view: Any, mark: str) -> None:
+def mark_view(view: Any, mark: str) -> None:
     """Mark a view function or a class-based view."""
     setattr(view, mark, True)
     _in_use.add(mark)
@@ -29,17 +28,13 @@ def is_write(request: HttpRequest, patterns: tuple[str, ...]) -> bool:
     The view is looked up in ROOT_URLCONF, because no middleware has set `request.urlconf` yet.
     """
     if request.method in SAFE_METHODS:
-        return _matches(patterns)(request.path_info) or _has(request, WRITES)
+        return bool(patterns and _compile(patterns).fullmatch(request.path_info)) or _has(request, WRITES)
     return not _has(request, READS)
 
 
 @lru_cache(maxsize=1)
-def _matches(patterns: tuple[str, ...]) -> Callable[[str], bool]:
-    if not patterns:
-        return lambda path: False
-    parts = (".*".join(map(re.escape, pattern.split("*"))) for pattern in patterns)
-    expression = re.compile("|".join(parts), re.DOTALL)
-    return lambda path: expression.fullmatch(path) is not None
+def _compile(patterns: tuple[str, ...]) -> re.Pattern[str]:
+    return re.compile("|".join(".*".join(map(re.escape, pattern.split("*"))) for pattern in patterns), re.DOTALL)
 
 
 def _has(request: HttpRequest, mark: str) -> bool:

@@ -132,19 +132,19 @@ class Forwarder:
         try:
             response: PrimaryResponse = yield Forward(outgoing)
         except ConnectionLost:
-            _record("connection_lost", began)
+            metrics.observe_duration(metrics.forwarded_requests, began, "connection_lost")
             raise
         except NotSent as error:
-            _record("unreachable", began)
+            metrics.observe_duration(metrics.forwarded_requests, began, "unreachable")
             self.wait.unreachable[primary.name] = (
                 f"cannot connect to {primary.name} at {redacted(primary.url)} ({error})"
             )
             return None
         signer = signing.get_signer(self.settings.secrets)
         if response.refusal is None or not signer.is_refusal(response.refusal, hop):
-            _record("answered", began)
+            metrics.observe_duration(metrics.forwarded_requests, began, "answered")
             return response
-        _record("refused", began)
+        metrics.observe_duration(metrics.forwarded_requests, began, "refused")
         if response.status_code == VALUE_CHANGED_STATUS:
             # This cannot happen again: the next envelope is whole. Another thread may have received the same refusal.
             close_resources(response)
@@ -212,7 +212,3 @@ class Forwarder:
             raise Abort(error_pages.NOT_AVAILABLE)
         is_full = response.status_code == DISK_FULL_STATUS
         self.error_page = error_pages.DISK_FULL if is_full else error_pages.NOT_AVAILABLE
-
-
-def _record(result: str, began: float) -> None:
-    metrics.observe_duration(metrics.forwarded_requests, began, result)

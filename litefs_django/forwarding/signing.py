@@ -11,7 +11,6 @@ can be encrypted together with HOP. Each purpose has its own key (`keys.py`).
 
 from __future__ import annotations
 
-import binascii
 import hashlib
 import hmac
 import json
@@ -95,11 +94,7 @@ class Signer:
         """
         if len(value) > _MAX_LENGTH:
             raise SignatureError("the signature is too long")
-        head, _, tail = value.partition(".")
-        try:
-            claims, mac = _decode(head), _decode(tail)
-        except ValueError:
-            raise SignatureError("the signature is malformed") from None
+        claims, mac = _split(value, "the signature")
         if not any(hmac.compare_digest(mac, _mac(key, claims, parts)) for key in self._hop_keys):
             raise SignatureError("the signature does not match the request")
         return _read_hop(claims)
@@ -126,15 +121,20 @@ class Signer:
 
     def decrypt(self, value: str, hop: str) -> bytes:
         """Reverse encrypt(). Raise SignatureError."""
-        head, _, tail = value.partition(".")
-        try:
-            encrypted, mac = _decode(head), _decode(tail)
-        except ValueError:
-            raise SignatureError("the encrypted data is malformed") from None
+        encrypted, mac = _split(value, "the encrypted data")
         for key in self._data_keys:
             if hmac.compare_digest(mac, _data_mac(key, encrypted, hop)):
                 return _xor(encrypted, key, hop)
         raise SignatureError("the encrypted data does not match the signature")
+
+
+def _split(value: str, what: str) -> tuple[bytes, bytes]:
+    """Return the content and the HMAC in the value of a header. Raise SignatureError."""
+    content, _, mac = value.partition(".")
+    try:
+        return _decode(content), _decode(mac)
+    except ValueError:
+        raise SignatureError(f"{what} is malformed") from None
 
 
 def _read_hop(claims: bytes) -> Hop:
@@ -177,10 +177,7 @@ def _encode(data: bytes) -> str:
 
 def _decode(text: str) -> bytes:
     """Reverse _encode(). Raise ValueError if `text` is not exactly what _encode() returns."""
-    try:
-        data = urlsafe_b64decode(text.encode("ascii") + b"=" * (-len(text) % 4))
-    except binascii.Error as error:
-        raise ValueError(text) from error
+    data = urlsafe_b64decode(text.encode("ascii") + b"=" * (-len(text) % 4))
     if _encode(data) != text:
         raise ValueError(text)
     return data

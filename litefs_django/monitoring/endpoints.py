@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 
 from django.http import HttpRequest, HttpResponse, JsonResponse
@@ -12,7 +12,7 @@ from django.utils.cache import add_never_cache_headers
 from django.utils.crypto import constant_time_compare
 
 from litefs_django import conf, node
-from litefs_django._litefs.config.settings import LiteFSSettings, MetricsConfig, Node
+from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.diagnosis.results import NodeStatus
 from litefs_django._litefs.system.node_file import NodeFile
 
@@ -26,8 +26,6 @@ _LAG = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?)(ms|s|m)")
 # Proxies add one of these headers. The client's address is then that of the proxy.
 _PROXY_HEADERS = ("Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto", "X-Real-IP")
 _TOKEN = 'the token in LITEFS["METRICS"]["TOKEN"] as "Authorization: Bearer TOKEN"'
-
-_Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 
 class InvalidParameter(ValueError):
@@ -129,18 +127,14 @@ def access_problem(request: HttpRequest, settings: LiteFSSettings) -> str:
     address = _parse_address(request.META.get("REMOTE_ADDR") or "")
     if address is None:
         return f"The client's address is unknown, because the server listens on a Unix socket. Send {_TOKEN}."
-    if _is_allowed(address, settings.metrics, settings.cluster.nodes):
-        return ""
-    return f'{address} is not in LITEFS["METRICS"]["ADDRESSES"]. Add it, or send {_TOKEN}.'
+    if settings.metrics.addresses is not None:
+        is_allowed = any(address in network for network in settings.metrics.addresses)
+    else:
+        is_allowed = address.is_loopback or address in (_parse_address(each.address) for each in settings.cluster.nodes)
+    return "" if is_allowed else f'{address} is not in LITEFS["METRICS"]["ADDRESSES"]. Add it, or send {_TOKEN}.'
 
 
-def _is_allowed(address: _Address, metrics: MetricsConfig, nodes: Iterable[Node]) -> bool:
-    if metrics.addresses is not None:
-        return any(address in network for network in metrics.addresses)
-    return address.is_loopback or address in (_parse_address(node.address) for node in nodes)
-
-
-def _parse_address(address: str) -> _Address | None:
+def _parse_address(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
     """Return the IP address, or None for a host name and what servers pass for a Unix socket ("" or "localhost")."""
     try:
         ip = ipaddress.ip_address(address)

@@ -99,21 +99,11 @@ class NodeCollector(Collector):
         yield _gauge("up", "1 if LiteFS responds on this node.", not status.error)
         yield _gauge("is_primary", "1 if this node is the primary.", status.is_primary)
         yield _gauge("lag_seconds", "Time since the last message from the primary.", status.lag)
-        positions = GaugeMetricFamily(
-            "litefs_django_position", "Number of the last transaction (TXID) of each database.", labels=["alias"]
-        )
-        for name, position in status.positions.items():
-            positions.add_metric([self._aliases[name]], position.txid)
-        yield positions
+        txids = {self._aliases[name]: position.txid for name, position in status.positions.items()}
+        yield _gauges("position", "Number of the last transaction (TXID) of each database.", "alias", txids)
         yield _gauge("free_disk_bytes", "Free space for LITEFS[DATA_PATH].", status.free_space)
-        offsets = GaugeMetricFamily(
-            "litefs_django_clock_offset_seconds",
-            "Minimum difference between another node's clock and this node's, negative if the other one is behind.",
-            labels=["node"],
-        )
-        for name, offset in self._clocks.items():
-            offsets.add_metric([name], offset)
-        yield offsets
+        text = "Minimum difference between another node's clock and this node's, negative if the other one is behind."
+        yield _gauges("clock_offset_seconds", text, "node", self._clocks)
         yield from self._collect_in_sync()
         yield _gauge("uptime_seconds", "Time since litefs_run started.", supervisor.get("uptime"))
         yield _counter("restarts", "Restarts of LiteFS since litefs_run started.", supervisor.get("restarts"))
@@ -123,26 +113,26 @@ class NodeCollector(Collector):
             "Time without a primary. A replica counts it from 2 s after the last message from the primary.",
             supervisor.get("seconds_without_primary"),
         )
+        reports = {self._aliases[report.database]: report for report in backup_reports(self._settings, supervisor)}
         for name, text, value in _BACKUP_METRICS:
-            metric = GaugeMetricFamily(f"litefs_django_backup_{name}", text, labels=["alias"])
-            for report in backup_reports(self._settings, supervisor):
-                metric.add_metric([self._aliases[report.database]], value(report))
-            yield metric
+            yield _gauges(f"backup_{name}", text, "alias", {alias: value(each) for alias, each in reports.items()})
 
     def _collect_in_sync(self) -> Iterator[Metric]:
         supervisors = {self._settings.cluster.this_name: self._supervisor}
-        in_sync = GaugeMetricFamily("litefs_django_in_sync", "1 if the node is in sync.", labels=["node"])
-        for name, since in out_of_sync_times(self._settings, supervisors).items():
-            in_sync.add_metric([name], since is None)
-        yield in_sync
-        standby = GaugeMetricFamily(
-            "litefs_django_standby", "1 if the node receives each write before it is acknowledged.", labels=["node"]
-        )
+        in_sync = {name: since is None for name, since in out_of_sync_times(self._settings, supervisors).items()}
+        yield _gauges("in_sync", "1 if the node is in sync.", "node", in_sync)
+        is_standby = {}
         if self._settings.synchronous_mode and self._status.is_primary:
-            receiving = find_standby(self._settings, supervisors)
-            for other in self._settings.cluster.others:
-                standby.add_metric([other.name], other.name == receiving)
-        yield standby
+            standby = find_standby(self._settings, supervisors)
+            is_standby = {other.name: other.name == standby for other in self._settings.cluster.others}
+        yield _gauges("standby", "1 if the node receives each write before it is acknowledged.", "node", is_standby)
+
+
+def _gauges(name: str, text: str, label: str, values: Mapping[str, float]) -> Metric:
+    family = GaugeMetricFamily(f"litefs_django_{name}", text, labels=[label])
+    for key, value in values.items():
+        family.add_metric([key], value)
+    return family
 
 
 def _gauge(name: str, text: str, value: float | None) -> Metric:
