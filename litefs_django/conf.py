@@ -106,7 +106,6 @@ def database_files() -> dict[str, Any]:
 
 
 def is_in_memory(database: Mapping[str, Any]) -> bool:
-    """Return True for an in-memory SQLite database."""
     return is_in_memory_name(str(database.get("NAME") or ""))
 
 

@@ -97,7 +97,6 @@ def get_forwardable() -> RequestState | None:
 
 @contextmanager
 def track_request(read_only_request: HttpRequest | None, *, skips_cache_writes: bool) -> Iterator[RequestState]:
-    """Create the state of a request for the code in the `with` block."""
     state = RequestState(read_only_request, skips_cache_writes=skips_cache_writes)
     token = _current.set(state)
     try:
@@ -149,7 +148,6 @@ def record_commit(alias: str) -> None:
 
 
 def record_unknown_commit(error: CommitOutcomeUnknown) -> None:
-    """Record a commit with an unknown outcome."""
     record_commit(error.alias)
     if state := get():
         state.unknown = state.unknown or error

@@ -75,7 +75,6 @@ read_your_writes_wait = Histogram(
 
 
 def increment(counter: Counter, *labels: str) -> None:
-    """Add 1 to a counter."""
     with suppress(Exception):
         counter.labels(*labels).inc()
 

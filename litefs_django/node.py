@@ -17,13 +17,13 @@ from litefs_django._litefs import __version__
 from litefs_django._litefs.config.directories import free_space
 from litefs_django._litefs.config.settings import LiteFSSettings, Node
 from litefs_django._litefs.databases.positions import Position
+from litefs_django._litefs.diagnosis.results import NodeStatus
 from litefs_django._litefs.errors import MountError, SupervisorError
 from litefs_django._litefs.peers.control import CATCH_UP_TIMEOUT, PROMOTE_TIMEOUT, ask
 from litefs_django._litefs.system.node_file import name_digest
 from litefs_django._litefs.system.threads import run_in_thread
 
 if TYPE_CHECKING:
-    from litefs_django._litefs.diagnosis.results import NodeStatus
     from litefs_django._litefs.diagnosis.status import ClusterStatus
     from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 
@@ -94,8 +94,6 @@ def status() -> NodeStatus | None:
     global _hanging
     if not conf.is_enabled():
         return None
-    from litefs_django._litefs.diagnosis.results import NodeStatus
-
     settings = conf.get_settings()
     this = settings.cluster.this_node
     if this.is_witness:

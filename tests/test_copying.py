@@ -16,8 +16,7 @@ from litefs_django.exceptions import CommitOutcomeUnknown
 from litefs_django.management import copying
 from litefs_django.management.base import command_errors, format_size
 from litefs_django.management.commands.litefs_import import _check_room
-from litefs_django.management.copying import CopyError, find_database
-from litefs_django.management.integrity import count_rows
+from litefs_django.management.copying import CopyError, count_rows, find_database
 from litefs_django.management.progress import InterruptibleProgress
 from tests.test_progress import Terminal
 

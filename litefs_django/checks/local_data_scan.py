@@ -102,7 +102,6 @@ def _own_settings() -> dict[str, object]:
 
 
 def _texts(value: object) -> Iterator[str]:
-    """Yield each text and path in a setting."""
     if isinstance(value, str | Path):
         yield str(value)
     elif isinstance(value, Mapping):

@@ -29,8 +29,6 @@ class MediaFile(models.Model):
 
 
 class Chunk(models.Model):
-    """A part of a file."""
-
     file = models.ForeignKey(MediaFile, on_delete=models.CASCADE, related_name="chunks", db_index=False)
     start = models.BigIntegerField()  # offset of the first byte
     content = models.BinaryField()

@@ -110,7 +110,6 @@ def _create_socket(address: aiohttp.AddrInfoType) -> socket.socket:
 
 
 def _session() -> aiohttp.ClientSession:
-    """Return the session of this event loop."""
     loop = asyncio.get_running_loop()
     session = _sessions.get(loop)
     if session is None:

@@ -92,7 +92,6 @@ def unpacked(octets: str) -> Headers:
 
 
 def as_environ(headers: Headers) -> dict[str, str]:
-    """Return request headers as in a WSGI environ."""
     keys = ((name.upper().replace("-", "_"), value) for name, value in headers)
     return {key if key == "CONTENT_TYPE" else f"HTTP_{key}": value for key, value in keys}
 

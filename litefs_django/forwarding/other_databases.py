@@ -55,7 +55,6 @@ _writing_functions: dict[str, frozenset[str]] = {}
 
 
 def track_commits() -> None:
-    """Record the commits of all connections from now on."""
     connection_created.connect(_add_wrapper, dispatch_uid=__name__)
     for connection in connections.all(initialized_only=True):
         _add_wrapper(connection)

@@ -17,7 +17,6 @@ _in_use: set[str] = set()
 
 
 def mark_view(view: Any, mark: str) -> None:
-    """Mark a view function or a class-based view."""
     setattr(view, mark, True)
     _in_use.add(mark)
 

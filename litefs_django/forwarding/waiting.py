@@ -37,7 +37,6 @@ class Wait:
         self._next_pause = FIRST_PAUSE
 
     def start(self) -> None:
-        """Start the wait, unless it has started before."""
         self._deadline = self._deadline or time.monotonic() + self._timeout
 
     @property

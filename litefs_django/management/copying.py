@@ -15,7 +15,7 @@ from __future__ import annotations
 import inspect
 import sqlite3
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, cast
@@ -33,6 +33,8 @@ from litefs_django.management.base import require_settings
 from litefs_django.management.progress import InterruptibleProgress
 
 _PAGES_PER_STEP = 4096
+
+_SCHEMA = "litefs_copy"
 
 
 class CopyError(LiteFSError):
@@ -118,7 +120,7 @@ def backup(source: sqlite3.Connection, target: sqlite3.Connection, progress: Int
 
 def open_plain_file(path: Path, parameters: str = "") -> sqlite3.Connection:
     """Open a database outside of the mount, with Django's SQL functions. `parameters` are those of its URI."""
-    name = plain_file_uri(path, parameters)
+    name = _uri(path, parameters)
     handler = ConnectionHandler({DEFAULT_DB_ALIAS: {"ENGINE": "django.db.backends.sqlite3", "NAME": name}})
     database: Any = handler[DEFAULT_DB_ALIAS]
     # `connect()` would send connection_created, whose receivers may run PRAGMAs that change the file.
@@ -128,6 +130,79 @@ def open_plain_file(path: Path, parameters: str = "") -> sqlite3.Connection:
     return connection
 
 
-def plain_file_uri(path: Path, parameters: str = "") -> str:
-    """Return SQLite's URI for a file."""
+def _uri(path: Path, parameters: str = "") -> str:
     return f"file:{quote(str(path))}?{parameters}"
+
+
+@contextmanager
+def open_like_site(database: DatabaseWrapper, path: Path) -> Iterator[tuple[sqlite3.Cursor, str]]:
+    """Open a copied database read-only, with the SQL of the site. Yield a cursor and the name of the copy's schema.
+
+    Indexes, constraints and generated columns can use collations, functions and extensions that the site registers on
+    its connections: in receivers of connection_created, in a backend of its own, or in OPTIONS["init_command"].
+
+    The copy is attached to a connection that is complete: receivers of connection_created may write or run PRAGMAs,
+    which must not change the copy or fail on it.
+    """
+    with ExitStack() as stack:
+        connection = stack.enter_context(open_reader(database)).connection
+        connection.is_customized = True  # prevents reuse
+        cursor, schema = sqlite3.Cursor(connection), _SCHEMA
+        try:
+            cursor.execute(f"ATTACH ? AS {schema}", [_uri(path, "mode=ro")])
+        except sqlite3.Error:
+            # SQLite cannot attach a database with a view on "main.table", or in another encoding.
+            cursor, schema = stack.enter_context(closing(open_plain_file(path, "mode=ro"))).cursor(), "main"
+        yield cursor, schema
+
+
+def check_integrity(cursor: sqlite3.Cursor, name: str, schema: str = "main") -> str:
+    """Run SQLite's integrity check and return its result. Raise CopyError if it finds damage.
+
+    SQLite cannot check a table with a collation or function that is not registered. The result names these tables.
+    """
+    if not _check(cursor, name, f"{schema}.integrity_check(5)"):
+        return "integrity check passed"
+    reasons = {
+        table: _check(cursor, name, f"{schema}.integrity_check({_quoted(table)})") for table in _tables(cursor, schema)
+    }
+    unchecked = [f"{table} ({reason})" for table, reason in reasons.items() if reason]
+    return f"integrity check passed, except for tables that SQLite cannot check here: {', '.join(unchecked)}"
+
+
+def _check(cursor: sqlite3.Cursor, name: str, pragma: str) -> str:
+    """Return the error if SQLite cannot compile the SQL of the schema, otherwise "". Raise CopyError for damage."""
+    try:
+        found = [str(line) for (line,) in cursor.execute(f"PRAGMA {pragma}")]
+    except sqlite3.DatabaseError as error:
+        code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # an error of a guarded connection has none
+        if code == sqlite3.SQLITE_ERROR:
+            return str(error)
+        if code != sqlite3.SQLITE_CORRUPT:
+            raise
+        found = [str(error)]
+    if found != ["ok"]:
+        raise CopyError(f"{name} is damaged. SQLite reports: {'; '.join(found[:5])}.")
+    return ""
+
+
+def count_rows(cursor: sqlite3.Cursor, schema: str = "main") -> dict[str, int]:
+    """Return the number of rows per table, without the tables of SQLite and its extensions."""
+    counts = {}
+    for table in _tables(cursor, schema):
+        # An index can have a collation that is not registered.
+        cursor.execute(f"SELECT count(*) FROM {schema}.{_quoted(table)} NOT INDEXED")
+        (counts[table],) = cursor.fetchone()
+    return counts
+
+
+def _tables(cursor: sqlite3.Cursor, schema: str) -> list[str]:
+    cursor.execute(
+        f"SELECT name FROM {schema}.sqlite_master WHERE type = 'table' AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\' "
+        "AND sql NOT LIKE 'CREATE VIRTUAL%'"
+    )
+    return [name for (name,) in cursor.fetchall()]
+
+
+def _quoted(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"'

@@ -45,7 +45,6 @@ class QueryMetrics:
 
 
 def observe_connection(connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
-    """Count a new connection, and observe its queries."""
     if not conf.uses_litefs(connection.settings_dict):
         return
     with suppress(Exception):

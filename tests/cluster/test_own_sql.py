@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django.management.integrity import open_like_site
+from litefs_django.management.copying import open_like_site
 from tests.cluster import plain
 from tests.cluster.commands import fail, run, succeed
 from tests.cluster.connections import DjangoConnections

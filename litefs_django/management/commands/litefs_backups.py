@@ -1,5 +1,3 @@
-"""`manage.py litefs_backups [NAME]`: the moments that can be restored."""
-
 from __future__ import annotations
 
 from django.core.management.base import CommandError, CommandParser

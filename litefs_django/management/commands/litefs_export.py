@@ -1,5 +1,3 @@
-"""`manage.py litefs_export NAME FILE`: a checked copy of one database."""
-
 from __future__ import annotations
 
 import os
@@ -15,9 +13,9 @@ from litefs_django._litefs.databases.transaction_files import LtxFiles, read_hea
 from litefs_django._litefs.databases.wal import leave_wal_mode
 from litefs_django._litefs.system.atomic_file import AtomicFile
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
+from litefs_django.management import copying
 from litefs_django.management.base import LiteFSCommand, add_noinput_argument, command_errors, confirm, format_size
-from litefs_django.management.copying import CopyError, begin_snapshot, connect, copy, find_database, open_reader
-from litefs_django.management.integrity import check_integrity, open_like_site
+from litefs_django.management.copying import CopyError, begin_snapshot
 from litefs_django.management.progress import InterruptibleProgress
 
 _CHUNK = 1 << 20  # bytes
@@ -32,7 +30,7 @@ class Command(LiteFSCommand):
         add_noinput_argument(parser, "Replace FILE without asking.")
 
     def handle(self, *, name: str, file: Path, interactive: bool, **options: object) -> None:
-        database = find_database(name)
+        database = copying.find_database(name)
         with command_errors(f"{file} was not written."):
             target = _resolve_target(database, file)
         exists = target.exists()
@@ -70,20 +68,20 @@ def _export(database: DatabaseWrapper, target: Path, progress: InterruptibleProg
     name = f"database {database.alias!r} ({database_file.path.name})"
     if database_file.mount.device() is not None and not database_file.path.exists():
         raise CopyError(f"Node {database_file.settings.cluster.this_name!r} does not have {name} yet.")
-    connect(database)
+    copying.connect(database)
     with AtomicFile(target) as part:
         lag = database_file.mount.lag()
         position = copy_live(database, part.path, progress)
         if position is None:
             _read_into_cache(database, progress)
-            with open_reader(database) as reader:
+            with copying.open_reader(database) as reader:
                 with _block_commits(database):
                     source = begin_snapshot(reader)
                 position = source.position
-                copy(source.connection, part.path, progress, "Copying")
+                copying.copy(source.connection, part.path, progress, "Copying")
         progress.step("Checking")
-        with open_like_site(database, part.path) as (cursor, schema):
-            checked = check_integrity(cursor, f"The {name}", schema)
+        with copying.open_like_site(database, part.path) as (cursor, schema):
+            checked = copying.check_integrity(cursor, f"The {name}", schema)
         progress.step("Writing")
         size = format_size(part.path.stat().st_size)
         part.put(target)
@@ -97,8 +95,7 @@ def _export(database: DatabaseWrapper, target: Path, progress: InterruptibleProg
 
 @contextmanager
 def _block_commits(database: DatabaseWrapper) -> Iterator[None]:
-    """Block other writers on the primary."""
-    connect(database)
+    copying.connect(database)
     with database.cursor() as cursor:
         cursor.execute("BEGIN IMMEDIATE")
         try:
@@ -141,7 +138,7 @@ def copy_live(database: DatabaseWrapper, path: Path, progress: InterruptibleProg
             target.write(source.read(_CHUNK))
             progress.step("Copying", done, total)
     # LiteFS may be writing another transaction. `begin_snapshot` waits until it is complete.
-    with open_reader(database) as reader:
+    with copying.open_reader(database) as reader:
         end = begin_snapshot(reader).position
     if _apply(LtxFiles(directory / "ltx"), path, begin, end) != end:
         raise CopyError(

@@ -1,5 +1,3 @@
-"""`manage.py litefs_import NAME FILE`: replace a database on all nodes with a SQLite file."""
-
 from __future__ import annotations
 
 import shutil
@@ -20,19 +18,9 @@ from litefs_django.db.backends.sqlite3.database_file import Role
 from litefs_django.db.backends.sqlite3.large_transactions import extend
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
 from litefs_django.exceptions import CommitOutcomeUnknown
+from litefs_django.management import copying
 from litefs_django.management.base import LiteFSCommand, add_noinput_argument, command_errors, confirm, format_size
-from litefs_django.management.copying import (
-    CopyError,
-    Snapshot,
-    backup,
-    begin_snapshot,
-    connect,
-    copy,
-    find_database,
-    open_plain_file,
-    open_reader,
-)
-from litefs_django.management.integrity import check_integrity, count_rows, open_like_site
+from litefs_django.management.copying import CopyError, Snapshot, begin_snapshot
 from litefs_django.management.progress import InterruptibleProgress
 
 # An import needs this many times the size of FILE: for the checked copy, and LiteFS's WAL, LTX file and database.
@@ -48,7 +36,7 @@ class Command(LiteFSCommand):
         add_noinput_argument(parser, "Replace without asking.")
 
     def handle(self, *, name: str, file: Path, interactive: bool, **options: object) -> None:
-        database = find_database(name)
+        database = copying.find_database(name)
         name = f"database {database.alias!r} ({database.database_file.path.name})"
         with ExitStack() as stack:
             with command_errors("Nothing was imported."):
@@ -132,14 +120,14 @@ def _copy_and_check(database: DatabaseWrapper, file: Path, path: Path, progress:
     """Make a checked copy of FILE, which is then imported. Raise CopyError if it cannot be."""
     _copy_file(file, path, progress)
     progress.step(f"Checking {file.name}")
-    with closing(open_plain_file(path, "mode=ro")) as connection:
+    with closing(copying.open_plain_file(path, "mode=ro")) as connection:
         (encoding,) = connection.execute("PRAGMA encoding").fetchone()
     if encoding != "UTF-8":
         # Open connections would keep the old encoding, and each of their statements would fail.
         raise CopyError(f"{file} is in {encoding}, but must be in UTF-8: convert it with sqlite3's .dump.")
-    with open_like_site(database, path) as (cursor, schema):
-        check_integrity(cursor, str(file), schema)
-        rows = count_rows(cursor, schema)
+    with copying.open_like_site(database, path) as (cursor, schema):
+        copying.check_integrity(cursor, str(file), schema)
+        rows = copying.count_rows(cursor, schema)
     if not rows:
         raise CopyError(f"{file} has no tables.")
     return _Content(path.stat().st_size, rows)
@@ -153,10 +141,10 @@ def _copy_file(file: Path, path: Path, progress: InterruptibleProgress) -> None:
     # In WAL mode and not open: with immutable=1 SQLite creates no files beside it.
     is_closed = 2 in header[18:20] and not file.with_name(f"{file.name}-wal").exists()
     try:
-        with closing(open_plain_file(file, f"mode=ro{'&immutable=1' if is_closed else ''}")) as original:
+        with closing(copying.open_plain_file(file, f"mode=ro{'&immutable=1' if is_closed else ''}")) as original:
             original.execute("BEGIN")
             original.execute("SELECT count(*) FROM sqlite_master").fetchone()
-            copy(original, path, progress, f"Copying {file.name}")
+            copying.copy(original, path, progress, f"Copying {file.name}")
     except sqlite3.OperationalError as error:
         if error.sqlite_errorcode & 0xFF == sqlite3.SQLITE_READONLY:
             raise CopyError(
@@ -172,7 +160,7 @@ def _database_size(database: DatabaseWrapper) -> int:
     """Return the database's size in bytes, 0 if it has no tables."""
     if not database.database_file.path.exists():
         return 0
-    connect(database)
+    copying.connect(database)
     with database.cursor() as cursor:
         tables = cursor.execute("SELECT count(*) FROM sqlite_master").fetchone()
         pages = cursor.execute("PRAGMA page_count").fetchone()
@@ -192,10 +180,10 @@ def _convert(
     database: DatabaseWrapper, path: Path, directory: Path, stack: ExitStack, progress: InterruptibleProgress
 ) -> Path:
     """Return a file with the database's page size, which must not change on LiteFS, and without auto_vacuum."""
-    connect(database)
+    copying.connect(database)
     with database.cursor() as cursor:
         (wanted,) = cursor.execute("PRAGMA page_size").fetchone()
-    with open_like_site(database, path) as (copied, schema):
+    with copying.open_like_site(database, path) as (copied, schema):
         (page_size,) = copied.execute(f"PRAGMA {schema}.page_size").fetchone()
         (auto_vacuum,) = copied.execute(f"PRAGMA {schema}.auto_vacuum").fetchone()
         if page_size == wanted and not auto_vacuum:
@@ -240,8 +228,8 @@ def _replace(
             raise CommitOutcomeUnknown(f"The import was committed, but then: {error}", database.alias) from error
 
     try:
-        with open_reader(database) as old_reader:
-            new_reader = stack.enter_context(open_reader(database))
+        with copying.open_reader(database) as old_reader:
+            new_reader = stack.enter_context(copying.open_reader(database))
             done: _Done = database.connection.run(StatementKind.WRITE, exchange)
     except CommitOutcomeUnknown as error:
         raise CommandError(f"{error} The old content is kept in {kept}." if kept else str(error)) from error
@@ -253,9 +241,9 @@ def _replace(
 
 
 def _import(database: DatabaseWrapper, path: Path, progress: InterruptibleProgress) -> None:
-    with closing(open_plain_file(path, "mode=ro")) as source:
+    with closing(copying.open_plain_file(path, "mode=ro")) as source:
         try:
-            backup(source, database.connection, progress, "Importing")
+            copying.backup(source, database.connection, progress, "Importing")
         except CopyError:
             # SQLite reports any error of a lock in WAL mode as "locked", also when LiteFS has ended.
             if database.connection.refresh_role() is Role.GONE:
@@ -266,7 +254,7 @@ def _import(database: DatabaseWrapper, path: Path, progress: InterruptibleProgre
 def _pad(path: Path, size: int) -> None:
     """Add free pages until the copy has `size` bytes: LiteFS stops replicating a database that shrinks."""
     if path.stat().st_size < size:
-        with closing(open_plain_file(path)) as file:
+        with closing(copying.open_plain_file(path)) as file:
             (page_size,) = file.execute("PRAGMA page_size").fetchone()
             file.execute("PRAGMA journal_mode = OFF")
             file.execute("BEGIN")
@@ -277,7 +265,7 @@ def _pad(path: Path, size: int) -> None:
 def _keep(database: DatabaseWrapper, old: Snapshot, directory: Path, progress: InterruptibleProgress) -> Path:
     target = directory / f"{database.database_file.path.name}-{old.position.txid:016x}"
     with _part(directory, database, "kept") as part:
-        copy(old.connection, part.path, progress, "Copying the old content")
+        copying.copy(old.connection, part.path, progress, "Copying the old content")
         part.put(target)
     return target
 
@@ -288,7 +276,7 @@ def _verify(content: _Content, done: _Done, progress: InterruptibleProgress) -> 
         raise CopyError(f"LiteFS's position has not changed: it is {done.new.position}.")
     progress.step("Checking the database")
     cursor = done.new.connection.cursor()
-    checked = check_integrity(cursor, "The imported database")
-    if count_rows(cursor) != content.rows:
+    checked = copying.check_integrity(cursor, "The imported database")
+    if copying.count_rows(cursor) != content.rows:
         raise CopyError("The tables do not have as many rows as in the imported file.")
     return checked

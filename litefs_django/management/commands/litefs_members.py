@@ -1,5 +1,3 @@
-"""`manage.py litefs_members [--add NODE | --remove NODE]`: the nodes that vote and can become the primary."""
-
 from __future__ import annotations
 
 from django.core.management.base import CommandError, CommandParser

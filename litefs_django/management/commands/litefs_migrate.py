@@ -1,5 +1,3 @@
-"""`manage.py litefs_migrate [--check]`: migrate on the primary; on a replica wait for its migrations."""
-
 from __future__ import annotations
 
 import math

@@ -1,5 +1,3 @@
-"""`manage.py litefs_restore NAME --at TIME --output FILE`: a database as it was at any moment."""
-
 from __future__ import annotations
 
 from datetime import datetime, timedelta

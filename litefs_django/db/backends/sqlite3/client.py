@@ -23,8 +23,6 @@ _WARNING = (
 
 
 class DatabaseClient(client.DatabaseClient):
-    """Runs the sqlite3 shell on the database's file on this node."""
-
     def runshell(self, parameters: Iterable[str]) -> None:
         """On the primary, raise CommitOutcomeUnknown unless the standby has received the shell's commits."""
         database: Any = self.connection

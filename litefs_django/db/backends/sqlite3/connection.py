@@ -35,10 +35,7 @@ _CUSTOMIZING = (
 
 
 class GuardedConnection(LockingConnection):
-    """A guarded connection to a database on the mount."""
-
     def django_cursor(self) -> DjangoCursor:
-        """Return the cursor that Django uses."""
         cursor: DjangoCursor = _create_cursor(self, DjangoCursor)
         return cursor
 

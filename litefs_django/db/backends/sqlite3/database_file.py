@@ -153,7 +153,6 @@ class DatabaseFile:
         return NotPrimaryError(" ".join(filter(None, (what, why, where))), self.alias, cluster.this_node, primary)
 
     def as_disk_full_error(self) -> DiskFull:
-        """Return the error for a write that LiteFS has no room for."""
         return DiskFull(f"The disk is full: LiteFS cannot write to {self.settings.data_path}. Nothing was written.")
 
     def is_disk_full(self) -> bool:

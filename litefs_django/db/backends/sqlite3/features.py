@@ -11,8 +11,6 @@ from django.utils.functional import cached_property
 
 
 class DatabaseFeatures(features.DatabaseFeatures):
-    """SQLite's features."""
-
     @cached_property
     def supports_json_field(self) -> bool:  # type: ignore[override]
         # Django opens the connection for this, since 6.1 also in the system check of a JSONField. `manage.py check`

@@ -64,7 +64,6 @@ class SpillGuard:
         self._execute(f"PRAGMA main.cache_spill = -{_LIMIT}")
 
     def begin_savepoint(self) -> None:
-        """Prepare for a SAVEPOINT."""
         if _HAS_WRONG_CHECKSUMS:
             self._forbid()
 
@@ -104,7 +103,6 @@ class SpillGuard:
             raise sqlite3.OperationalError(f"Cannot commit: {error}") from error
 
     def end_transaction(self) -> None:
-        """Reset the state of the transaction."""
         if self._is_forbidden:
             with suppress(sqlite3.Error):  # an authorizer can refuse the PRAGMA; the transaction has ended anyway
                 self.limit()
@@ -168,6 +166,5 @@ def extend(connection: sqlite3.Connection, pages: int) -> None:
 
 
 def page_count(connection: sqlite3.Connection, schema: str = "main") -> int:
-    """Return the database's size in pages."""
     (pages,) = sqlite3.Cursor(connection).execute(f'PRAGMA "{schema}".page_count').fetchone()
     return int(pages)

@@ -63,7 +63,6 @@ class CancelableConnection(RoleTrackingConnection):
         _watch(self)
 
     def raise_if_canceled(self) -> None:
-        """Raise ReadCanceled if the current transaction has been canceled."""
         if self.canceled_transaction is self.last_transaction and self.in_transaction:
             raise self.as_canceled()
 
@@ -79,7 +78,6 @@ class CancelableConnection(RoleTrackingConnection):
         super().raise_if_unavailable(error)
 
     def as_canceled(self) -> ReadCanceled:
-        """Return the error for a read that has been canceled."""
         file, settings = self.database_file, self.database_file.settings
         return ReadCanceled(
             f"Canceled a read of database {file.alias!r}: it blocked replication to node "

@@ -9,8 +9,6 @@ from django.db.backends.sqlite3 import operations
 
 
 class DatabaseOperations(operations.DatabaseOperations):
-    """SQLite's operations."""
-
     def last_executed_query(self, cursor: Any, sql: str, params: Any) -> Any:
         # Django runs a query to quote the parameters. LiteFS may have stopped.
         try:

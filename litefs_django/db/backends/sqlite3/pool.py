@@ -74,7 +74,6 @@ def ignore_repeatable_changes(connection: GuardedConnection) -> None:
 
 
 def close_unused() -> None:
-    """Close all connections that no request uses."""
     for connections in list(_unused.values()):
         while connections:
             with suppress(IndexError):

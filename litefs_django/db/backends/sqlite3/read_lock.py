@@ -185,7 +185,6 @@ _locks: dict[tuple[int, Path, int], ReadLock] = {}
 
 
 def shared_read_lock(path: Path, device: int, node_file: NodeFile) -> ReadLock:
-    """Return this process's read lock for the database on this mount."""
     key = (os.getpid(), path, device)
     return _locks.get(key) or _locks.setdefault(key, ReadLock(path, node_file))
 

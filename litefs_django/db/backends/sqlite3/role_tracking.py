@@ -96,6 +96,5 @@ class RoleTrackingConnection(sqlite3.Connection):
             raise self.as_unavailable(f"has stopped (SQLite: {error})") from error
 
     def as_unavailable(self, what: str) -> LiteFSUnavailable:
-        """Return the error for a statement that failed because LiteFS has stopped."""
         node = self.database_file.settings.cluster.this_name
         return LiteFSUnavailable(f"LiteFS on node {node!r} {what}. Nothing was written.")

@@ -138,7 +138,6 @@ class Pragma:
 
     @property
     def writes(self) -> bool:
-        """True if it writes to the database."""
         return self.name in _WRITING or (self.name in _WRITING_WITH_VALUE and self.value is not None)
 
 

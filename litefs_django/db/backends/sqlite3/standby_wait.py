@@ -42,7 +42,6 @@ def pauses(database_file: DatabaseFile) -> Iterator[float]:
 
 
 def wait(database_file: DatabaseFile, is_received: Callable[[], bool]) -> None:
-    """Call `is_received` until it returns True."""
     for pause in pauses(database_file):
         if is_received():
             return

@@ -128,7 +128,6 @@ def _check_attached(file: str | None, mount_path: Path) -> None:
 
 
 def _check_vacuum_target(file: str | None, mount_path: Path) -> None:
-    """Raise NotSupportedError for a file on the mount."""
     if file is None or _is_inside(mount_path, file):
         raise sqlite3.NotSupportedError(
             f"VACUUM INTO {file or 'an expression'!r} is not supported: choose a file outside of {mount_path}."

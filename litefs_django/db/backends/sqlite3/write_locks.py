@@ -84,12 +84,10 @@ class WriteLocks:
             self.timeout = timeout
 
     def release_writer_lock(self) -> None:
-        """Release the writer lock, if it is held."""
         if self._writer_lock is not None:
             self._writer_lock.release()
 
     def release_commit_lock(self) -> None:
-        """Release the commit lock, if it is held."""
         if self._commit_lock is not None:
             self._commit_lock.release()
 

@@ -360,12 +360,10 @@ class LockingConnection(CancelableConnection):
             )
 
     def release_writer_lock(self) -> None:
-        """Release the writer lock, if this connection holds it."""
         self._has_written = False
         self.locks.release_writer_lock()
 
     def _release_locks(self) -> None:
-        """Release the commit lock, and outside a transaction the writer lock."""
         self.locks.release_commit_lock()
         if not self.in_transaction:
             self.spill_guard.end_transaction()

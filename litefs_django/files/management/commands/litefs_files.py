@@ -1,5 +1,3 @@
-"""`manage.py litefs_files import|export|unused`: the files of DatabaseStorage."""
-
 from __future__ import annotations
 
 import hashlib
