@@ -9,7 +9,6 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 from urllib.parse import parse_qsl, quote, urlencode
-from wsgiref.util import is_hop_by_hop
 
 Headers = list[tuple[str, str]]
 
@@ -17,10 +16,25 @@ OURS = "litefs-django-"
 # Contains the headers that are not valid UTF-8, which aiohttp cannot send.
 OCTETS = "Litefs-Django-Octets"
 
+# Headers for one connection only (RFC 9110, 7.6.1).
+_HOP_BY_HOP = frozenset(
+    {
+        "connection",
+        "keep-alive",
+        "proxy-authenticate",
+        "proxy-authorization",
+        "proxy-connection",
+        "te",
+        "trailer",
+        "trailers",
+        "transfer-encoding",
+        "upgrade",
+    }
+)
 # The sender sets these itself.
-_NOT_FORWARDED = ("content-length", "expect", "host")
+_NOT_FORWARDED = _HOP_BY_HOP | {"content-length", "expect", "host"}
 # This node's application server sets these itself.
-_NOT_RETURNED = ("date", "server")
+_NOT_RETURNED = _HOP_BY_HOP | {"date", "server"}
 
 _TARGET = re.compile(r"/[\x21-\x7e]*")
 _AUTHORITY = re.compile(r"https?://[^/?#]*", re.IGNORECASE)
@@ -36,11 +50,6 @@ class MalformedRequest(Exception):
 def is_ours(name: str) -> bool:
     """Return True for headers that only nodes may send each other. Some servers and proxies replace '-' by '_'."""
     return name.lower().replace("_", "-").startswith(OURS)
-
-
-def _is_passed_on(name: str, replaced: tuple[str, ...]) -> bool:
-    """Return False for our headers, and for those of one connection (RFC 9110, 7.6.1). Python's list lacks two."""
-    return not is_ours(name) and not is_hop_by_hop(name) and name not in ("proxy-connection", "trailer", *replaced)
 
 
 def environ_headers(environ: Mapping[str, Any]) -> Headers:
@@ -74,7 +83,7 @@ def request_headers(headers: Headers) -> Headers:
     The signature covers them, so the primary must compute the same headers from those that it receives. Raise
     MalformedRequest if one is invalid.
     """
-    sent = [pair for pair in joined(headers).items() if _is_passed_on(pair[0], _NOT_FORWARDED)]
+    sent = [pair for pair in joined(headers).items() if pair[0] not in _NOT_FORWARDED and not is_ours(pair[0])]
     for name, value in sent:
         if not _TOKEN.fullmatch(name) or not _VALUE.fullmatch(value):
             raise MalformedRequest(f"The header {name!r} is malformed.")
@@ -92,13 +101,14 @@ def unpacked(octets: str) -> Headers:
 
 
 def as_environ(headers: Headers) -> dict[str, str]:
+    """Return request headers as in a WSGI environ."""
     keys = ((name.upper().replace("-", "_"), value) for name, value in headers)
     return {key if key == "CONTENT_TYPE" else f"HTTP_{key}": value for key, value in keys}
 
 
 def response_headers(headers: Iterable[tuple[str, str]]) -> Headers:
     """Return the headers to send to the client, including repeated ones."""
-    return [(name, value) for name, value in headers if _is_passed_on(name.lower(), _NOT_RETURNED)]
+    return [(name, value) for name, value in headers if name.lower() not in _NOT_RETURNED and not is_ours(name)]
 
 
 def checked_host(host: str) -> str:
