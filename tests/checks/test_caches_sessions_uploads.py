@@ -25,7 +25,7 @@ class OwnLocMem(LocMemCache):
 
 
 class TestCaches:
-    @pytest.mark.parametrize("backend", [LOCMEM, FILES, "tests.checks.test_project.OwnLocMem"])
+    @pytest.mark.parametrize("backend", [LOCMEM, FILES, "tests.checks.test_caches_sessions_uploads.OwnLocMem"])
     def test_local_cache(self, configure: Configure, backend: str) -> None:
         configure(TWO_NODES)
         with override_settings(CACHES={"default": {"BACKEND": backend, "LOCATION": "x"}}):
@@ -126,7 +126,7 @@ def test_only_deploy_repeats_them(configure: Configure) -> None:
 class TestUploads:
     FILES = "django.core.files.storage.FileSystemStorage"
 
-    @pytest.mark.parametrize("backend", [FILES, "tests.checks.test_project.OwnFiles"])
+    @pytest.mark.parametrize("backend", [FILES, "tests.checks.test_caches_sessions_uploads.OwnFiles"])
     @pytest.mark.parametrize("where", ["root", "location"])
     def test_local_uploads(self, configure: Configure, backend: str, where: str) -> None:
         configure(TWO_NODES)
