@@ -3,9 +3,6 @@
 Each side has a process of its own, which serves pages without a web server. They take turns in small batches, so that
 other load on the machine affects all of them. Under WSGI connections are persistent, under ASGI each request opens
 one. The site is quiet first: nothing has been written since the processes were started.
-
-The lower quartile counts, because a core of a virtual machine can be slow for seconds, and only some of the processes
-run on it.
 """
 
 from __future__ import annotations
@@ -19,7 +16,7 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
-from statistics import quantiles
+from statistics import median, quantiles
 from typing import Any
 
 from litefs_django import conf
@@ -68,10 +65,12 @@ def run() -> list[dict[str, Any]]:
 
 
 def table(figures: list[dict[str, Any]]) -> list[list[str]]:
-    lines = [["interface", "queries", "site", "database", "p25 ms", "ratio", "target"]]
+    lines = [["interface", "queries", "site", "database", "median ms", "ratio", "target", "p25 ratio"]]
     for row in figures:
-        measured = f"{row['p25_ms']:.3f}", f"{row['ratio']:.3f}", f"<= {row['target']}" if row["target"] else ""
-        lines.append([row["interface"], row["page"].strip("/"), row["site"], row["side"], *measured])
+        measured = f"{row['median_ms']:.3f}", f"{row['ratio']:.3f}", f"<= {row['target']}" if row["target"] else ""
+        lines.append(
+            [row["interface"], row["page"].strip("/"), row["site"], row["side"], *measured, f"{row['p25_ratio']:.3f}"]
+        )
     return lines
 
 
@@ -127,15 +126,16 @@ def _compare(interface: str, sites: dict[str, dict[str, Any]]) -> Iterator[dict[
                 for path in PAGES:
                     _take_turns(path, sides, times[path, site])
     for (path, site), each in times.items():
-        quartiles = {name: quantiles(taken, n=4)[0] for name, taken in each.items()}
-        for name, quartile in quartiles.items():
+        medians = {name: median(taken) for name, taken in each.items()}
+        for name, middle in medians.items():
             yield {
                 "interface": interface,
                 "page": path,
                 "site": site,
                 "side": name,
-                "p25_ms": quartile,
-                "ratio": quartile / quartiles[PLAIN],
+                "median_ms": middle,
+                "ratio": middle / medians[PLAIN],
+                "p25_ratio": quantiles(each[name], n=4)[0] / quantiles(each[PLAIN], n=4)[0],
                 "target": MAXIMUM[interface, path] if name in (PRIMARY, REPLICA) else None,
             }
 
