@@ -11,6 +11,7 @@ from django.db.migrations.executor import MigrationExecutor
 
 from litefs_django import conf
 from litefs_django._litefs.diagnosis.results import Finding
+from litefs_django._litefs.system.paths import exists
 from litefs_django._litefs.system.threads import call_for_each
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 
@@ -30,7 +31,7 @@ def find_missing_migrations(database: DatabaseWrapper) -> tuple[str, str] | None
         fix = "Run litefs_migrate."
     else:
         fix = f"Migrate the primary ({database_file.mount.primary_name() or 'none is known'}) with this release."
-    if is_mounted and not database_file.path.exists():
+    if is_mounted and not exists(database_file.path):
         return f"{name} does not exist on this node yet.", fix
     executor = MigrationExecutor(database)
     plan = executor.migration_plan(executor.loader.graph.leaf_nodes())

@@ -32,6 +32,7 @@ from litefs_django._litefs.peers.peers import peers_from_settings
 from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.system.atomic_file import AtomicFile
 from litefs_django._litefs.system.file_lock import FileLock
+from litefs_django._litefs.system.paths import exists
 from litefs_django._litefs.system.threads import call_for_each
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -188,7 +189,7 @@ def _merge_ended(directory: Path) -> None:
             ended[match[1]].append(path)
     for kind, paths in ended.items():
         merged = directory / f"{kind}_ended.db"
-        _add_up([*paths, merged] if merged.exists() else paths, merged)
+        _add_up([*paths, merged] if exists(merged) else paths, merged)
         for path in paths:
             path.unlink()
 

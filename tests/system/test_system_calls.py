@@ -15,7 +15,7 @@ from tests.machine import SECRET
 
 
 def test_identity_with_a_python_for_an_older_linux(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr(os, "memfd_create")
+    monkeypatch.delattr(os, "memfd_create", raising=False)
     assert issue("web1", (SECRET,)).client_context(API).get_ca_certs()
 
 

@@ -45,6 +45,7 @@ from litefs_django._litefs.databases.transaction_files import (
     read_pages,
 )
 from litefs_django._litefs.system.json_fields import known_fields
+from litefs_django._litefs.system.paths import exists
 
 logger = logging.getLogger(__name__)
 
@@ -352,7 +353,7 @@ class DatabaseBackup:
     def _following(self, header: Header) -> Path | None:
         """Return the file with the next transaction. A busy node has too many files to list them each second."""
         file = self._ltx / file_name(header.last + 1)
-        return file if file.exists() else None
+        return file if exists(file) else None
 
     def maintain(self) -> None:
         """Store a snapshot each day, merge files, and delete old ones. Call this every few seconds."""

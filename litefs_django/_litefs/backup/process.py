@@ -26,6 +26,7 @@ from litefs_django._litefs.peers.litefs_api import LiteFSClient
 from litefs_django._litefs.system.atomic_file import write_atomically
 from litefs_django._litefs.system.log_format import LevelFormatter
 from litefs_django._litefs.system.node_file import NodeFile
+from litefs_django._litefs.system.paths import exists
 
 logger = logging.getLogger("litefs_django.backup")
 
@@ -153,7 +154,7 @@ class _Database:
     def _open(self) -> BackupStore:
         """Return the backup's storage. Raise BackupError if this node has written a backup there, and it is gone."""
         url = database_url(self._config.url, self._name)
-        if not self._known_url.exists() or self._known_url.read_text("utf-8") != url:
+        if not exists(self._known_url) or self._known_url.read_text("utf-8") != url:
             return BackupStore(url)
         store = BackupStore(url, mkdir=False)
         if read_owner(store) is None:

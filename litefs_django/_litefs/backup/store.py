@@ -28,6 +28,7 @@ from litefs_django._litefs.backup.litestream_format import FormatError, decode, 
 from litefs_django._litefs.databases.transaction_files import HEADER, Header, Page
 from litefs_django._litefs.errors import LiteFSError
 from litefs_django._litefs.system.atomic_file import sync
+from litefs_django._litefs.system.paths import exists
 
 if TYPE_CHECKING:
     from obstore.store import ObjectStore
@@ -210,7 +211,7 @@ class BackupStore:
         mode: Any = "create" if is_new else "overwrite"
         if self._directory is not None and is_new:
             # Not all file systems have the hard links that obstore needs for mode="create".
-            if (self._directory / path).exists():
+            if exists(self._directory / path):
                 raise Conflict(f"{path} already exists.")
             mode = "overwrite"
         try:

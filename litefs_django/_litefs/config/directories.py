@@ -9,6 +9,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from litefs_django._litefs.system.paths import exists
+
 # Linux's limit on symbolic links in one path (path_resolution(7)).
 _MAX_LINKS = 40
 # Bytes. LiteFS writes each transaction twice.
@@ -110,7 +112,7 @@ def real_mount_path(mount_path: Path) -> Path:
 def _creation_problem(path: Path) -> str:
     if path.is_symlink():
         return f"is a symbolic link to {os.readlink(path)}, which does not exist"
-    ancestor = next(parent for parent in path.parents if parent.is_symlink() or parent.exists())
+    ancestor = next(parent for parent in path.parents if parent.is_symlink() or exists(parent))
     if not ancestor.is_dir():
         return f"cannot be created: {ancestor} is not a directory"
     if reason := _write_problem(ancestor):

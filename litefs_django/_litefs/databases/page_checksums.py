@@ -21,6 +21,7 @@ from litefs_django._litefs.databases.transaction_files import (
     read_pages,
 )
 from litefs_django._litefs.databases.wal import read_salt
+from litefs_django._litefs.system.paths import exists
 
 EMPTY = 1 << 63  # the checksum of a database without pages; this bit is set in each checksum of a database
 _ALL_BITS = (1 << 64) - 1
@@ -90,7 +91,7 @@ class PageChecksums:
             for number, checksum in in_wal.items():
                 self._set(number, checksum)
         files: list[Path] = []
-        while (file := self._file(self._header.last + len(files) + 1)).exists():
+        while exists(file := self._file(self._header.last + len(files) + 1)):
             files.append(file)
         return files
 

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from litefs_django._litefs.databases import wal
 from litefs_django._litefs.databases.positions import Position, Positions
+from litefs_django._litefs.system.paths import exists
 
 # ltx.FormatFilename: first and last TXID.
 _NAME = re.compile(r"[0-9a-f]{16}-[0-9a-f]{16}\.ltx")
@@ -85,7 +86,7 @@ class LtxFiles:
     def ending(self, txid: int) -> Path | None:
         """Return the file whose last TXID this is."""
         alone = self._directory / file_name(txid)
-        if alone.exists():
+        if exists(alone):
             return alone
         name = self._containing(txid)
         return self._directory / name if name and txids(name)[1] == txid else None

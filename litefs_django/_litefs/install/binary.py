@@ -9,6 +9,7 @@ import sysconfig
 from pathlib import Path
 
 from litefs_django._litefs.errors import BinaryError
+from litefs_django._litefs.system.paths import exists
 
 VERSION = "v0.5.14"
 BUNDLED = Path(__file__).with_name("bin") / "litefs"
@@ -35,7 +36,7 @@ def find(configured: str | None) -> Path:
             return Path(configured).absolute()
         raise BinaryError(f'LITEFS["BINARY"] is {configured!r}, which does not exist. {_FIX}')
     for path in (BUNDLED, installed_path()):
-        if path.exists():
+        if exists(path):
             return path
     if on_path := shutil.which("litefs"):
         return Path(on_path).absolute()

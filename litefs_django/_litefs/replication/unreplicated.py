@@ -25,6 +25,7 @@ from litefs_django._litefs.databases.positions import Position, Positions
 from litefs_django._litefs.databases.transaction_files import LtxFiles, checksum, checksum_before, ltx_files, txids
 from litefs_django._litefs.databases.wal import leave_wal_mode
 from litefs_django._litefs.system.atomic_file import AtomicFile, sync
+from litefs_django._litefs.system.paths import exists
 
 DIRECTORY = "unreplicated"
 # LiteFS's name and the modification time, because two histories may have the same TXIDs.
@@ -136,7 +137,7 @@ def copy_database(data_path: Path, last: Path, is_canceled: Callable[[], bool]) 
     Call this only while LiteFS waits for the new primary: then the database file has all data, and does not change.
     """
     target = last.with_suffix(_COPY)
-    if target.exists():
+    if exists(target):
         return
     with (data_path / "dbs" / last.parent.name / "database").open("rb") as database:
         size, free = os.fstat(database.fileno()).st_size, free_space(data_path)
@@ -231,7 +232,7 @@ def _summary(files: list[Path]) -> UnreplicatedTransactions:
         last=ranges[-1][1],
         first_at=files[0].stat().st_mtime,
         last_at=files[-1].stat().st_mtime,
-        copy=str(copy) if copy.exists() else None,
+        copy=str(copy) if exists(copy) else None,
     )
 
 

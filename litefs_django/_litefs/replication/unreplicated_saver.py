@@ -30,6 +30,7 @@ from litefs_django._litefs.raft.rules.state import HeldLease, StartPositions, St
 from litefs_django._litefs.replication import unreplicated
 from litefs_django._litefs.system.async_tasks import BackgroundTasks
 from litefs_django._litefs.system.atomic_file import write_atomically
+from litefs_django._litefs.system.paths import exists
 
 logger = logging.getLogger(__name__)
 
@@ -82,7 +83,7 @@ class UnreplicatedSaver:
 
     def is_incomplete(self) -> bool:
         """Return True until the node has all databases of the first primary that it followed."""
-        return self._incomplete.exists()
+        return exists(self._incomplete)
 
     def store_own_start(self, grants: int, positions: Positions) -> None:
         """Store the positions at which this node becomes the primary, and State.grants. Blocks. Raise OSError.
@@ -90,7 +91,7 @@ class UnreplicatedSaver:
         The start of an earlier grant is kept if its transactions have not been compared with the cluster's yet.
         """
         self._incomplete.unlink(missing_ok=True)
-        if not self._own_start.exists():
+        if not exists(self._own_start):
             texts = format_positions(positions)
             write_atomically(self._own_start, json.dumps({"version": VERSION, "grants": grants, "positions": texts}))
 
@@ -178,7 +179,7 @@ class UnreplicatedSaver:
         if self._read_followed() != _as_followed(lease):
             with suppress(OSError):  # the only effect is that the next start compares more files
                 write_atomically(self._followed, json.dumps(_as_followed(lease)))
-        return self._own_start.exists() or self.is_incomplete() or bool(unreplicated.saved_databases(self._data_path))
+        return exists(self._own_start) or self.is_incomplete() or bool(unreplicated.saved_databases(self._data_path))
 
     def _read_own_start(self) -> tuple[dict[str, Position] | None, int]:
         """Return the positions, None if there are none, and State.grants. Raise OSError or ValueError."""

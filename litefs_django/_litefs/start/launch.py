@@ -29,6 +29,7 @@ from litefs_django._litefs.start.listening import check_litefs_port, check_relay
 from litefs_django._litefs.supervisor.supervisor_config import Command, LeaseCommand, SupervisorConfig
 from litefs_django._litefs.synchronous import received_file
 from litefs_django._litefs.system import loopback, unix_socket
+from litefs_django._litefs.system.paths import exists
 
 LITEFS_CONFIG = "litefs.yml"
 _REPLICA_CONFIG = "replica.yml"
@@ -230,7 +231,7 @@ def _missing_command(name: str) -> str:
     if os.path.dirname(name):
         return f"Command not found: {name!r}."
     in_environment = Path(sys.executable).parent / name
-    if in_environment.exists():
+    if exists(in_environment):
         return f"Command not found on PATH: {name!r}. Use {str(in_environment)!r}, or activate its virtual environment."
     return f"Command not found on PATH: {name!r}. Install it, or activate its virtual environment."
 

@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Self
 
+from litefs_django._litefs.system.paths import exists
 from litefs_django._litefs.system.system_calls import exchange_files
 
 # struct flock: a write lock of the first byte. SQLite locks bytes from 1 GiB on (its "pending byte").
@@ -77,7 +78,7 @@ def write_atomically(path: Path, text: str) -> None:
 
     After `reserve_space`, the text is padded with spaces, and the write also works on a full disk.
     """
-    data, has_spare = text.encode(), _spare_of(path).exists()
+    data, has_spare = text.encode(), exists(_spare_of(path))
     try:
         # Padded, because this file becomes the spare at the next write on a full disk.
         _replace(path, data.ljust(RESERVED_SIZE) if has_spare else data)
@@ -97,7 +98,7 @@ def reserve_space(path: Path) -> None:
     Only for files that may end with spaces, as JSON does, and that have one writer.
     """
     with suppress(OSError):
-        if not _spare_of(path).exists():
+        if not exists(_spare_of(path)):
             _replace(_spare_of(path), b" " * RESERVED_SIZE)
 
 
@@ -120,7 +121,7 @@ def _replace_by_spare(path: Path, data: bytes) -> None:
         file.write(data.ljust(os.fstat(file.fileno()).st_size))
         file.flush()
         os.fsync(file.fileno())
-    if path.exists():
+    if exists(path):
         exchange_files(spare, path)
     else:
         spare.rename(path)

@@ -5,6 +5,7 @@ from pathlib import Path
 from django.core.management.base import CommandError, CommandParser
 
 from litefs_django._litefs.config.generate import ConfigGenerator
+from litefs_django._litefs.system.paths import exists
 from litefs_django.management.base import LiteFSCommand, require_settings
 
 
@@ -22,7 +23,7 @@ class Command(LiteFSCommand):
             self.stdout.write(generator.render(), ending="")
             return
         target = output.resolve()
-        if target.exists() and not target.is_file():
+        if exists(target) and not target.is_file():
             raise CommandError(f"--output {output} cannot be written: it is not a file.")
         try:
             generator.write(target)

@@ -12,6 +12,7 @@ from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.databases.transaction_files import LtxFiles, read_header, read_pages
 from litefs_django._litefs.databases.wal import leave_wal_mode
 from litefs_django._litefs.system.atomic_file import AtomicFile
+from litefs_django._litefs.system.paths import exists
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.management import copying
 from litefs_django.management.base import LiteFSCommand, add_noinput_argument, command_errors, confirm, format_size
@@ -33,10 +34,10 @@ class Command(LiteFSCommand):
         database = copying.find_database(name)
         with command_errors(f"{file} was not written."):
             target = _resolve_target(database, file)
-        exists = target.exists()
-        if exists and interactive and not confirm(f"{file} exists. Replace it"):
+        is_there = exists(target)
+        if is_there and interactive and not confirm(f"{file} exists. Replace it"):
             raise CommandError(f"{file} was not changed. Choose another name, or replace it with --noinput.")
-        unchanged = f"{file} was not {'changed' if exists else 'created'}."
+        unchanged = f"{file} was not {'changed' if is_there else 'created'}."
         with command_errors(unchanged), self.progress() as progress:
             summary = _export(database, target, progress)
         self.log(f"{file}: {summary}")
@@ -57,7 +58,7 @@ def _resolve_target(database: DatabaseWrapper, file: Path) -> Path:
             raise CopyError(f'{file} is in LITEFS["{key}"], which only LiteFS may write to: choose another directory.')
     if not target.parent.is_dir():
         raise CopyError(f"Directory {target.parent} does not exist.")
-    if target.exists() and not target.is_file():
+    if exists(target) and not target.is_file():
         raise CopyError(f"{file} exists and is not a file: choose another name.")
     return target
 
@@ -66,7 +67,7 @@ def _export(database: DatabaseWrapper, target: Path, progress: InterruptibleProg
     """Write a checked copy to `target` and return its description."""
     database_file = database.database_file
     name = f"database {database.alias!r} ({database_file.path.name})"
-    if database_file.mount.device() is not None and not database_file.path.exists():
+    if database_file.mount.device() is not None and not exists(database_file.path):
         raise CopyError(f"Node {database_file.settings.cluster.this_name!r} does not have {name} yet.")
     copying.connect(database)
     with AtomicFile(target) as part:

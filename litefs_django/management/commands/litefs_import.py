@@ -13,6 +13,7 @@ from django.db import DatabaseError
 from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.errors import LiteFSError
 from litefs_django._litefs.system.atomic_file import AtomicFile
+from litefs_django._litefs.system.paths import exists
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.database_file import Role
 from litefs_django.db.backends.sqlite3.large_transactions import extend
@@ -139,7 +140,7 @@ def _copy_file(file: Path, path: Path, progress: InterruptibleProgress) -> None:
     if header[:16] != b"SQLite format 3\0":
         raise CopyError(f"{file} is {'not a SQLite database' if header else 'empty'}.")
     # In WAL mode and not open: with immutable=1 SQLite creates no files beside it.
-    is_closed = 2 in header[18:20] and not file.with_name(f"{file.name}-wal").exists()
+    is_closed = 2 in header[18:20] and not exists(file.with_name(f"{file.name}-wal"))
     try:
         with closing(copying.open_plain_file(file, f"mode=ro{'&immutable=1' if is_closed else ''}")) as original:
             original.execute("BEGIN")
@@ -158,7 +159,7 @@ def _copy_file(file: Path, path: Path, progress: InterruptibleProgress) -> None:
 
 def _database_size(database: DatabaseWrapper) -> int:
     """Return the database's size in bytes, 0 if it has no tables."""
-    if not database.database_file.path.exists():
+    if not exists(database.database_file.path):
         return 0
     copying.connect(database)
     with database.cursor() as cursor:

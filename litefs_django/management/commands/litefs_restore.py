@@ -8,6 +8,7 @@ from django.core.management.base import CommandError, CommandParser
 from django.utils import dateparse, timezone
 
 from litefs_django._litefs.system.atomic_file import AtomicFile
+from litefs_django._litefs.system.paths import exists
 from litefs_django.management.backup_options import add_url_argument, find_file, find_url, format_moment
 from litefs_django.management.base import LiteFSCommand, command_errors, format_size
 
@@ -30,7 +31,7 @@ class Command(LiteFSCommand):
         from litefs_django._litefs.backup.restore import NotInBackup, restore_at
         from litefs_django._litefs.backup.store import BackupStore, database_url
 
-        if output.exists() or output.is_symlink():
+        if exists(output) or output.is_symlink():
             raise CommandError(f"{output} exists. Choose another name.")
         file = find_file(name, url)
         with command_errors(f"{output} was not created."), self.progress() as progress:

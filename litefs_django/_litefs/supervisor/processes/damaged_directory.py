@@ -9,6 +9,7 @@ from pathlib import Path
 from litefs_django._litefs.config.directories import free_space
 from litefs_django._litefs.databases.transaction_files import LtxFiles
 from litefs_django._litefs.system.atomic_file import sync, write_atomically
+from litefs_django._litefs.system.paths import exists
 
 DIRECTORY = "damaged"
 
@@ -35,7 +36,7 @@ class DamagedDirectory:
 
     def put_aside(self, name: str) -> None:
         """Move a database here, in place of an earlier copy. LiteFS must not be running."""
-        if not (self._databases / name).exists():
+        if not exists(self._databases / name):
             return
         self.directory.mkdir(mode=0o700, exist_ok=True)
         sync(self.directory.parent)

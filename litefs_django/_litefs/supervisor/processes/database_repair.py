@@ -16,6 +16,7 @@ from litefs_django._litefs.supervisor.processes.damaged_directory import Damaged
 from litefs_django._litefs.supervisor.processes.mount_watch import MountReport
 from litefs_django._litefs.supervisor.supervisor_config import Command, SupervisorConfig
 from litefs_django._litefs.supervisor.watch import Watch
+from litefs_django._litefs.system.paths import exists
 from litefs_django._litefs.system.threads import call_for_each
 
 logger = logging.getLogger(__name__)
@@ -193,7 +194,7 @@ class DatabaseRepair(Watch):
             logger.warning("moved the damaged %s to %s, copying it from the primary", name, self._copies.directory)
             self._refused, self._is_second_opinion_due = "", False
             self.is_copying = True
-        self.is_copying = self._copies.marker.exists()
+        self.is_copying = exists(self._copies.marker)
         self._command = self._config.litefs_as_replica if self.is_copying else self._config.litefs
         self._wake()
         return obstacle

@@ -9,6 +9,7 @@ from typing import Any
 from django.db.backends.sqlite3 import creation
 
 from litefs_django import conf
+from litefs_django._litefs.system.paths import exists
 
 
 class DatabaseCreation(creation.DatabaseCreation):
@@ -37,7 +38,7 @@ class DatabaseCreation(creation.DatabaseCreation):
         target = self.connection.copy(self.connection.alias)
         target.settings_dict |= {"NAME": self.get_test_db_clone_settings(suffix)["NAME"]}
         path = Path(target.settings_dict["NAME"])
-        if path.exists():
+        if exists(path):
             if keepdb:
                 return
             if verbosity >= 1:
