@@ -1,8 +1,7 @@
-"""Skips tests for which this machine lacks something. LITEFS_TEST_NO_SKIPS=1 makes that a failure."""
+"""Skips tests for which this machine lacks something. LITEFS_TEST_NO_SKIPS=1 makes that a failure (verdicts.py)."""
 
 from __future__ import annotations
 
-import os
 import shutil
 
 import pytest
@@ -10,8 +9,6 @@ import pytest
 
 def require(problem: str | None) -> None:
     """Skip the test if there is a problem."""
-    if problem and os.environ.get("LITEFS_TEST_NO_SKIPS") == "1":
-        pytest.fail(f"LITEFS_TEST_NO_SKIPS=1, and {problem}", pytrace=False)
     if problem:
         pytest.skip(problem)
 

@@ -28,6 +28,7 @@ from litefs_django.forwarding.transport import (
     close_resources,
 )
 from tests.machine import unresponsive_url, wait_until
+from tests.verdicts import check_duration
 
 OK = b"HTTP/1.1 200 OK\r\nConnection: keep-alive\r\nContent-Length: 2\r\n\r\nok"
 
@@ -276,7 +277,7 @@ def test_dropped_packets(client: Client, timeout: float) -> None:
         began = time.monotonic()
         with pytest.raises(NotSent):
             client.send(url, timeout=timeout, connect_timeout=0.1)
-        assert time.monotonic() - began < 1
+        check_duration(time.monotonic() - began, below=1)
 
 
 def test_response_timeout(client: Client, serve: StartServer) -> None:
@@ -389,7 +390,7 @@ def test_request_that_is_given_up(client: Client, serve: StartServer) -> None:
     began = time.monotonic()
     with pytest.raises(ConnectionLost):
         client.send(serve(b"", OK), should_give_up=lambda: time.monotonic() > began + 0.4)
-    assert 0.4 < time.monotonic() - began < 30
+    check_duration(time.monotonic() - began, at_least=0.4, below=30)
 
 
 def test_slow_response(client: Client, serve: StartServer) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import platform
 import re
-import shutil
 import subprocess
 import sys
 import tarfile
@@ -18,6 +17,7 @@ import pytest
 from litefs_django._litefs.install import binary, build
 from tests.machine import free_ports
 from tests.package import licences
+from tests.requirements import require_program
 
 pytestmark = pytest.mark.package
 
@@ -184,10 +184,6 @@ class TestInstalled:
     @pytest.mark.parametrize("system", ["manylinux_2_17", "musllinux_1_1"])
     def test_on_the_other_machine(self, tmp_path: Path, system: str) -> None:
         program = unpack(wheel_for(ELSEWHERE), tmp_path, system, ELSEWHERE)
-        emulator = shutil.which(f"qemu-{ELSEWHERE}-static")
-        if emulator is None:
-            said = f"qemu-{ELSEWHERE}-static is missing: apt-get install qemu-user-static"
-            if os.environ.get("LITEFS_TEST_NO_SKIPS") == "1":
-                pytest.fail(said)
-            pytest.skip(said)
+        emulator = f"qemu-{ELSEWHERE}-static"  # of Debian's qemu-user-static
+        require_program(emulator)
         assert f"LiteFS {binary.VERSION}," in run(emulator, program, "version")

@@ -18,6 +18,7 @@ import pytest
 from litefs_django._litefs.system import file_lock
 from litefs_django._litefs.system.file_lock import FileLock, commit_lock_path, find_holder, writer_lock_path
 from tests.machine import wait_until
+from tests.verdicts import check_duration
 
 ROOT = Path(__file__).parents[2]
 
@@ -164,7 +165,7 @@ def test_timeout(path: Path) -> None:
         assert holder.acquire(0)
         started = time.monotonic()
         assert not late.acquire(0.2)
-        assert 0.2 <= time.monotonic() - started < 20
+        check_duration(time.monotonic() - started, at_least=0.2, below=20)
         assert not late.is_held
         holder.release()
         wait_for_waiters(path, 0)
