@@ -26,8 +26,9 @@ CHECK_INTERVAL = 0.25
 MAX_LINE_LENGTH = 1 << 16
 MAX_HEADERS = 2000
 
-# There is no limit between the chunks of a stream. TCP keep-alive detects a dead primary.
-_KEEPALIVE = {socket.TCP_KEEPIDLE: 10, socket.TCP_KEEPINTVL: 5, socket.TCP_KEEPCNT: 3}
+# There is no limit between the chunks of a stream. TCP keep-alive detects a dead primary after 25 s. After a network
+# failure, only a probe shows that the primary's kernel has given up a response, so probes are frequent.
+_KEEPALIVE = {socket.TCP_KEEPIDLE: 2, socket.TCP_KEEPINTVL: 1, socket.TCP_KEEPCNT: 23}
 # TCP_RTO_MAX_MS (Linux 6.15). TCP doubles the pause before each new attempt to send data. Without this limit, what is
 # sent during a network failure can arrive as long after its end as the failure lasted.
 _RTO_MAX = 44

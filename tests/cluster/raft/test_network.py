@@ -6,10 +6,12 @@ import socket
 import subprocess
 import sys
 import time
+from contextlib import suppress
 
 import pytest
 
 from litefs_django._litefs.system.node_file import name_digest
+from litefs_django.forwarding.transport import set_tcp_options
 from tests.cluster.raft.cluster import RaftCluster
 from tests.cluster.raft.conftest import asynchronous
 from tests.cluster.raft.network import Network
@@ -17,6 +19,7 @@ from tests.cluster.raft.visitors import Browser, Visit
 from tests.cluster.raft.writers import Outcome, now
 from tests.cluster.run.nodes import DATABASE
 from tests.machine import wait_until
+from tests.verdicts import check_duration
 
 pytestmark = pytest.mark.cluster
 
@@ -35,6 +38,27 @@ def test_the_thread_returns_from_a_host() -> None:
         network.enter(1)
         assert socket.if_nameindex() != own
     assert socket.if_nameindex() == own
+
+
+@pytest.mark.usefixtures("requires_network")
+def test_a_lost_response_does_not_keep_its_thread() -> None:
+    """The primary's kernel stops sending the response of a closed connection. Only a probe shows that it is gone."""
+    with Network(2) as network:
+        network.enter(2)
+        with socket.create_server((network.address(2), 0)) as listener:
+            network.enter(1)
+            with socket.create_connection(listener.getsockname(), timeout=30) as replica:
+                with listener.accept()[0] as primary:
+                    set_tcp_options(replica)
+                    set_tcp_options(primary)
+                    network.fail(cut=[(2, 1)])
+                    primary.sendall(b"response")
+                time.sleep(10.5)  # the length of the fault
+                network.heal()
+                healed = now()
+                with suppress(ConnectionResetError):
+                    replica.recv(100)
+                check_duration(now() - healed, below=3.5)
 
 
 @pytest.mark.parametrize(
@@ -115,6 +139,7 @@ def test_isolated_replica(cluster: RaftCluster) -> None:
 @pytest.mark.raft
 @pytest.mark.parametrize("direction", ["sending", "receiving"])
 @pytest.mark.parametrize("role", ["primary", "replica"])
+@pytest.mark.ci_variants("primary-sending", "replica-receiving")
 def test_node_cut_off_in_one_direction(cluster: RaftCluster, role: str, direction: str) -> None:
     node = cluster.primary if role == "primary" else cluster.replicas[0]
     others = [other for other in cluster.nodes if other is not node]
@@ -156,6 +181,7 @@ def test_all_nodes_isolated(cluster: RaftCluster) -> None:
 
 @pytest.mark.raft
 @pytest.mark.parametrize(("delay", "loss"), [(0.1, 0.0), (0.0, 0.2)], ids=["slow", "lossy"])
+@pytest.mark.ci_variants("lossy")
 def test_slow_or_lossy_links(cluster: RaftCluster, delay: float, loss: float) -> None:
     """Writes continue, or resume during the fault, with a round trip of 200 ms or a fifth of all packets lost."""
     cluster.fails_now()
