@@ -21,6 +21,8 @@ from pytest_django import DjangoDbBlocker
 
 from litefs_django._litefs.system.file_lock import FileLock, ShouldGiveUp
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
+from litefs_django.db.backends.sqlite3.connection import GuardedConnection
+from litefs_django.db.backends.sqlite3.error_handling import StaleConnection
 from litefs_django.management.copying import open_plain_file
 from tests.cluster.conftest import StartPython
 from tests.cluster.connections import DjangoConnections
@@ -28,6 +30,7 @@ from tests.cluster.library import AUTHORS, INSERT, Statement, authors, books, in
 from tests.cluster.locks import assert_free, commit_lock, held, is_free, writer_lock
 from tests.cluster.models import Author
 from tests.cluster.nodes import LiteFSNode, StaticCluster
+from tests.verdicts import check_duration
 
 pytestmark = pytest.mark.cluster
 
@@ -101,6 +104,34 @@ def test_each_autocommit_write_is_one_transaction(connection: DatabaseWrapper, n
     create(connection, "two")
     assert names_elsewhere(connection) == {"one", "two"}
     assert txid(node, name) == before + 2
+
+
+def test_a_new_database_is_committed_although_its_cursor_remains(
+    node: LiteFSNode, name: str, django_connection: DjangoConnections, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Any traceback from the opening keeps the cursor until the next garbage collection."""
+    run, kept = GuardedConnection.run, []
+
+    def run_and_keep(*arguments: Any) -> object:
+        kept.append(arguments)
+        return run(*arguments)
+
+    monkeypatch.setattr(GuardedConnection, "run", run_and_keep)
+    django_connection(node, name).ensure_connection()
+    position = node.position(name)
+    assert position is not None
+    assert position.txid == 1
+
+
+def test_an_error_of_the_rows_is_not_retried(connection: DatabaseWrapper) -> None:
+    """They can be a QuerySet of another database. A second attempt would write nothing, and report no error."""
+
+    class Rows:
+        def __iter__(self) -> Iterator[list[str]]:
+            raise StaleConnection("of another database")
+
+    with pytest.raises(StaleConnection):
+        insert_rows(connection, Rows())
 
 
 def test_an_atomic_block_is_one_transaction(connection: DatabaseWrapper, node: LiteFSNode, name: str) -> None:
@@ -222,7 +253,7 @@ def test_the_writer_lock_and_sqlite_s_lock_share_one_timeout(
         timer.join()
         outsider.execute("ROLLBACK")
     # Two timeouts would take 3.5 s.
-    assert 1.5 <= waited < 3
+    check_duration(waited, at_least=1.5, below=3)
     assert raw(patient).execute("PRAGMA busy_timeout").fetchone() == (2000,)
     statement(patient)
     assert_free(connection)
@@ -363,7 +394,7 @@ def test_a_write_fails_after_the_timeout(
         started = time.monotonic()
         with pytest.raises((OperationalError, sqlite3.OperationalError), match=r"^database is locked$"):
             statement(connection)
-        assert 0.1 <= time.monotonic() - started < 5
+        check_duration(time.monotonic() - started, at_least=0.1, below=5)
         raw(connection).rollback()
     assert books(connection).exists()
     assert_free(connection)
@@ -821,6 +852,7 @@ def test_the_isolation_level_of_sqlite3(connection: DatabaseWrapper) -> None:
 # Several processes.
 
 
+@pytest.mark.slow
 def test_several_processes_create_a_database_at_once(
     cluster: StaticCluster, node: LiteFSNode, name: str, start_python: StartPython
 ) -> None:

@@ -177,3 +177,13 @@ def test_the_place_is_unknown_under_uwsgi(replica: DatabaseWrapper, monkeypatch:
     _cursor = connection.execute("SELECT 1")
     connection.cursors = dict.fromkeys(connection.cursors, 0.0)
     assert connection.long_read() == "The query was outside of a transaction, and the thread was at an unknown place."
+
+
+def test_a_cursor_ends_while_the_thread_looks_at_it(replica: DatabaseWrapper) -> None:
+    """An error in the callback of its weak reference would be a warning, which fails the test."""
+    connection: Any = raw(replica)
+    cursor = connection.execute("SELECT 1")
+    (reference,) = connection.cursors.copy()
+    cursor.close()
+    del cursor
+    assert reference() is None

@@ -88,6 +88,7 @@ class GuardedConnection(LockingConnection):
             self._close()
 
     def _close(self) -> None:
+        self.was_in_transaction = False
         try:
             # The last connection on the machine deletes the WAL, with any commit that is not in the WAL index.
             if self.is_writable and not self.read_lock.is_open and not self.is_inherited:

@@ -57,7 +57,7 @@ class GuardedCursor(sqlite3.Cursor):
             connection.raise_if_stale()
         if self._rows is not None or self._changed is not None or self.is_canceled:
             self.__dict__.clear()
-        connection.cursors[ref(self, connection.cursors.pop)] = time.monotonic()
+        connection.cursors[ref(self, connection.forget_cursor)] = time.monotonic()
         connection.record_read()  # also for a write: an IntegrityError shows that a row exists
         if not sql.startswith("SELECT "):
             kind, sql = check_statement(connection, sql, parameters)

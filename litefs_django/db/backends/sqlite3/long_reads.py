@@ -17,6 +17,7 @@ import sqlite3
 import sys
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from types import FrameType
@@ -54,10 +55,15 @@ class CancelableConnection(RoleTrackingConnection):
 
     last_transaction: tuple[float, str] = (0.0, "")
     canceled_transaction: tuple[float, str] | None = None
+    # For the watcher. In SQLite 3.54, `in_transaction` waits for a running statement, and holds the GIL meanwhile.
+    was_in_transaction = False
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self.statement_lock = threading.RLock()
         self.cursors: dict[ref[Any], float] = {}
+        # For a cursor that is deleted. It can be closed already: a copy of `cursors` keeps its reference alive.
+        cursors = self.cursors
+        self.forget_cursor: Callable[[ref[Any]], object] = lambda cursor: cursors.pop(cursor, None)
         self.thread = threading.get_ident()
         super().__init__(*args, **kwargs)
         _watch(self)
@@ -90,7 +96,7 @@ class CancelableConnection(RoleTrackingConnection):
     def long_read(self) -> str | None:
         """Return a description of this connection's oldest read, or None if it is younger than a second."""
         before = time.monotonic() - _INTERVAL
-        if self.in_transaction and self.canceled_transaction is not self.last_transaction:
+        if self.was_in_transaction and self.canceled_transaction is not self.last_transaction:
             began, place = self.last_transaction
             return f"The transaction began at {place}." if began < before else None
         for each, executed in self.cursors.copy().items():  # in Python 3.11, garbage collection can change it here

@@ -80,9 +80,9 @@ def _prepare(connection: GuardedConnection, *, is_empty: bool) -> GuardedConnect
             if connection.is_writable:
                 connection.wal_index.try_to_repair()
         if is_empty:
-            # LiteFS replicates a new database from the moment it is in WAL mode.
+            # LiteFS replicates a new database from the moment it is in WAL mode. SQLite commits after the last row.
             cursor = sqlite3.Cursor(connection)
-            connection.run(StatementKind.WRITE, lambda: cursor.execute("PRAGMA journal_mode = WAL"))
+            connection.run(StatementKind.WRITE, lambda: cursor.execute("PRAGMA journal_mode = WAL").fetchall())
         _complete_shm(f"{database_file.path}-shm")
         if connection.is_writable:
             # LiteFS syncs the WAL in each commit, so SQLite does not have to (v0.5.14, db.go: CommitWAL).

@@ -85,9 +85,12 @@ class LockingConnection(CancelableConnection):
                 if not self.is_writable:
                     self.read_lock.pause()
                 self.last_transaction = time.monotonic(), caller()
-            if not self.is_writable:
-                return self._run_on_replica(kind, statement)
-            return self._run_on_primary(kind, partial(self._run_watched, statement))
+            try:
+                if not self.is_writable:
+                    return self._run_on_replica(kind, statement)
+                return self._run_on_primary(kind, partial(self._run_watched, statement))
+            finally:
+                self.was_in_transaction = self.in_transaction
 
     def _run_watched(self, statement: Callable[[], T]) -> T:
         """Let the supervisor see if the statement hangs (_litefs/supervisor/watches/failing_writes.py)."""
