@@ -11,6 +11,7 @@ from pathlib import Path
 from subprocess import CalledProcessError
 from typing import Any
 
+import hypothesis
 import pytest
 from django.conf import settings
 
@@ -18,11 +19,16 @@ from litefs_django import conf
 from litefs_django._litefs.errors import BinaryError
 from tests.cluster.consul import consul
 from tests.configuring import OURS
+from tests.fork_server import ForkServer
 from tests.machine import SESSION_VARIABLE, fuse_problem, killing_litefs_every, leftover_processes, litefs, mount_points
 from tests.requirements import require
 
 # Tests of other projects do not use LiteFS.
 conf.is_test_run = lambda: False
+
+# Each run tries the same examples. `--hypothesis-profile=default` searches for new ones.
+hypothesis.settings.register_profile("seeded", derandomize=True, database=None, deadline=None)
+hypothesis.settings.load_profile("seeded")
 
 
 def _uses_litefs(item: pytest.Item) -> bool:
@@ -30,7 +36,7 @@ def _uses_litefs(item: pytest.Item) -> bool:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Tests of real nodes are skipped where FUSE cannot be mounted; LITEFS_TEST_NO_SKIPS=1 makes that a failure."""
+    """Tests of real nodes are skipped where FUSE cannot be mounted."""
     if _uses_litefs(item):
         require(fuse_problem())
 
@@ -53,7 +59,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     marks = {mark.name for item in session.items for mark in item.iter_markers()}
     if session.config.option.collectonly or fuse_problem():
         return
-    with suppress(BinaryError, CalledProcessError):
+    with suppress(BinaryError, CalledProcessError, FileNotFoundError):
         if marks & {"cluster", "consul"}:
             litefs()
         if "consul" in marks:
@@ -68,7 +74,8 @@ def nothing_left_behind(tmp_path_factory: pytest.TempPathFactory) -> Iterator[No
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.default_int_handler)  # the same in a script's background job
     directory = tmp_path_factory.getbasetemp()
-    yield
+    with ForkServer():
+        yield
     left = [path for path in mount_points() if Path(path).is_relative_to(directory)]
     left += [f"process {process.pid}: {process.cmdline()}" for process in leftover_processes()]
     assert not left, f"The tests have left behind {left}"

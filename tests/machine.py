@@ -163,6 +163,16 @@ def built_once(name: str, build: Callable[[Path], object]) -> Path:
     return target
 
 
+def from_conda_forge(package: str, program: str) -> Path:
+    """Return the path of a program that Debian lacks. Unless the machine has it, micromamba installs its package."""
+
+    def install(directory: Path) -> None:
+        subprocess.run(["micromamba", "create", "-y", "-q", "-p", directory, "-c", "conda-forge", package], check=True)
+
+    found = shutil.which(program)
+    return Path(found) if found else built_once(package.replace("=", "-"), install) / "bin" / program
+
+
 def litefs() -> Path:
     """A verified LiteFS: the one that the package finds here, else built into a cache that outlives the session."""
     try:
@@ -247,10 +257,13 @@ def wait_until(
 
     Fails after `timeout` seconds with `what` and `context`, both made then.
     """
-    deadline = time.monotonic() + timeout
+    asked = began = time.monotonic()
     while not (value := condition()):
-        if time.monotonic() > deadline:
+        if time.monotonic() > began + timeout:
             said = what() if callable(what) else what
             raise AssertionError(f"Not within {timeout:g} s: {said}\n{context()}")
-        time.sleep(0.01)
+        # A costly condition, or a long wait, leaves the processor to the processes that it waits for.
+        now = time.monotonic()
+        time.sleep(min(max(0.01, now - asked, (now - began) / 50), 0.25))
+        asked = time.monotonic()
     return value

@@ -37,7 +37,7 @@ CONSUL_ROUNDS = int(os.environ.get("LITEFS_BENCH_CONSUL_ROUNDS", "3"))
 TURN = 5  # rounds
 WRITERS = 3
 COUNTED = ("acknowledged", "unknown", "missing")
-RAFT, ASYNCHRONOUS, CONSUL = "Raft", "Raft, SYNCHRONOUS_MODE off", "Consul 1.8.7"
+RAFT, ASYNCHRONOUS, CONSUL = "Raft", "Raft, SYNCHRONOUS_MODE off", "Consul"
 
 Side = tuple[str, Callable[[Path], Any], int]  # its name, its nodes, and the number of rounds
 Event = Callable[[SupervisedNode, Sequence[SupervisedNode]], None]

@@ -84,7 +84,7 @@ def test_missing_packages_cause_no_traceback(tmp_path: Path, missing: tuple[str,
         "execute_from_command_line(['manage.py', 'litefs_run', '--', 'true'])"
     )
     done = subprocess.run(
-        [sys.executable, "-c", code],
+        [sys.executable, "-P", "-c", code],  # the fork server has imported these packages, and refuses -P
         env={"DJANGO_SETTINGS_MODULE": "project", "PYTHONPATH": f"{tmp_path}:{Path(__file__).parents[2]}"},
         capture_output=True,
         text=True,

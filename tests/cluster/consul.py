@@ -1,4 +1,4 @@
-"""A real Consul, built once, with one agent per cluster."""
+"""A real Consul, with one agent per cluster."""
 
 from __future__ import annotations
 
@@ -11,41 +11,13 @@ from typing import Any
 from urllib.error import URLError
 from urllib.request import Request, urlopen
 
-from litefs_django._litefs.install.build import find_go
-from tests.machine import SESSION_VARIABLE, built_once, free_ports, wait_until
+from tests.machine import SESSION_VARIABLE, free_ports, from_conda_forge, wait_until
 
-VERSION = "1.8.7"
-PACKAGE = "github.com/hashicorp/consul"
-BUILD_DIRECTORY = Path(__file__).with_name("consul_build")
+VERSION = "1.7.3"  # the newest of conda-forge
 
 
 def consul() -> Path:
-    """Return the path of the consul command. Building it takes minutes."""
-    return built_once(f"consul-{VERSION}", _build)
-
-
-def _build(target: Path) -> None:
-    environment = os.environ | {
-        "CGO_ENABLED": "0",
-        "GOFLAGS": "-mod=readonly",
-        "GOTOOLCHAIN": "local",
-        "GOWORK": "off",
-    }
-    subprocess.run(
-        [
-            find_go(environment),
-            "build",
-            "-trimpath",
-            "-buildvcs=false",
-            "-ldflags=-s -w",
-            "-o",
-            target,
-            PACKAGE,
-        ],
-        cwd=BUILD_DIRECTORY,
-        env=environment,
-        check=True,
-    )
+    return from_conda_forge(f"consul={VERSION}", "consul")
 
 
 class ConsulAgent:

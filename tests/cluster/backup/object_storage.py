@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import hmac
 import json
-import shutil
 import subprocess
 import threading
 import time
@@ -15,9 +14,8 @@ from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 
-from tests.cluster.backup.litestream import install_from_conda_forge
 from tests.local_server import LocalServer
-from tests.machine import CleanedUp, built_once, free_ports, wait_until
+from tests.machine import CleanedUp, free_ports, from_conda_forge, wait_until
 
 # The actions of each user. The secret key is always SECRET_KEY.
 USERS = {"admin": ["Admin", "Read", "Write", "List", "Tagging"], "reader": ["Read", "List"]}
@@ -65,8 +63,7 @@ class ObjectStorage(CleanedUp):
             for name, actions in USERS.items()
         ]
         config.write_text(json.dumps({"identities": identities}))
-        found = shutil.which("weed")
-        weed = Path(found) if found else built_once("seaweedfs", install_from_conda_forge) / "bin" / "weed"
+        weed = from_conda_forge("seaweedfs", "weed")
         with (self._directory / "log").open("wb") as log:
             self._process = subprocess.Popen(
                 [
