@@ -16,6 +16,8 @@ from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from litefs_django._litefs import unfinished_requests
 from litefs_django._litefs.election.process_config import LeaseProcessConfig
 from litefs_django._litefs.peers.certificates import issue
@@ -26,7 +28,7 @@ from litefs_django._litefs.supervisor.processes import on_primary
 from litefs_django._litefs.system import file_lock
 from litefs_django._litefs.system.node_file import NodeFileWriter
 from tests.machine import SECRET, CleanedUp, free_ports, wait_until
-from tests.released import FIRST, unpack
+from tests.released import FIRST, RELEASES, SECOND, unpack
 
 ROOT = Path(__file__).parents[1]
 
@@ -85,10 +87,11 @@ class LeaseProcess(CleanedUp):
         return status
 
 
-def test_lease_processes_of_two_releases(tmp_path: Path) -> None:
+@pytest.mark.parametrize("release", RELEASES)
+def test_lease_processes_of_two_releases(tmp_path: Path, release: str) -> None:
     names = ("web1", "web2")
     relays = {name: f"127.0.0.1:{port}" for name, port in zip(names, free_ports(2), strict=True)}
-    released = unpack(FIRST, tmp_path / "released")
+    released = unpack(release, tmp_path / "released")
     with LeaseProcess("web1", released, relays, tmp_path) as old, LeaseProcess("web2", ROOT, relays, tmp_path) as new:
 
         def wait_for_holder(name: str | None) -> None:
@@ -129,30 +132,42 @@ def test_helper_of_a_running_node() -> None:
     assert ended.stderr == "fusermount3: expected one directory, got ['a', 'b']\n"
 
 
-# What a worker of the first release imports while it starts, then what it imports when it first needs it.
+# A worker that has started. It imports its arguments after the installation.
 WORKER = """
-import importlib, os, pkgutil
+import importlib, os, pkgutil, sys
 import django
 django.setup()
 import litefs_django.forwarding.middleware
 assert litefs_django.__file__.startswith(os.getcwd()), litefs_django.__file__
 os.replace("next", "current")
 importlib.invalidate_caches()
-for name in (
-    "litefs_django._litefs.config.generate:ConfigGenerator.local_url",
-    "litefs_django._litefs.peers.certificates:issue",
-    "litefs_django._litefs.peers.litefs_api:LiteFSClient",
-    "litefs_django._litefs.unfinished_requests:add",
-    "litefs_django._litefs.unfinished_requests:remove",
-    "litefs_django.monitoring.node_metrics:render",
-):
-    pkgutil.resolve_name(name)
+for name in sys.argv[1:]:
+    pkgutil.resolve_name(f"litefs_django.{name}")
 """
 
+# What a worker imports only when it first needs it.
+LATE_IMPORTS: dict[str, tuple[str, ...]] = {
+    FIRST: (
+        "_litefs.config.generate:ConfigGenerator.local_url",
+        "_litefs.peers.certificates:issue",
+        "_litefs.peers.litefs_api:LiteFSClient",
+        "_litefs.unfinished_requests:add",
+        "_litefs.unfinished_requests:remove",
+        "monitoring.node_metrics:render",
+    ),
+}
+LATE_IMPORTS[SECOND] = (
+    *LATE_IMPORTS[FIRST],
+    "_litefs.diagnosis.status:NodeStatus",
+    "_litefs.diagnosis.status:cluster_status",
+    "_litefs.supervisor.primary_change:HOW_TO_CHANGE_FIXED_PRIMARY",
+)
 
-def test_late_imports_of_the_application(tmp_path: Path) -> None:
-    """Until they are reloaded, workers of the first release load modules of this one beside their own."""
-    (tmp_path / "current").symlink_to(unpack(FIRST, tmp_path / "released"))
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_late_imports_of_the_application(tmp_path: Path, release: str) -> None:
+    """Until they are reloaded, workers of an earlier release load modules of this one beside their own."""
+    (tmp_path / "current").symlink_to(unpack(release, tmp_path / "released"))
     (tmp_path / "next").symlink_to(ROOT)
     (tmp_path / "first_settings.py").write_text(
         "from tests.settings import *\nINSTALLED_APPS.remove('litefs_django.files')"
@@ -162,7 +177,7 @@ def test_late_imports_of_the_application(tmp_path: Path) -> None:
         "DJANGO_SETTINGS_MODULE": "first_settings",
         "PYTHONPATH": os.pathsep.join(map(str, [tmp_path / "current", ROOT, tmp_path])),
     }
-    command = [sys.executable, "-P", "-c", WORKER]
+    command = [sys.executable, "-P", "-c", WORKER, *LATE_IMPORTS[release]]
     ended = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stderr
 

@@ -2,15 +2,29 @@
 
 from __future__ import annotations
 
+import os
 import tarfile
 from pathlib import Path
 
-# The first release that promises this.
-FIRST = "955c9b4"
+from litefs_django._litefs.system import system_calls
+
+FIRST = "955c9b4"  # format version 1: databases and Raft's files
+SECOND = "3248435"  # version 2 adds the in-sync record, backups, uploaded files and Huey's queue
+RELEASES = (FIRST, SECOND)
+
+# The first release needs system calls that conda-forge's Python lacks.
+_SYSTEM_CALLS = """
+import os, runpy, signal
+calls = runpy.run_path({!r})
+os.MFD_CLOEXEC, os.memfd_create = 1, lambda name, flags: calls["create_memory_file"](name)
+os.pidfd_open, signal.pidfd_send_signal = lambda pid, flags=0: calls["open_process"](pid), calls["send_signal"]
+"""
 
 
 def unpack(release: str, directory: Path) -> Path:
     """Unpack the package `litefs_django` of a release. Return `directory`, for PYTHONPATH."""
     with tarfile.open(Path(__file__).with_name(f"{release}.tar.xz")) as archive:
         archive.extractall(directory, filter="data")
+    if release == FIRST and not hasattr(os, "memfd_create"):
+        (directory / "sitecustomize.py").write_text(_SYSTEM_CALLS.format(system_calls.__file__))
     return directory

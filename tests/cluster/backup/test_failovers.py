@@ -16,10 +16,10 @@ from pathlib import Path
 import pytest
 
 from litefs_django._litefs.backup.restore import plan, restore
-from litefs_django._litefs.backup.status import BackupStatus, read
 from litefs_django._litefs.backup.store import BackupStore
 from tests.cluster.backup.litestream import litestream
-from tests.cluster.run.nodes import DATABASE, SupervisedNode, primary_of, raft_nodes, wait_equal
+from tests.cluster.backup.stored import wait_until_stored
+from tests.cluster.run.nodes import DATABASE, SupervisedNode, primary_of, raft_nodes
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
 
@@ -76,21 +76,6 @@ def change_primary(nodes: Sequence[SupervisedNode], number: int) -> None:
             primary.wait_for(primary.is_up, "it is back")
 
 
-def wait_until_stored(nodes: Sequence[SupervisedNode]) -> SupervisedNode:
-    wait_equal(nodes)
-    primary = primary_of(nodes)
-    position = primary.detector.position(DATABASE)
-    assert position is not None
-    found: dict[str, BackupStatus] = {}
-
-    def is_stored() -> bool:
-        found.update(read(primary.run_path))
-        return DATABASE in found and found[DATABASE].stored == position.txid
-
-    primary.wait_for(is_stored, "everything is stored")
-    return primary
-
-
 def restore_here(url: str, moment: float, target: Path) -> None:
     store = BackupStore(url)
     target.touch()
@@ -102,6 +87,7 @@ def restore_with_litestream(url: str, moment: float, target: Path) -> None:
     subprocess.run([litestream(), "restore", "-timestamp", timestamp, "-o", target, url], check=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restore_at", [restore_here, pytest.param(restore_with_litestream, marks=pytest.mark.backup)])
 def test_any_moment(
     nodes: list[SupervisedNode], url: str, tmp_path: Path, restore_at: Callable[[str, float, Path], None]

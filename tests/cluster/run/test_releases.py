@@ -5,21 +5,27 @@ from __future__ import annotations
 import json
 import shlex
 import signal
+import subprocess
+import sys
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
+from datetime import UTC, datetime
 from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from tests.cluster.backup.stored import wait_until_stored
 from tests.cluster.forwarding.proxy import address_of
 from tests.cluster.raft.visitors import Browser
 from tests.cluster.raft.writers import Outcome
 from tests.cluster.run.applications import python, web_server
 from tests.cluster.run.nodes import ROOT, SupervisedNode, primary_of, raft_nodes, wait_equal
 from tests.machine import free_ports, wait_until
-from tests.released import FIRST, unpack
+from tests.released import FIRST, RELEASES, SECOND, unpack
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
 
@@ -119,10 +125,10 @@ def make_site(tmp_path: Path, litefs_binary: Path) -> Iterator[MakeSite]:
         yield make
 
 
-@pytest.fixture
-def released(tmp_path: Path) -> Path:
-    """The directory of the first release."""
-    return unpack(FIRST, tmp_path / "released")
+@pytest.fixture(params=RELEASES)
+def released(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    """The directory of each earlier release."""
+    return unpack(request.param, tmp_path / "released")
 
 
 @pytest.fixture
@@ -134,7 +140,8 @@ def under_test(tmp_path: Path) -> Path:
     return directory
 
 
-@pytest.mark.parametrize("server", ["gunicorn", "uvicorn"])
+@pytest.mark.slow
+@pytest.mark.parametrize(("released", "server"), [(FIRST, "gunicorn"), (SECOND, "uvicorn")], indirect=["released"])
 def test_nodes_upgrade_one_by_one_and_go_back(
     make_site: MakeSite, released: Path, under_test: Path, server: str
 ) -> None:
@@ -154,6 +161,7 @@ def test_nodes_upgrade_one_by_one_and_go_back(
         site.wait_for_package(changed, (released if release is released else ROOT) / "litefs_django")
 
 
+@pytest.mark.slow
 def test_old_supervisor_runs_new_code(make_site: MakeSite, released: Path, under_test: Path) -> None:
     """A release is installed while litefs_run runs: its new processes load the new code. One node goes back."""
     site = make_site(2, "gunicorn")
@@ -189,3 +197,58 @@ def test_old_supervisor_runs_new_code(make_site: MakeSite, released: Path, under
     install(released, released / "litefs_django", replica)
     for node in site.nodes:
         assert node.stop() == 0
+
+
+def stored_data(node: SupervisedNode, *arguments: str, copy: Path | None = None) -> Any:
+    """Run stored_data.py with the node's release, on its database or on a plain file."""
+    environment = node.environment
+    if copy:
+        environment = environment | {"LITEFS_TEST_LITEFS": '{"ENABLED": false}', "LITEFS_TEST_DATABASE": str(copy)}
+    command = [sys.executable, "-m", "tests.cluster.run.stored_data", *arguments]
+    output = subprocess.check_output(command, cwd=node.directory.parent, env=environment, timeout=100)
+    return json.loads(output or "null")
+
+
+def data_of(*names: str) -> dict[str, object]:
+    """Return what stored_data.py shows once it has stored these names."""
+    tasks = sorted([*names, *(f"{name} later" for name in names)])
+    return {"files": dict.fromkeys(names, True), "tasks": tasks, "results": []}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("released", [SECOND], indirect=True)
+def test_backup_files_and_tasks(make_site: MakeSite, released: Path, under_test: Path, tmp_path: Path) -> None:
+    """Each release reads what the other one has stored, and the new one continues the backup."""
+    site = make_site(2, "gunicorn")
+    for node in site.nodes:
+        node.litefs |= {"BACKUP": f"file://{tmp_path}/store", "LEASE_TTL": 10}
+        node.environment["DJANGO_SETTINGS_MODULE"] = "tests.cluster.run.storing_project"
+        site.install(released, node)
+    site.start(site.nodes)
+    site.create_tables()
+    old = primary_of(site.nodes)
+    new = next(node for node in site.nodes if node is not old)
+    stored_data(old, "store", "old")
+    wait_until_stored(site.nodes)
+    before = int(time.time()) + 1
+    new.stop()
+    site.install(under_test, new)
+    site.start([new])
+    site.wait_for_package(new, ROOT / "litefs_django")
+    site.wait_for_package(old, released / "litefs_django")
+    wait_until(lambda: time.time() > before + 1, "the second has passed")
+    site.check()
+    assert stored_data(new, "show") == data_of("old")
+
+    new.wait_for(lambda: new.run_command("litefs_promote").returncode == 0, "the new release is the primary")
+    stored_data(new, "store", "new")
+    assert wait_until_stored(site.nodes) is new
+    assert stored_data(old, "show") == data_of("new", "old")
+    moment = datetime.fromtimestamp(before, UTC).isoformat()
+    for node in site.nodes:
+        for options, expected in ((["--at", moment], data_of("old")), ([], data_of("new", "old"))):
+            copy = tmp_path / f"{node.name}-{len(options)}.sqlite3"
+            restored = node.run_command("litefs_restore", "default", "--output", str(copy), *options)
+            assert restored.returncode == 0, restored.stdout
+            assert stored_data(node, "show", copy=copy) == expected
+    assert stored_data(new, "run")["results"] == ["old", "new"]
