@@ -225,6 +225,16 @@ class Cluster(CleanedUp):
 
         wait_for(lambda: not different(), lambda: f"the positions are equal: {different()}", self.nodes)
 
+    @staticmethod
+    def request(node: LiteFSNode) -> bool:
+        """Ask LiteFS to become the primary. Return False if it refused, with status 500 while it has no primary."""
+        try:
+            urlopen(Request(f"http://127.0.0.1:{node.http_port}/promote", method="POST"), timeout=5).close()
+        except HTTPError as error:
+            error.close()
+            return False
+        return True
+
 
 class StaticCluster(Cluster):
     """A cluster whose first node is always the primary."""
@@ -280,16 +290,6 @@ class ConsulCluster(Cluster):
     def expire_lease(self) -> None:
         """End the lease immediately, as its TTL would after the primary's death."""
         self.consul.expire("litefs")
-
-    @staticmethod
-    def request(node: LiteFSNode) -> bool:
-        """Ask LiteFS to become the primary. Return False if it refused, with status 500 while it has no primary."""
-        try:
-            urlopen(Request(f"http://127.0.0.1:{node.http_port}/promote", method="POST"), timeout=5).close()
-        except HTTPError as error:
-            error.close()
-            return False
-        return True
 
 
 def wait_for(condition: Callable[[], bool], what: str | Callable[[], str], nodes: Iterable[LiteFSNode]) -> None:

@@ -121,10 +121,12 @@ class C(Tests, TransactionTestCase): pass
 """
 
 RUN = """
-import sys, warnings
+import multiprocessing, sys, warnings
 from django.conf import settings
 # Threads of SQLite's helper, where Python warns of the fork that Django makes.
 warnings.simplefilter("ignore", DeprecationWarning)
+# With another method, the default since Python 3.14, Django copies the clones into memory.
+multiprocessing.set_start_method("fork")
 sys.path.insert(0, {directory!r})
 settings.DATABASES["default"].setdefault("TEST", {{}})["NAME"] = {name!r}
 from django.db import connection
@@ -135,6 +137,7 @@ sys.exit(runner.run_tests(["on_the_mount"]))
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("parallel", [1, 2])
 def test_test_databases_on_the_mount(cluster: StaticCluster, tmp_path: Path, parallel: int) -> None:
     node = cluster.primary

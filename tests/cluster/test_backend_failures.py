@@ -34,6 +34,7 @@ from tests.cluster.nodes import DATABASE, LiteFSNode, StaticCluster
 from tests.cluster.reads import rows_of
 from tests.cluster.supervisor import Supervisor
 from tests.machine import mount_points, small_disk, wait_until
+from tests.verdicts import check_duration
 
 pytestmark = pytest.mark.cluster
 
@@ -66,7 +67,7 @@ def at_once(limit: float = 3.0) -> Iterator[None]:
     """Fail if the block takes as long as SQLite, which retries for ten seconds on the mount of a stopped LiteFS."""
     started = time.monotonic()
     yield
-    assert time.monotonic() - started < limit
+    check_duration(time.monotonic() - started, below=limit)
 
 
 def test_litefs_stops_while_django_checks_the_connection_between_requests(
@@ -110,6 +111,7 @@ def test_kill_9_of_litefs_loses_nothing_acknowledged(
     load.check(connection)
 
 
+@pytest.mark.slow
 def test_kill_9_of_litefs_without_a_supervisor(
     node: LiteFSNode, connection: DatabaseWrapper, start_python: StartPython, tmp_path: Path
 ) -> None:
@@ -308,6 +310,7 @@ def test_without_autocommit_a_rollback_may_come_before_litefs_is_back(
     assert new_names(connection) == {"new"}
 
 
+@pytest.mark.slow
 def test_no_commit_is_unknown_after_a_restart_under_the_commit_lock(
     node: LiteFSNode, supervisor: Supervisor, connection: DatabaseWrapper, start_python: StartPython, tmp_path: Path
 ) -> None:
@@ -348,6 +351,7 @@ def test_without_a_supervisor_each_request_looks_for_the_mount(node: LiteFSNode,
         assert new_names(connection) == {"new"}
 
 
+@pytest.mark.slow
 def test_without_a_supervisor_one_read_hangs_and_no_more(node: LiteFSNode, connection: DatabaseWrapper) -> None:
     assert authors(connection).count() == AUTHORS
     node.kill()
@@ -367,6 +371,7 @@ ITERATIONS: dict[str, Callable[[DatabaseWrapper], Iterator[Any]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_up_again", [False, True])
 def test_rows_that_are_fetched_one_by_one_without_a_supervisor(
     node: LiteFSNode, connection: DatabaseWrapper, django_connection: DjangoConnections, is_up_again: bool
@@ -394,6 +399,7 @@ def test_rows_that_are_fetched_one_by_one_without_a_supervisor(
         assert opened[kind].connection.litefs_has_stopped()
 
 
+@pytest.mark.slow
 def test_kill_9_without_a_supervisor_loses_nothing_acknowledged(
     node: LiteFSNode, connection: DatabaseWrapper, start_python: StartPython, tmp_path: Path
 ) -> None:
@@ -442,6 +448,7 @@ def test_writers_waiting_for_one_that_hangs_get_an_error(
 # The mount vanishes.
 
 
+@pytest.mark.slow
 def test_no_file_is_made_where_the_mount_was(
     node: LiteFSNode, connection: DatabaseWrapper, start_python: StartPython, tmp_path: Path
 ) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterator
 from contextlib import nullcontext
 
@@ -18,13 +19,18 @@ from tests.cluster.writes import WRITES
 pytestmark = pytest.mark.cluster
 
 
+numbers = itertools.count()
+
+
 @pytest.fixture
-def connection(static_cluster: StaticCluster, django_connection: DjangoConnections) -> Iterator[DatabaseWrapper]:
-    """A connection to a library on the primary. At the end all nodes must have the same content."""
-    connection = django_connection(static_cluster.primary)
+def connection(cluster: StaticCluster, django_connection: DjangoConnections) -> Iterator[DatabaseWrapper]:
+    """A connection to a new library on the primary. At the end all nodes must have the same content."""
+    name = f"db{next(numbers)}.sqlite3"
+    connection = django_connection(cluster.primary, name)
     make_library(connection)
     yield connection
-    static_cluster.wait_equal()
+    cluster.wait_equal(name)
+    assert len(cluster.answering) == len(cluster.nodes), "a node's LiteFS has ended"
 
 
 @pytest.mark.parametrize("kind", [kind for kind in WRITES if kind != "atomic_that_goes_on_reading"])

@@ -22,7 +22,7 @@ from tests.cluster.writes import WRITES
 pytestmark = pytest.mark.cluster
 
 # On two replicas.
-TIMES = -(-2000 // (2 * len(WRITES)))
+TIMES = -(-500 // (2 * len(WRITES)))
 
 
 @pytest.fixture

@@ -215,6 +215,7 @@ def is_writable(connection: DatabaseWrapper) -> bool:
     return bool(connection.connection.is_writable)
 
 
+@pytest.mark.slow
 @pytest.mark.django_db(databases=[])
 def test_the_primary_changes(tmp_path: Path, litefs_binary: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(read_lock, "_serving", {os.getpid()})

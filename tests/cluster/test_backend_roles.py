@@ -21,30 +21,29 @@ from litefs_django.db.backends.sqlite3.write_locks import WriteLocks
 from litefs_django.exceptions import NotPrimaryError
 from tests.cluster.conftest import StartPython
 from tests.cluster.connections import DjangoConnections, create_tables
+from tests.cluster.leases import LeaseCluster
 from tests.cluster.library import AUTHORS, INSERT, authors, books, insert_rows, make_library, raw, selected
 from tests.cluster.load import Load
 from tests.cluster.locks import commit_lock, held
 from tests.cluster.models import Author
-from tests.cluster.nodes import ConsulCluster, LiteFSNode, wait_for
+from tests.cluster.nodes import LiteFSNode, wait_for
 from tests.cluster.reads import QUERIES, rows_of, write_row
 from tests.cluster.supervisor import Supervisor
 
-pytestmark = pytest.mark.consul
+pytestmark = pytest.mark.cluster
 
 numbers = itertools.count()
 
 
 @pytest.fixture(scope="module")
-def cluster(
-    tmp_path_factory: pytest.TempPathFactory, litefs_binary: Path, consul_binary: Path
-) -> Iterator[ConsulCluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory, litefs_binary: Path) -> Iterator[LeaseCluster]:
     """Three nodes. Each test has its own database and changes the primary."""
-    with ConsulCluster(3, tmp_path_factory.mktemp("roles"), litefs_binary, consul_binary) as cluster:
+    with LeaseCluster(3, tmp_path_factory.mktemp("roles"), litefs_binary, ttl=10.0) as cluster:
         yield cluster
 
 
 @pytest.fixture
-def name(cluster: ConsulCluster) -> Iterator[str]:
+def name(cluster: LeaseCluster) -> Iterator[str]:
     """A library on all nodes. At the end they must have the same content, and LiteFS must still run everywhere."""
     cluster.wait_settled()
     name = f"db{next(numbers)}.sqlite3"
@@ -58,13 +57,13 @@ def name(cluster: ConsulCluster) -> Iterator[str]:
 
 
 @pytest.fixture
-def here(cluster: ConsulCluster, name: str, django_connection: DjangoConnections) -> DatabaseWrapper:
+def here(cluster: LeaseCluster, name: str, django_connection: DjangoConnections) -> DatabaseWrapper:
     """A connection on the primary that has been used."""
     return used(django_connection(cluster.primary, name, timeout=5))
 
 
 @pytest.fixture
-def there(cluster: ConsulCluster, name: str, django_connection: DjangoConnections) -> DatabaseWrapper:
+def there(cluster: LeaseCluster, name: str, django_connection: DjangoConnections) -> DatabaseWrapper:
     """A connection on a replica that has been used."""
     return used(django_connection(cluster.replicas[0], name, timeout=5))
 
@@ -80,12 +79,12 @@ def used(connection: DatabaseWrapper) -> DatabaseWrapper:
     return connection
 
 
-def node_of(cluster: ConsulCluster, connection: DatabaseWrapper) -> LiteFSNode:
+def node_of(cluster: LeaseCluster, connection: DatabaseWrapper) -> LiteFSNode:
     (node,) = (node for node in cluster.nodes if node.name == connection.alias)
     return node
 
 
-def make_primary(cluster: ConsulCluster, node: LiteFSNode, *, is_joined_by_all: bool = True) -> None:
+def make_primary(cluster: LeaseCluster, node: LiteFSNode, *, is_joined_by_all: bool = True) -> None:
     """Make the node the primary. A node with an open transaction follows it only after that transaction."""
     wait_for(lambda: cluster.request(node), f"{node.name} accepts POST /promote", cluster.nodes)
     wait_for(
@@ -97,12 +96,12 @@ def make_primary(cluster: ConsulCluster, node: LiteFSNode, *, is_joined_by_all: 
         cluster.wait_settled()
 
 
-def promote(cluster: ConsulCluster, connection: DatabaseWrapper) -> None:
+def promote(cluster: LeaseCluster, connection: DatabaseWrapper) -> None:
     """Make the connection's node the primary."""
     make_primary(cluster, node_of(cluster, connection))
 
 
-def demote(cluster: ConsulCluster, connection: DatabaseWrapper, *, is_joined_by_all: bool = True) -> None:
+def demote(cluster: LeaseCluster, connection: DatabaseWrapper, *, is_joined_by_all: bool = True) -> None:
     """Make another node the primary."""
     other = next(node for node in cluster.nodes if node.name != connection.alias)
     make_primary(cluster, other, is_joined_by_all=is_joined_by_all)
@@ -202,12 +201,14 @@ WRITES: list[Callable[[DatabaseWrapper], None]] = [
     bulk_create,
     alter,
 ]
-writes = pytest.mark.parametrize("write", WRITES)
+writes = pytest.mark.parametrize(
+    "write", [*WRITES[:2], *(pytest.param(write, marks=pytest.mark.slow) for write in WRITES[2:])]
+)
 
 
 @writes
 def test_a_replica_s_connection_writes_after_its_node_s_promotion(
-    cluster: ConsulCluster, there: DatabaseWrapper, write: Callable[[DatabaseWrapper], None]
+    cluster: LeaseCluster, there: DatabaseWrapper, write: Callable[[DatabaseWrapper], None]
 ) -> None:
     with pytest.raises(NotPrimaryError):
         write(there)
@@ -221,7 +222,7 @@ def test_a_replica_s_connection_writes_after_its_node_s_promotion(
 
 @writes
 def test_a_primary_s_connection_refuses_after_its_node_s_demotion(
-    cluster: ConsulCluster, here: DatabaseWrapper, write: Callable[[DatabaseWrapper], None]
+    cluster: LeaseCluster, here: DatabaseWrapper, write: Callable[[DatabaseWrapper], None]
 ) -> None:
     demote(cluster, here)
     for _ in range(3):
@@ -238,7 +239,7 @@ def test_a_primary_s_connection_refuses_after_its_node_s_demotion(
     "write", [create_in_atomic, create_in_nested_atomic, create_without_autocommit, insert_by_hand]
 )
 def test_a_demotion_right_after_a_commit_is_found_by_the_next_commit(
-    cluster: ConsulCluster,
+    cluster: LeaseCluster,
     here: DatabaseWrapper,
     write: Callable[[DatabaseWrapper], None],
     monkeypatch: pytest.MonkeyPatch,
@@ -264,7 +265,7 @@ def test_a_demotion_right_after_a_commit_is_found_by_the_next_commit(
 
 
 def test_a_commit_that_waits_for_the_change_is_refused(
-    cluster: ConsulCluster, here: DatabaseWrapper, monkeypatch: pytest.MonkeyPatch
+    cluster: LeaseCluster, here: DatabaseWrapper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its outcome is known, unlike that of a COMMIT which LiteFS refuses: nothing was written."""
     are_held, is_committing = Event(), Event()
@@ -294,7 +295,7 @@ def test_a_commit_that_waits_for_the_change_is_refused(
 
 @writes
 def test_a_primary_s_connection_writes_when_its_node_is_primary_again(
-    cluster: ConsulCluster, here: DatabaseWrapper, write: Callable[[DatabaseWrapper], None]
+    cluster: LeaseCluster, here: DatabaseWrapper, write: Callable[[DatabaseWrapper], None]
 ) -> None:
     demote(cluster, here)
     with pytest.raises(NotPrimaryError):
@@ -305,7 +306,7 @@ def test_a_primary_s_connection_writes_when_its_node_is_primary_again(
 
 
 def test_atomic_blocks_that_only_read_are_never_refused(
-    cluster: ConsulCluster, here: DatabaseWrapper, there: DatabaseWrapper
+    cluster: LeaseCluster, here: DatabaseWrapper, there: DatabaseWrapper
 ) -> None:
     def read(connection: DatabaseWrapper) -> None:
         with transaction.atomic(using=connection.alias, durable=True):
@@ -319,7 +320,7 @@ def test_atomic_blocks_that_only_read_are_never_refused(
         read(there)
 
 
-def test_a_cursor_that_stays_open_writes_after_the_promotion(cluster: ConsulCluster, there: DatabaseWrapper) -> None:
+def test_a_cursor_that_stays_open_writes_after_the_promotion(cluster: LeaseCluster, there: DatabaseWrapper) -> None:
     with there.cursor() as cursor:
         assert cursor.execute("SELECT count(*) FROM cluster_author").fetchone() == (AUTHORS,)
         promote(cluster, there)
@@ -327,14 +328,14 @@ def test_a_cursor_that_stays_open_writes_after_the_promotion(cluster: ConsulClus
         assert cursor.execute("SELECT count(*) FROM cluster_author").fetchone() == (AUTHORS + 1,)
 
 
-def test_executemany_repeats_and_loses_no_row(cluster: ConsulCluster, there: DatabaseWrapper) -> None:
+def test_executemany_repeats_and_loses_no_row(cluster: LeaseCluster, there: DatabaseWrapper) -> None:
     promote(cluster, there)
     assert insert_rows(there, ([f"row{n}"] for n in range(5))) == 5
     assert new_names(there) == {f"row{n}" for n in range(5)}
 
 
 def test_a_block_begun_on_a_replica_cannot_write_after_the_promotion(
-    cluster: ConsulCluster, there: DatabaseWrapper
+    cluster: LeaseCluster, there: DatabaseWrapper
 ) -> None:
     """The connection is read-only. When the block runs again it gets a new one."""
     with (  # noqa: PT012
@@ -348,7 +349,7 @@ def test_a_block_begun_on_a_replica_cannot_write_after_the_promotion(
 
 
 def test_a_transaction_by_hand_can_be_run_again_after_the_promotion(
-    cluster: ConsulCluster, there: DatabaseWrapper
+    cluster: LeaseCluster, there: DatabaseWrapper
 ) -> None:
     promote(cluster, there)
     with there.cursor() as cursor:
@@ -363,10 +364,11 @@ def test_a_transaction_by_hand_can_be_run_again_after_the_promotion(
     assert new_names(there) == {"new"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("begin", ["atomic", "autocommit off", "by hand", "savepoint"])
 @pytest.mark.parametrize("has_written", [True, False])
 def test_a_transaction_open_at_the_demotion_writes_nothing(
-    cluster: ConsulCluster, here: DatabaseWrapper, begin: str, has_written: bool
+    cluster: LeaseCluster, here: DatabaseWrapper, begin: str, has_written: bool
 ) -> None:
     with ExitStack() as stack, pytest.raises(NotPrimaryError):  # noqa: PT012
         if begin == "atomic":
@@ -403,7 +405,8 @@ def test_a_transaction_open_at_the_demotion_writes_nothing(
 # Rows that are written while they are read.
 
 
-def test_iterations_go_on_across_the_promotion(cluster: ConsulCluster, there: DatabaseWrapper) -> None:
+@pytest.mark.slow
+def test_iterations_go_on_across_the_promotion(cluster: LeaseCluster, there: DatabaseWrapper) -> None:
     # SQLite has returned all rows. LiteFS does not promote a node with an open SELECT.
     iterations = {kind: iter(list(rows_of(kind, there))) for kind in QUERIES}
     iterations["iterator"] = authors(there).iterator()
@@ -421,7 +424,7 @@ def test_iterations_go_on_across_the_promotion(cluster: ConsulCluster, there: Da
     assert set(seen.values()) == {AUTHORS}
 
 
-def test_an_open_iteration_only_delays_the_promotion(cluster: ConsulCluster, there: DatabaseWrapper) -> None:
+def test_an_open_iteration_only_delays_the_promotion(cluster: LeaseCluster, there: DatabaseWrapper) -> None:
     rows = rows_of("all", there)
     next(rows)
     node = node_of(cluster, there)
@@ -435,7 +438,8 @@ def test_an_open_iteration_only_delays_the_promotion(cluster: ConsulCluster, the
     create(there)
 
 
-def test_iterations_go_on_across_the_demotion(cluster: ConsulCluster, here: DatabaseWrapper) -> None:
+@pytest.mark.slow
+def test_iterations_go_on_across_the_demotion(cluster: LeaseCluster, here: DatabaseWrapper) -> None:
     iterations = {kind: rows_of(kind, here) for kind in QUERIES}
     iterations["cursor"] = iter(selected(here))
     seen = dict.fromkeys(iterations, 0)
@@ -455,7 +459,7 @@ def test_iterations_go_on_across_the_demotion(cluster: ConsulCluster, here: Data
 # Under load.
 
 
-def change(cluster: ConsulCluster, node: LiteFSNode, name: str) -> None:
+def change(cluster: LeaseCluster, node: LiteFSNode, name: str) -> None:
     """Make `node` the primary as the supervisor does: with commits blocked, after it has received them all."""
     old = cluster.primary
     with closing(FileLock(commit_lock_path(old.settings.run_path, name))) as lock:
@@ -466,8 +470,9 @@ def change(cluster: ConsulCluster, node: LiteFSNode, name: str) -> None:
     cluster.wait_settled()
 
 
+@pytest.mark.slow
 def test_role_changes_under_load_lose_nothing(
-    cluster: ConsulCluster,
+    cluster: LeaseCluster,
     start_python: StartPython,
     tmp_path: Path,
     django_connection: DjangoConnections,
@@ -495,7 +500,7 @@ def test_role_changes_under_load_lose_nothing(
 
 @pytest.mark.parametrize("sql", ["PRAGMA optimize", INSERT])
 def test_the_node_becomes_a_replica_while_a_connection_is_prepared(
-    cluster: ConsulCluster, here: DatabaseWrapper, sql: str
+    cluster: LeaseCluster, here: DatabaseWrapper, sql: str
 ) -> None:
     def receive(connection: DatabaseWrapper, **kwargs: Any) -> None:
         if cluster.primary is node_of(cluster, here):
@@ -511,7 +516,7 @@ def test_the_node_becomes_a_replica_while_a_connection_is_prepared(
 
 
 def test_the_node_becomes_a_replica_during_a_transaction_that_prepares_a_connection(
-    cluster: ConsulCluster, here: DatabaseWrapper
+    cluster: LeaseCluster, here: DatabaseWrapper
 ) -> None:
     """The transaction must not stay open."""
 

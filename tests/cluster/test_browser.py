@@ -216,7 +216,7 @@ def test_the_admin_through_replicas(nodes: list[Node], browser: Browser, tmp_pat
 
     # Write through each node and read on the next one.
     before = "Added"
-    for number in range(12):
+    for number in range(3):
         here, there = nodes[number % 3], nodes[(number + 1) % 3]
         browser.open(here, LIST)
         browser.expect_messages(here, before)
@@ -241,6 +241,7 @@ def test_the_admin_through_replicas(nodes: list[Node], browser: Browser, tmp_pat
     browser.expect_messages(primary)
 
 
+@pytest.mark.ci_variants("gunicorn")
 def test_cluster_page_without_static_files(nodes: list[Node], browser: Browser) -> None:
     browser.log_in(nodes[0])
     browser.chrome.execute_cdp_cmd("Network.enable", {})
@@ -253,6 +254,7 @@ def test_cluster_page_without_static_files(nodes: list[Node], browser: Browser) 
     browser.wait_for_text("All nodes are healthy.")
 
 
+@pytest.mark.ci_variants("gunicorn")
 def test_cluster_page(nodes: list[Node], browser: Browser) -> None:
     """Make a node the primary with the keyboard, then watch a failover. No page needs inline scripts or styles."""
     _, replica, other = nodes

@@ -24,6 +24,7 @@ from tests.cluster.nodes import LiteFSNode, StaticCluster
 from tests.cluster.plain import write
 from tests.cluster.run.conftest import StartNodes, start_nodes
 from tests.machine import free_ports, wait_until
+from tests.verdicts import check_duration
 
 __all__ = ["start_nodes"]
 
@@ -40,7 +41,7 @@ def check(node: Any, **litefs: Any) -> tuple[int, Findings]:
     changed = _Changed(node, litefs)
     since = time.monotonic()
     code, printed, errors = run(changed, "litefs_check", "--format", "json")  # type: ignore[arg-type]
-    assert time.monotonic() - since < PROMPTLY
+    check_duration(time.monotonic() - since, below=PROMPTLY)
     assert errors == ""
     answer = json.loads(printed)
     found: Findings = answer["findings"]
@@ -98,6 +99,7 @@ def test_before_a_node_has_ever_run(tmp_path: Path, litefs_binary: Path) -> None
     assert not (tmp_path / "new").exists()
 
 
+@pytest.mark.slow
 def test_a_healthy_cluster(start_nodes: StartNodes) -> None:
     nodes = start_nodes(3)
     for node in nodes:
@@ -208,6 +210,7 @@ def test_a_primary_that_is_down(cluster: StaticCluster) -> None:
     assert of(found, "cluster")["message"] == "No node is primary."
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("index", [0, 2], ids=["primary", "replica"])
 def test_a_litefs_that_is_stopped(cluster: StaticCluster, index: int) -> None:
     node = cluster.nodes[index]
@@ -353,6 +356,7 @@ def small_disk(path: Path, size: int) -> Iterator[None]:
         subprocess.run(["umount", "-l", path], check=True)
 
 
+@pytest.mark.slow
 def test_disk_space(tmp_path: Path, litefs_binary: Path) -> None:
     cluster = StaticCluster(1, tmp_path / "nodes", litefs_binary)
     (node,) = cluster.nodes

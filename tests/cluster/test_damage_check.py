@@ -54,6 +54,7 @@ def test_page_checksum(size: int) -> None:
         assert page_checksums.page_checksum(70_000, page) == snapshot.page_checksum(70_000, page)
 
 
+@pytest.mark.slow
 def test_verdicts_while_the_database_changes(static_cluster: StaticCluster) -> None:
     execute(static_cluster.primary.mount / DATABASE, *TABLES)
     nodes = [static_cluster.primary, static_cluster.replicas[0]]

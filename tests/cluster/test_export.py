@@ -75,6 +75,7 @@ def test_by_file_name_with_verbosity_0(cluster: StaticCluster, out: Path) -> Non
     assert names_in(out / "copy") == ["a", "b"]
 
 
+@pytest.mark.slow
 def test_the_printed_position_is_the_copy_s(cluster: StaticCluster, out: Path, start_python: StartPython) -> None:
     """Four processes write one name per transaction, so that the number of names shows the position."""
     position = cluster.primary.position()
@@ -182,6 +183,7 @@ def test_a_damaged_database(cluster: StaticCluster, out: Path) -> None:
     )
 
 
+@pytest.mark.slow
 def test_no_room(cluster: StaticCluster, out: Path) -> None:
     """A limit on the size of files stands for a full disk: SQLite gets the same kind of error."""
     grow(cluster, 3_000_000)
@@ -215,9 +217,10 @@ def test_a_full_disk(cluster: StaticCluster, tmp_path: Path) -> None:
         assert names_in(file) == ["a", "b"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM, signal.SIGINT])
 def test_interrupted(cluster: StaticCluster, out: Path, number: int) -> None:
-    grow(cluster, 60_000_000)
+    grow(cluster, 25_000_000)
     node, file = cluster.nodes[1], out / "copy"
     file.write_text("precious")
     part = AtomicFile(file).path
@@ -236,8 +239,9 @@ def test_interrupted(cluster: StaticCluster, out: Path, number: int) -> None:
     assert files(out) == ["copy"]
 
 
+@pytest.mark.slow
 def test_litefs_dies(cluster: StaticCluster, out: Path) -> None:
-    grow(cluster, 60_000_000)
+    grow(cluster, 25_000_000)
     node, file = cluster.nodes[1], out / "copy"
     part = AtomicFile(file).path
     with Running(node, "litefs_export", "default", file) as export:

@@ -20,6 +20,7 @@ with connection.cursor() as cursor:
 """
 
 
+@pytest.mark.slow
 def test_commands(static_cluster: StaticCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("LITEFS_TEST_ENGINE", "tests.cluster.extended_backend")
     primary, replica, _ = static_cluster.nodes

@@ -337,6 +337,7 @@ def test_no_room(on_a_small_disk: StaticCluster, tmp_path: Path) -> None:
     assert (node.position(), kept(node)) == (position, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("left", [0, 500_000], ids=["nothing can be kept", "what is kept finds room"])
 def test_a_disk_that_fills_up_during_the_import(on_a_small_disk: StaticCluster, tmp_path: Path, left: int) -> None:
     """The disk fills up while the command waits for an answer."""
@@ -360,6 +361,7 @@ def test_a_disk_that_fills_up_during_the_import(on_a_small_disk: StaticCluster, 
     assert [names_on(each) for each in cluster.nodes] == [["new"]] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM, signal.SIGINT])
 def test_interrupted(cluster: StaticCluster, tmp_path: Path, number: int) -> None:
     """The signal comes while the new content is being written to the WAL."""
@@ -465,6 +467,7 @@ def test_litefs_dies_after_the_commit(cluster: StaticCluster, plain: Path) -> No
     assert names_on(cluster.primary) == ["a", "b"]
 
 
+@pytest.mark.slow
 def test_no_acknowledged_write_is_lost(cluster: StaticCluster, tmp_path: Path, start_python: StartPython) -> None:
     """Three imports run while three processes write. Each acknowledged write is in the database or in a copy."""
     node = cluster.primary
@@ -510,6 +513,7 @@ def test_a_change_of_the_primary(consul_cluster: ConsulCluster, tmp_path: Path) 
     assert [names_on(node) for node in consul_cluster.nodes] == [["new"]] * 3
 
 
+@pytest.mark.slow
 def test_a_smaller_database(static_cluster: StaticCluster, tmp_path: Path) -> None:
     """LiteFS stops replicating a database that shrinks."""
     primary, replica = static_cluster.nodes[:2]

@@ -17,6 +17,7 @@ import pytest
 from tests.cluster.leases import KEY, LeaseCluster, stopped
 from tests.cluster.nodes import LiteFSNode
 from tests.machine import wait_until
+from tests.verdicts import check_duration
 
 pytestmark = pytest.mark.cluster
 
@@ -39,6 +40,7 @@ def others(cluster: LeaseCluster, node: LiteFSNode) -> list[LiteFSNode]:
     return [other for other in cluster.nodes if other is not node]
 
 
+@pytest.mark.slow
 def test_one_node_is_elected_and_stays(cluster: LeaseCluster) -> None:
     primary = cluster.primary
     write(primary)
@@ -59,7 +61,7 @@ def test_killed_litefs_is_replaced_at_once(cluster: LeaseCluster) -> None:
     killed = time.monotonic()
     cluster.lose(primary)
     new = cluster.wait_primary(others(cluster, primary))
-    assert time.monotonic() - killed < TTL, "it has waited for the lease to expire"
+    check_duration(time.monotonic() - killed, below=TTL)  # it does not wait for the lease to expire
     write(new)
     primary.start()
     cluster.wait_settled()
@@ -67,6 +69,7 @@ def test_killed_litefs_is_replaced_at_once(cluster: LeaseCluster) -> None:
     assert cluster.primary is new
 
 
+@pytest.mark.slow
 def test_a_lost_node_is_replaced_when_its_lease_has_expired(cluster: LeaseCluster) -> None:
     primary = cluster.primary
     write(primary)
@@ -89,9 +92,10 @@ def test_a_clean_stop_gives_the_lease_back(cluster: LeaseCluster) -> None:
     stopped_at = time.monotonic()
     assert primary.stop() == 0
     cluster.wait_primary(others(cluster, primary))
-    assert time.monotonic() - stopped_at < TTL
+    check_duration(time.monotonic() - stopped_at, below=TTL)
 
 
+@pytest.mark.slow
 def test_the_primary_changes_twice_within_one_session(cluster: LeaseCluster) -> None:
     first, second = cluster.primary, cluster.replicas[0]
     write(first)
@@ -109,6 +113,7 @@ def test_the_primary_changes_twice_within_one_session(cluster: LeaseCluster) -> 
         cluster.wait_equal()
 
 
+@pytest.mark.slow
 def test_a_lease_process_that_is_killed_costs_nothing(tmp_path: Path, litefs_binary: Path) -> None:
     """The next one must start within the TTL, which is long here: on a busy machine Python takes seconds.
 
@@ -151,6 +156,7 @@ def test_without_a_majority_the_primary_leaves_before_its_deadline(cluster: Leas
     cluster.wait_equal()
 
 
+@pytest.mark.slow
 def test_a_node_whose_lease_process_hangs_is_replaced(cluster: LeaseCluster) -> None:
     """Its supervisor must kill LiteFS, which waits for its lease service forever."""
     primary = cluster.primary

@@ -30,6 +30,7 @@ def tables(node: LiteFSNode) -> set[str]:
         return {name for (name,) in connection.execute("SELECT name FROM sqlite_master")}
 
 
+@pytest.mark.slow
 def test_from_the_first_to_the_last_migration(static_cluster: StaticCluster) -> None:
     primary, replica, other = static_cluster.nodes
     with Running(replica, "litefs_migrate") as waiting:
@@ -96,6 +97,7 @@ def checked(node: LiteFSNode) -> tuple[int, list[str]]:
     return code, [*output.splitlines(), *errors.splitlines()]
 
 
+@pytest.mark.slow
 def test_checking(static_cluster: StaticCluster) -> None:
     primary, replica, third = static_cluster.nodes
     nothing = [f"{node}: db.sqlite3 lacks migrations, as on this node." for node in ("node1", "node2", "node3")]
@@ -221,6 +223,7 @@ def test_a_migration_that_fails(static_cluster: StaticCluster, tmp_path: Path) -
         assert records.fetchall() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("migration", [SLOW, NOT_ATOMIC])
 def test_two_at_once(static_cluster: StaticCluster, tmp_path: Path, migration: str) -> None:
     """The second one waits for the first, and does not run its migrations again."""

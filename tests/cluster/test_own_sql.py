@@ -42,6 +42,7 @@ def make_file(path: Path) -> Path:
     return path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("receiver", ["", "writes", "fails"])
 def test_backup_and_restore(
     static_cluster: StaticCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, receiver: str

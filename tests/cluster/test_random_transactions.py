@@ -198,7 +198,6 @@ def test_random_transactions(search: Search, seed: int) -> None:
     search.run(random_program(Random(seed), 12))
 
 
-@pytest.mark.skipif(not _MINUTES, reason="needs LITEFS_TEST_MINUTES")
 @pytest.mark.timeout(60 * _MINUTES + 600)
 def test_new_random_transactions(
     search: Search, capsys: pytest.CaptureFixture[str], request: pytest.FixtureRequest
@@ -238,3 +237,7 @@ def _shorten(search: Search, program: Program) -> Program:
                 program = shorter
         size //= 2
     return program
+
+
+# It has no fixed seed, so it exists only on request.
+test_new_random_transactions.__test__ = bool(_MINUTES)  # type: ignore[attr-defined]

@@ -96,6 +96,7 @@ def test_data_arrives_and_litefs_connects_again_after_a_cut(cluster: RelayedClus
     assert cluster.rows() == 3
 
 
+@pytest.mark.slow
 def test_stream_is_cut_while_litefs_is_stopped(cluster: RelayedCluster) -> None:
     """Its kernel still accepts connections."""
     cluster.write()

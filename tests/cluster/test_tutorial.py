@@ -19,6 +19,7 @@ def is_free(port: int) -> bool:
         return probe.connect_ex(("127.0.0.1", port)) != 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("installs", [False, pytest.param(True, marks=pytest.mark.package)])
 def test_one_machine(tmp_path: Path, litefs_binary: Path, installs: bool) -> None:
     """Only the tests of packages run the commands that install litefs_django: they need the registry, and a minute."""

@@ -9,10 +9,14 @@ import pytest
 from django.db import connection as default_connection
 from django.db.backends.base.base import BaseDatabaseWrapper
 
+from tests.database import django_db_setup
+
+__all__ = ["django_db_setup"]
+
 pytest.importorskip("django_prometheus")
 from litefs_django.monitoring.query_metrics import QueryMetrics
 
-pytestmark = [pytest.mark.monitoring, pytest.mark.django_db]
+pytestmark = pytest.mark.django_db
 
 
 @pytest.fixture

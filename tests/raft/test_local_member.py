@@ -43,6 +43,7 @@ def wait_held_by(members: Members, name: str | None) -> None:
     wait_until(lambda: {holder(member) for member in members} == {name}, f"{name} has the lease", context=members.logs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 3, 5])
 def test_new_members_elect_a_leader(tmp_path: Path, count: int) -> None:
     # The TTL is long, so that the lease does not expire during the test.
@@ -94,6 +95,7 @@ def test_no_lease_without_a_majority(tmp_path: Path) -> None:
         assert members[0].acquire("s2")
 
 
+@pytest.mark.slow
 def test_cluster_id_survives_a_restart_of_all_members(tmp_path: Path) -> None:
     with Members(3, tmp_path) as members:
         members.wait_committing()
@@ -114,6 +116,7 @@ def test_cluster_id_survives_a_restart_of_all_members(tmp_path: Path) -> None:
         assert members[0].acquire("s1", CLUSTER_ID)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pause", [TTL, 5 * TTL])
 def test_stopped_members_resume(tmp_path: Path, pause: float) -> None:
     with Members(3, tmp_path) as members:
@@ -162,6 +165,7 @@ def test_stopped_leader_follows_the_new_leader_when_it_resumes(tmp_path: Path) -
         assert leader.status()["term"] == term, "the resumed member has deposed the new leader"
 
 
+@pytest.mark.slow
 def test_member_restarts_if_the_others_have_lost_the_log(tmp_path: Path) -> None:
     """Its log starts after the end of theirs, so it refuses all messages of the leader."""
     with Members(3, tmp_path) as members:
@@ -262,6 +266,7 @@ def test_unreadable_snapshot_is_an_error(follower: Follower) -> None:
         follower.receive(follower.new, 1, commit_index=9, serialized=("not a snapshot", True, True))
 
 
+@pytest.mark.slow
 def test_cluster_grows_and_shrinks(tmp_path: Path) -> None:
     members = Members(4, tmp_path)
     first, *others = members
@@ -365,6 +370,7 @@ def test_members_with_different_settings_do_not_connect(tmp_path: Path) -> None:
         members.wait_committing(members[:2])
 
 
+@pytest.mark.slow
 def test_secret_is_replaced_member_by_member(tmp_path: Path) -> None:
     new = "another one, and long enough as well"
     with Members(3, tmp_path) as members:

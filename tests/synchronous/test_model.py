@@ -18,6 +18,7 @@ def test_no_order_of_events_loses_an_acknowledged_transaction() -> None:
     assert count > 10_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mistake", [mistake for mistake in MISTAKES if mistake != "confirms another history"])
 def test_the_search_notices_each_mistake(mistake: str) -> None:
     failures = 2 if mistake == "keeps the id after a restart" else 1

@@ -46,6 +46,7 @@ def wait_until_tested(primary: SupervisedNode) -> None:
     wait_until(is_tested, "the backup is tested", context=primary.output)
 
 
+@pytest.mark.slow
 def test_primary(nodes: list[SupervisedNode]) -> None:
     primary = nodes[0]
     wait_until_tested(primary)
@@ -60,6 +61,7 @@ def test_primary(nodes: list[SupervisedNode]) -> None:
     assert 'litefs_django_backup_failing_seconds{alias="default"} 0.0' in primary.run_command(*METRICS).stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", ["single"], indirect=True)
 def test_outage(nodes: list[SupervisedNode], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     primary = nodes[0]
@@ -79,6 +81,7 @@ def test_outage(nodes: list[SupervisedNode], tmp_path: Path, monkeypatch: pytest
     wait_until(lambda: not is_reported(), "the backup is complete again", context=primary.output)
 
 
+@pytest.mark.slow
 def test_replica(nodes: list[SupervisedNode]) -> None:
     """With Raft, each node shows the state. Otherwise only the primary does."""
     wait_until_tested(nodes[0])

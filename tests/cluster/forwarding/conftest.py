@@ -15,9 +15,9 @@ from tests.cluster.nodes import StaticCluster
 StartSite = Callable[..., Site]
 
 
-@pytest.fixture(params=SERVERS)
+@pytest.fixture(params=["gunicorn", pytest.param("uvicorn", marks=pytest.mark.slow)])
 def server(request: pytest.FixtureRequest) -> str:
-    """Return the name of each application server."""
+    """Return the name of each application server. `tox run` has uvicorn only in the tests that share a `site`."""
     name: str = request.param
     return name
 

@@ -82,6 +82,7 @@ def test_unknown_commit_outcome(site: Site, tmp_path: Path) -> None:
     assert any(line.startswith(ours) for line in node.logged())
 
 
+@pytest.mark.slow
 def test_retries_are_rare(start_site: StartSite, server: str) -> None:
     """The supervisor reports that LiteFS is down, while LiteFS still reports that it is primary."""
     site = start_site(server, FORWARDING_TIMEOUT=2)

@@ -66,6 +66,7 @@ def test_csrf_token_and_origin(site: Site) -> None:
     assert browser.post(site.replica, "/admin/login/", form, headers=[("Origin", site.replica.url)]).status == 302
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("server", "engine"),
     [
@@ -94,6 +95,7 @@ def test_session_engines(start_site: StartSite, server: str, engine: str, tmp_pa
         assert (reply.status, reply.json) == (200, {"node": answering.name, "count": count})
 
 
+@pytest.mark.slow
 def test_session_save_every_request(start_site: StartSite, server: str) -> None:
     site = start_site(server, {"SESSION_SAVE_EVERY_REQUEST": True})
     browser = Browser()
@@ -102,6 +104,7 @@ def test_session_save_every_request(start_site: StartSite, server: str) -> None:
     assert (reply.status, reply.json["node"]) == (200, site.primary.name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", OTHER_ENGINES)
 def test_engines_that_extend_ours(start_site: StartSite, monkeypatch: pytest.MonkeyPatch, engine: str) -> None:
     monkeypatch.setenv("LITEFS_TEST_ENGINE", engine)

@@ -16,6 +16,7 @@ from tests.cluster.forwarding.conftest import StartSite
 from tests.cluster.forwarding.site import Reply, Site, SiteNode
 from tests.cluster.nodes import StaticCluster
 from tests.machine import unresponsive_url, wait_until
+from tests.verdicts import check_duration
 
 pytestmark = pytest.mark.cluster
 
@@ -111,6 +112,7 @@ def test_primary_does_not_respond(start_site: StartSite, server: str) -> None:
     assert "private" not in replica.output()
 
 
+@pytest.mark.slow
 def test_primary_drops_packets(static_cluster: StaticCluster, server: str, tmp_path: Path) -> None:
     site = Site(static_cluster, server, tmp_path)
     site.configure(FORWARDING_TIMEOUT=1)
@@ -120,7 +122,7 @@ def test_primary_drops_packets(static_cluster: StaticCluster, server: str, tmp_p
         with site:
             began = time.monotonic()
             assert_not_saved(site.replica.fetch("POST", "/post/", {"name": "never"}))
-            assert time.monotonic() - began < 1.8
+            check_duration(time.monotonic() - began, below=1.8)
 
 
 def test_primary_dies_during_request(start_site: StartSite, server: str) -> None:

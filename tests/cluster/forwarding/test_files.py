@@ -22,6 +22,7 @@ def test_every_node_serves_the_file(site: Site) -> None:
         assert (reply.status, reply.body) == (206, content[1_000_000:2_000_001])
 
 
+@pytest.mark.slow
 def test_slow_download_does_not_block_replication(site: Site) -> None:
     content = os.urandom(30_000_000)  # more than the socket's buffers
     url = site.replica.fetch("POST", "/store/", content).json["url"]

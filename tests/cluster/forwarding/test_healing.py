@@ -15,6 +15,7 @@ import pytest
 
 from tests.cluster.run.nodes import SupervisedNode, raft_nodes, wait_equal
 from tests.machine import free_ports, wait_until
+from tests.verdicts import check_duration
 
 pytestmark = pytest.mark.cluster
 
@@ -95,6 +96,7 @@ def without_majority(nodes: list[SupervisedNode]) -> Iterator[None]:
             process.resume()
 
 
+@pytest.mark.slow
 def test_reads_continue_and_writes_resume(nodes: list[SupervisedNode]) -> None:
     wait_until(lambda: all(ask(node, "POST", "/write/", name="x") == 200 for node in nodes), "all nodes take writes")
     slowest = 0.0
@@ -113,4 +115,4 @@ def test_reads_continue_and_writes_resume(nodes: list[SupervisedNode]) -> None:
     print(f"slowest read {slowest:.2f} s, all have written after {took:.2f} s")
     # Reads used to get no response within ten seconds.
     assert slowest < 8
-    assert took < 5
+    check_duration(took, below=5)

@@ -17,6 +17,7 @@ from tests.cluster.run.nodes import raft_nodes
 from tests.cluster.test_check_command import check
 from tests.local_server import LocalServer
 from tests.machine import wait_until
+from tests.verdicts import check_duration
 
 pytestmark = pytest.mark.cluster
 
@@ -125,6 +126,7 @@ def test_litefs_check_finds_a_server_with_other_settings(site: Site, litefs_bina
     ]
 
 
+@pytest.mark.slow
 def test_litefs_hangs(start_site: StartSite, server: str) -> None:
     site = start_site(server)
     litefs = site.nodes[0].litefs_node
@@ -136,9 +138,10 @@ def test_litefs_hangs(start_site: StartSite, server: str) -> None:
         litefs.resume()
     assert reply.status == 503
     assert reply.json["reason"] == "LiteFS did not respond within 1 s."
-    assert time.monotonic() - began < 5
+    check_duration(time.monotonic() - began, below=5)
 
 
+@pytest.mark.slow
 def test_liveness(tmp_path: Path, litefs_binary: Path) -> None:
     (node,) = raft_nodes(1, tmp_path, litefs_binary)
     cluster: Any = SimpleNamespace(nodes=[node], primary=node, wait_equal=lambda *names: None)

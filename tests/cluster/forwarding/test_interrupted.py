@@ -15,6 +15,7 @@ from tests.cluster.nodes import StaticCluster
 pytestmark = pytest.mark.cluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("atomic_requests", [False, True])
 def test_fault_at_each_moment(tmp_path: Path, litefs_binary: Path, atomic_requests: bool) -> None:
     with StaticCluster(1, tmp_path, litefs_binary) as cluster:

@@ -23,6 +23,7 @@ LOGGING: dict[str, Any] = {
 ERROR = "Internal Server Error: /broken/"
 
 
+@pytest.mark.slow
 def test_errors_of_a_replica(start_site: StartSite) -> None:
     """The primary stores them. Without one, they are in the log of the replica, and visitors get the usual page."""
     site = start_site("gunicorn", {"LOGGING": LOGGING}, FORWARDING_TIMEOUT=2)

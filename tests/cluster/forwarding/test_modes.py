@@ -15,6 +15,7 @@ pytestmark = pytest.mark.cluster
 PATHS = [("POST", "/post/"), ("GET", "/write/plain/?name=a%2Fb&x=%e4"), ("GET", "/marked/?name=a%2Fb&x=%e4")]
 
 
+@pytest.mark.slow
 def test_redirect(start_site: StartSite, server: str) -> None:
     site = start_site(server, {"SESSION_COOKIE_DOMAIN": "example.com"}, FORWARDING="redirect", FORWARDING_TIMEOUT=0.2)
     for method, path in PATHS:
@@ -34,6 +35,7 @@ def test_redirect(start_site: StartSite, server: str) -> None:
     assert_needs_no_secret(site, 307)
 
 
+@pytest.mark.slow
 def test_replay(start_site: StartSite, server: str) -> None:
     site = start_site(server, FORWARDING="replay", FORWARDING_TIMEOUT=0.2)
     for method, path in PATHS:

@@ -10,6 +10,7 @@ from tests.cluster.forwarding.other_views import READS, WRITES
 pytestmark = pytest.mark.cluster
 
 
+@pytest.mark.slow
 def test_other_database(start_site: StartSite, server: str) -> None:
     site = start_site(server, {"OTHER_DATABASE": True, "ROOT_URLCONF": "tests.cluster.forwarding.other_views"})
     for node in (site.primary, site.replica):

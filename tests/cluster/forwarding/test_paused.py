@@ -29,6 +29,7 @@ def node(tmp_path: Path, litefs_binary: Path) -> Iterator[SupervisedNode]:
         yield node
 
 
+@pytest.mark.slow
 def test_lease_expires_during_transaction(node: SupervisedNode, tmp_path: Path) -> None:
     """The request runs again and writes once. Other requests succeed as well."""
     cluster: Any = SimpleNamespace(nodes=[node], primary=node, wait_equal=lambda *names: None)

@@ -16,6 +16,7 @@ from tests.cluster.forwarding.conftest import StartSite
 from tests.cluster.forwarding.site import Browser, Reply, Site, SiteNode
 from tests.cluster.forwarding.test_errors import Meanwhile
 from tests.machine import wait_until
+from tests.verdicts import check_duration
 
 pytestmark = pytest.mark.cluster
 
@@ -62,6 +63,7 @@ def timed(node: SiteNode, path: str, *headers: tuple[str, str]) -> tuple[Reply, 
     return node.fetch("GET", path, None, headers), time.monotonic() - began
 
 
+@pytest.mark.slow
 def test_200_writes(site: Site) -> None:
     browser = Browser()
     for number in range(200):
@@ -73,6 +75,7 @@ def test_200_writes(site: Site) -> None:
         assert reply.json == {"node": node.name, "has": True}, number
 
 
+@pytest.mark.slow
 def test_two_databases(start_site: StartSite, server: str) -> None:
     site = start_site(server, {"SECOND_DATABASE": True})
     browser = Browser()
@@ -107,6 +110,7 @@ def test_cookie(site: Site) -> None:
     assert site.primary.fetch("POST", "/who/", b"").all("Set-Cookie") == []
 
 
+@pytest.mark.slow
 def test_secure_cookie(start_site: StartSite, server: str) -> None:
     site = start_site(server, {"SECURE_PROXY_SSL_HEADER": ["HTTP_X_FORWARDED_PROTO", "https"]})
     for node in site.nodes:
@@ -115,6 +119,7 @@ def test_secure_cookie(start_site: StartSite, server: str) -> None:
         assert SimpleCookie(line)["litefs_position"]["secure"] is True
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("same_site", "expected"),
     [("None", ("None", True)), ("Strict", ("Strict", "")), (False, ("", "")), (None, ("", ""))],
@@ -136,21 +141,22 @@ def test_replica_without_replication(start_site: StartSite, server: str) -> None
         assert browser.post(replica, "/post/", {"name": "mine"}).status == 200
         began = time.monotonic()
         assert browser.get(replica, "/has/?name=mine").json == {"node": primary.name, "has": True}
-        assert 0.3 <= time.monotonic() - began < 2
+        check_duration(time.monotonic() - began, at_least=0.3, below=2)
         # Another browser does not wait.
         assert Browser().get(replica, "/has/?name=mine").json == {"node": replica.name, "has": False}
         primary.stop()
         cookie = "Cookie", f"litefs_position={browser.cookies['litefs_position']}"
         reply, took = timed(replica, "/has/?name=mine", cookie)
         assert reply.json == {"node": replica.name, "has": False}
-        assert 0.3 <= took < 2
+        check_duration(took, at_least=0.3, below=2)
 
 
 def test_unreachable_position(site: Site) -> None:
     """The database was replaced, so the primary replaces the cookie without waiting."""
     ahead = cookie_for(10**9)
     reply, took = timed(site.primary, "/authors/", ahead)
-    assert (reply.json["node"], took < 0.5) == (site.primary.name, True)
+    assert reply.json["node"] == site.primary.name
+    check_duration(took, below=0.5)
     (line,) = reply.all("Set-Cookie")
     position = site.primary.litefs_node.position()
     assert position is not None
@@ -160,12 +166,15 @@ def test_unreachable_position(site: Site) -> None:
     }
 
     reply, took = timed(site.replica, "/authors/", ahead)
-    assert (reply.json["node"], 1 <= took < 3) == (site.primary.name, True)
+    assert reply.json["node"] == site.primary.name
+    check_duration(took, at_least=1, below=3)
     (line,) = reply.all("Set-Cookie")
     reply, took = timed(site.replica, "/authors/", ("Cookie", line.partition(";")[0]))
-    assert (reply.json["node"], took < 0.9) == (site.replica.name, True)
+    assert reply.json["node"] == site.replica.name
+    check_duration(took, below=0.9)
 
 
+@pytest.mark.slow
 def test_get_is_not_forwarded_twice(start_site: StartSite, server: str, tmp_path: Path) -> None:
     """The primary did not respond in time. The view then writes on the replica, which must not forward it again."""
     site = start_site(server, READ_YOUR_WRITES_TIMEOUT=0.1, FORWARDING_TIMEOUT=1)
@@ -183,7 +192,8 @@ def test_get_is_not_forwarded_twice(start_site: StartSite, server: str, tmp_path
 
 def test_unknown_database(site: Site) -> None:
     reply, took = timed(site.replica, "/authors/", cookie_for(10**9, "gone"))
-    assert (reply.json["node"], took < 0.9) == (site.replica.name, True)
+    assert reply.json["node"] == site.replica.name
+    check_duration(took, below=0.9)
 
 
 def test_expired_cookie(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -191,4 +201,5 @@ def test_expired_cookie(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
         patch.setattr(time, "time", lambda now=time.time: now() - 301)
         expired = cookie_for(10**9)
     reply, took = timed(site.replica, "/authors/", expired)
-    assert (reply.json["node"], took < 0.9) == (site.replica.name, True)
+    assert reply.json["node"] == site.replica.name
+    check_duration(took, below=0.9)

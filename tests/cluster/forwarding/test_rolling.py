@@ -28,6 +28,7 @@ def make_site(tmp_path: Path, litefs_binary: Path) -> Iterator[MakeSite]:
 
 
 @pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.ci_variants("uvicorn")
 def test_restart(make_site: MakeSite, server: str) -> None:
     site = make_site(server)
     site.clients.start()
@@ -36,6 +37,7 @@ def test_restart(make_site: MakeSite, server: str) -> None:
 
 
 @pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.ci_variants("gunicorn")
 def test_upgrade(make_site: MakeSite, server: str, tmp_path: Path) -> None:
     """Old and new releases run side by side, first during the upgrade, then on the way back."""
     release = create_release(tmp_path / "release")
@@ -50,6 +52,7 @@ def test_upgrade(make_site: MakeSite, server: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.ci_variants("gunicorn")
 def test_grow(make_site: MakeSite, server: str) -> None:
     """From one node to three, to four, and back to three and one. The primary is removed each time."""
     site = make_site(server, count=4, running=1)
@@ -77,8 +80,8 @@ def create_release(directory: Path) -> Path:
     """
     package = directory / "litefs_django"
     shutil.copytree(ROOT / "litefs_django", package, ignore=shutil.ignore_patterns("__pycache__"))
-    for module, name in (("transport", "Hello"), ("state", "State"), ("raft_file", "PersistentState")):
-        path = package / "_litefs" / "raft" / f"{module}.py"
+    for name in ("Hello", "State", "PersistentState"):
+        (path,) = (path for path in package.glob("_litefs/raft/**/*.py") if f"\nclass {name}:" in path.read_text())
         changed, count = re.subn(
             rf'(?s)(\nclass {name}:\n    """.*?"""\n)', rf'\1\n    {ADDED}: str = "default"', path.read_text()
         )

@@ -13,6 +13,7 @@ from litefs_django.forwarding.signing import HOP, REFUSAL, Hop, SignedParts, Sig
 from tests.cluster.forwarding.conftest import StartSite
 from tests.cluster.forwarding.site import SECRET, Browser, Headers, Site, SiteNode
 from tests.cluster.forwarding.test_late import names
+from tests.verdicts import check_duration
 
 pytestmark = pytest.mark.cluster
 
@@ -174,6 +175,7 @@ def test_replica_refuses_forwarded_request(site: Site) -> None:
     assert "never" not in names(site)
 
 
+@pytest.mark.slow
 def test_loop(start_site: StartSite, server: str) -> None:
     site = start_site(server)
     first, second = site.replicas
@@ -294,7 +296,7 @@ def test_tampered_cookies(site: Site) -> None:
         began = time.monotonic()
         reply = site.replica.fetch("GET", "/authors/", None, [("Cookie", f"litefs_position={value}")])
         assert (reply.status, reply.json["node"]) == (200, site.replica.name)
-        assert time.monotonic() - began < 0.9
+        check_duration(time.monotonic() - began, below=0.9)
 
 
 def test_secrets_are_not_logged(site: Site) -> None:

@@ -68,6 +68,7 @@ def entered() -> Iterator[ExitStack]:
         yield stack
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_visitors_of_other_nodes_get_no_errors(
     server: str, tmp_path: Path, litefs_binary: Path, entered: ExitStack
@@ -96,6 +97,7 @@ def test_visitors_of_other_nodes_get_no_errors(
     assert not seen.missed
 
 
+@pytest.mark.slow
 def test_promote_between_two_commits_of_a_request(tmp_path: Path, litefs_binary: Path, entered: ExitStack) -> None:
     """The request ends before the primary changes: it could neither continue nor run again."""
     nodes = [entered.enter_context(node) for node in raft_nodes(3, tmp_path, litefs_binary)]
@@ -113,6 +115,7 @@ def test_promote_between_two_commits_of_a_request(tmp_path: Path, litefs_binary:
     assert site.fetch("GET", "/authors/").json["names"] == ["twice", "twice again"]
 
 
+@pytest.mark.slow
 def test_health_checks_fail_before_the_server_stops(tmp_path: Path, litefs_binary: Path, entered: ExitStack) -> None:
     """The node serves all requests while its health checks fail and the `--on-primary` commands end."""
     (node,) = static_nodes(1, tmp_path, litefs_binary, DRAIN_TIME=1)

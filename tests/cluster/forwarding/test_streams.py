@@ -92,6 +92,7 @@ def test_slow_upload_does_not_block_writers(site: Site) -> None:
     assert received.startswith(b"HTTP/1.1 200")
 
 
+@pytest.mark.slow
 def test_slow_uploads_do_not_occupy_the_primary(start_site: StartSite) -> None:
     """More uploads than the primary has threads, each above FILE_UPLOAD_MAX_MEMORY_SIZE."""
     site = start_site("gunicorn", FORWARDING_TIMEOUT=5)
@@ -158,6 +159,7 @@ def test_development_server(start_site: StartSite) -> None:
     assert site.replica.fetch("POST", "/who/", headers=[("Transfer-Encoding", "chunked")]).status == 411
 
 
+@pytest.mark.slow
 def test_memory_usage(site: Site) -> None:
     """Send and receive 200 MiB in four threads."""
 

@@ -35,6 +35,7 @@ def assert_same(site: Site, path: str = "/who/%7e/%c3%a4%2F?q=%7e") -> None:
     assert here.json == there.json
 
 
+@pytest.mark.slow
 def test_monitoring(start_site: StartSite, server: str) -> None:
     """Sentry adds headers in http.client and aiohttp, OpenTelemetry only in aiohttp."""
     site = start_site(server, {"TRACING": True})
@@ -64,6 +65,7 @@ def behind_proxy(start_site: StartSite, server: str) -> Iterator[tuple[Site, Cha
         yield site, proxy
 
 
+@pytest.mark.slow
 def test_proxy_between_nodes(behind_proxy: tuple[Site, ChangingProxy]) -> None:
     site, proxy = behind_proxy
     assert_same(site)
@@ -74,6 +76,7 @@ def test_proxy_between_nodes(behind_proxy: tuple[Site, ChangingProxy]) -> None:
     assert browser.get(site.replica, "/session/").json == {"node": site.primary.name, "count": 2}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("replica", "primary"), [("gunicorn", "uvicorn"), ("uvicorn", "gunicorn"), ("runserver", "gunicorn")]
 )
@@ -87,6 +90,7 @@ def test_different_servers(start_site: StartSite, replica: str, primary: str) ->
     assert site.replica.fetch("POST", "/who/a/%c3%a4%2F?q=%7e", b"", HEADERS).json == before | {"ours": []}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", ["runserver", "gunicorn", "uvicorn"])
 def test_force_script_name(start_site: StartSite, server: str) -> None:
     """runserver does not provide the original path."""
@@ -97,6 +101,7 @@ def test_force_script_name(start_site: StartSite, server: str) -> None:
         assert site.replica.fetch("POST", "/site/who/", b"").json["path"] == "/site/who/"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("server", "options", "headers", "path"),
     [("uvicorn", ["--root-path=/site"], [], "/who/"), ("gunicorn", [], [("SCRIPT_NAME", "/site")], "/site/who/")],
@@ -112,6 +117,7 @@ def test_path_prefix(start_site: StartSite, server: str, options: list[str], hea
         assert node.fetch("POST", path, b"", headers).json["path"] == "/site/who/"
 
 
+@pytest.mark.slow
 def test_csrf_cookie_domain(start_site: StartSite, tmp_path: Path) -> None:
     """Django compares Referer with this domain and the port of the server, which a Unix socket does not have."""
     settings = {"CSRF_COOKIE_DOMAIN": "www.example.com", "SECURE_PROXY_SSL_HEADER": ["HTTP_X_FORWARDED_PROTO", "https"]}

@@ -69,6 +69,11 @@ int sem_clockwait(sem_t *semaphore, clockid_t clock, const struct timespec *unti
     return real(semaphore, clock, &unmoved);
 }
 
+/* A Python that was built for an older C library, as conda-forge's is, waits until a time of the wall clock. */
+int sem_timedwait(sem_t *restrict semaphore, const struct timespec *restrict until) {
+    return sem_clockwait(semaphore, CLOCK_REALTIME, until);
+}
+
 int pthread_cond_timedwait(pthread_cond_t *condition, pthread_mutex_t *mutex, const struct timespec *until) {
     /* The condition does not tell its clock. Only the wall clock shows more than 30 years. */
     clockid_t clock = until->tv_sec > 1000000000 ? CLOCK_REALTIME : CLOCK_MONOTONIC;

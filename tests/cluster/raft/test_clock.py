@@ -31,6 +31,7 @@ HOUR = 3600
 
 @pytest.mark.parametrize("moved", [HOUR, -HOUR])
 @pytest.mark.parametrize("role", ["primary", "replica"])
+@pytest.mark.ci_variants("replica-3600", "primary--3600")
 def test_wall_clock_jumps(make_cluster: MakeCluster, tmp_path: Path, role: str, moved: int) -> None:
     cluster = make_cluster()
     clocks = Clocks(cluster.nodes, tmp_path)
@@ -48,6 +49,7 @@ def test_wall_clock_jumps(make_cluster: MakeCluster, tmp_path: Path, role: str, 
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
+@pytest.mark.ci_variants("leader")
 def test_other_clocks_jump_forward(make_cluster: MakeCluster, tmp_path: Path, role: str) -> None:
     """CLOCK_BOOTTIME and CLOCK_MONOTONIC of a replica jump again and again, while clients write."""
     cluster = make_cluster()
@@ -77,6 +79,7 @@ def test_other_clocks_jump_forward(make_cluster: MakeCluster, tmp_path: Path, ro
 
 
 @pytest.mark.parametrize("is_synchronous", [True, False], ids=["synchronous", "asynchronous"])
+@pytest.mark.ci_variants("synchronous")
 def test_paused_machine(make_cluster: MakeCluster, tmp_path: Path, is_synchronous: bool) -> None:
     """The host pauses the primary's virtual machine, with its clocks, until another node has taken over."""
     cluster = make_cluster(SYNCHRONOUS_MODE=is_synchronous)

@@ -14,6 +14,7 @@ from tests.cluster.raft.conftest import MakeCluster
 from tests.cluster.raft.writers import PORT, Outcome, Writer, now
 from tests.cluster.run.nodes import SupervisedNode
 from tests.machine import wait_until
+from tests.verdicts import check_duration
 
 pytestmark = [pytest.mark.cluster, pytest.mark.raft]
 
@@ -90,8 +91,8 @@ def test_reads_go_on_and_writes_resume(make_cluster: MakeCluster) -> None:
         slowest = max(max(reader.took) for reader in readers)
         print(f"slowest read {slowest:.2f} s, all have written after {took:.2f} s")
         assert not any(reader.failed for reader in readers)
-        assert slowest < 3
-        assert took < 5
+        check_duration(slowest, below=3)
+        check_duration(took, below=5)
 
 
 def test_the_others_write_without_a_primary_that_was_cut_off(make_cluster: MakeCluster) -> None:
@@ -104,4 +105,4 @@ def test_the_others_write_without_a_primary_that_was_cut_off(make_cluster: MakeC
         cluster.network.isolate(cluster.host(primary))
         took = seconds_until_all_write(cluster, writers, failed + cluster.ttl)
         print(f"all have written {took:.2f} s after the old primary's lease")
-        assert took < 10
+        check_duration(took, below=10)

@@ -18,6 +18,7 @@ pytestmark = pytest.mark.cluster
 LOCKING = 0.1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "part", ["litefs", "all", *(pytest.param(part, marks=pytest.mark.raft) for part in ("lease", "supervisor"))]
 )
@@ -32,6 +33,7 @@ def test_kill_on_the_primary(cluster: RaftCluster, part: str) -> None:
     print(cluster.finish())
 
 
+@pytest.mark.slow
 @asynchronous
 def test_no_commits_without_a_lease_process(cluster: RaftCluster) -> None:
     """They could not be replicated. The test kills each new lease process, so another node takes over."""
@@ -53,6 +55,7 @@ def test_no_commits_without_a_lease_process(cluster: RaftCluster) -> None:
 
 @pytest.mark.raft
 @pytest.mark.parametrize("part", PARTS)
+@pytest.mark.ci_variants("all")
 def test_kill_on_a_replica(cluster: RaftCluster, part: str) -> None:
     """The other nodes continue, and nothing is lost."""
     replica, primary = cluster.replicas[0], cluster.primary

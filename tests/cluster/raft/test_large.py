@@ -15,7 +15,7 @@ import pytest
 from litefs_django._litefs.databases.positions import Position
 from tests.cluster.run.nodes import DATABASE, SupervisedNode, primary_of, raft_nodes
 
-pytestmark = [pytest.mark.cluster, pytest.mark.raft, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.cluster, pytest.mark.raft, pytest.mark.exhaustive, pytest.mark.timeout(900)]
 
 MEGABYTES = 1500
 NEEDED = 24 << 30  # bytes of free disk space: each node has the database, its WAL and an LTX file

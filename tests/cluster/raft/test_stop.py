@@ -11,6 +11,7 @@ from tests.cluster.raft.cluster import PARTS, RaftCluster
 pytestmark = pytest.mark.cluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("part", "times"),
     [
@@ -23,6 +24,7 @@ pytestmark = pytest.mark.cluster
         ),
     ],
 )
+@pytest.mark.ci_variants("all-5", "litefs-1", "lease-5")
 def test_stop_on_the_primary(cluster: RaftCluster, part: str, times: int) -> None:
     """The stop lasts `times` TTLs. Afterwards the old primary acknowledges nothing."""
     primary, replicas = cluster.primary, cluster.replicas
@@ -36,6 +38,7 @@ def test_stop_on_the_primary(cluster: RaftCluster, part: str, times: int) -> Non
 
 @pytest.mark.raft
 @pytest.mark.parametrize("part", PARTS)
+@pytest.mark.ci_variants("all")
 def test_stop_on_a_replica(cluster: RaftCluster, part: str) -> None:
     replica, primary = cluster.replicas[0], cluster.primary
     others = [node for node in cluster.nodes if node is not replica]

@@ -52,6 +52,7 @@ def standby(cluster: RaftCluster) -> SupervisedNode:
     )
 
 
+@pytest.mark.slow
 def test_the_primary_and_then_its_successor_fail(cluster: RaftCluster) -> None:
     """Each time, all processes of the node are killed. No acknowledged write is missing."""
     for _ in range(2):
@@ -124,7 +125,12 @@ def assert_survives(cluster: RaftCluster, primary: SupervisedNode, megabytes: in
     assert query(cluster.primary, "SELECT count(*) FROM large") == [[megabytes]]
 
 
+# The other tests on this machine can keep a node from renewing a short lease while it writes that much.
+long_lease = pytest.mark.parametrize("cluster", [{"ttl": 10.0}], indirect=True, ids=["long lease"])
+
+
 @pytest.mark.raft
+@long_lease
 def test_a_slow_network(cluster: RaftCluster) -> None:
     """A commit waits for as long as the standby receives it."""
     primary = cluster.primary
@@ -136,6 +142,7 @@ def test_a_slow_network(cluster: RaftCluster) -> None:
 
 
 @pytest.mark.raft
+@long_lease
 def test_an_import_of_100_mb(cluster: RaftCluster, tmp_path: Path) -> None:
     primary, file = cluster.primary, tmp_path / "large.sqlite3"
     standby(cluster)
@@ -149,6 +156,8 @@ def test_an_import_of_100_mb(cluster: RaftCluster, tmp_path: Path) -> None:
 
 
 @pytest.mark.raft
+@pytest.mark.exhaustive
+@long_lease
 def test_a_migration_of_minutes(cluster: RaftCluster, tmp_path: Path) -> None:
     """Other writes fail meanwhile, but the primary keeps its role. The migration returns once the standby has it."""
     migrations = tmp_path / "slow" / "migrations"
@@ -156,7 +165,7 @@ def test_a_migration_of_minutes(cluster: RaftCluster, tmp_path: Path) -> None:
     (migrations / "__init__.py").touch()
     (migrations / "0001_fill.py").write_text(LONG_MIGRATION)
     (tmp_path / "slow_settings.py").write_text(
-        "from tests.cluster.raft.project import *\nINSTALLED_APPS = ['litefs_django', 'slow']"
+        "from tests.cluster.raft.project import *\nINSTALLED_APPS = ['litefs_django', 'slow']\nROOT_URLCONF = None"
     )
     primary = cluster.primary
     standby(cluster)

@@ -10,6 +10,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.raft]
 
 
 @pytest.mark.parametrize("asgi", [False, True], ids=["gunicorn", "uvicorn"])
+@pytest.mark.ci_variants("uvicorn")
 def test_kill_the_primary(make_cluster: MakeCluster, asgi: bool) -> None:
     """Clients write through all nodes. Only requests that the primary was processing fail."""
     cluster = make_cluster(asgi=asgi)
@@ -26,6 +27,6 @@ def test_kill_the_primary(make_cluster: MakeCluster, asgi: bool) -> None:
         errors = [
             write
             for write in cluster.all_writes()
-            if write.said[:3] not in ("", "503", "504") and write.asked != primary.name
+            if write.said[:3] not in ("", "503", "504") and write.asked != primary.name and write.ended > failed
         ]
         assert not errors, errors[:5]

@@ -39,10 +39,12 @@ mknod -m 666 dev/random c 1 8
 mknod -m 666 dev/urandom c 1 9
 mknod -m 666 dev/fuse c 10 229
 for path; do
-    if [ "$(stat -c %d "$path")" != "$(stat -c %d /)" ]; then
-        mkdir -p ".$path"
-        mount --bind "$path" ".$path"
-        mount -o remount,bind,ro ".$path"
+    if [ -f "$path" ]; then
+        install -D "$path" ".$path"
+    elif [ -z "$(ls -A ".$path" 2>/dev/null)" ]; then
+        layer=$(mktemp -d -p "$0")
+        mkdir -p "$layer/changes" "$layer/work" ".$path"
+        mount -t overlay -o "lowerdir=$path,upperdir=$layer/changes,workdir=$layer/work" none ".$path"
     fi
     while [ "$path" != / ]; do
         path=$(dirname "$path")
@@ -66,8 +68,6 @@ def systemd_problem() -> str | None:
         return "only root can start a container"
     if not _SYSTEMD.exists():
         return "systemd is not installed"
-    if Path(__file__).is_relative_to("/tmp"):
-        return "the repository is in /tmp, which the container and PrivateTmp=yes hide"
     return None if _cgroups() else "there are no cgroups of version 2"
 
 

@@ -64,6 +64,7 @@ def admin(tmp_path_factory: pytest.TempPathFactory, litefs_binary: Path) -> Iter
         yield Admin(nodes, stack.enter_context(site))
 
 
+@pytest.mark.slow
 def test_promote_through_each_node(admin: Admin) -> None:
     """Through the primary, which then is a replica, and through a replica, which forwards the request."""
 
@@ -107,6 +108,7 @@ def test_node_that_does_not_answer(admin: Admin) -> None:
     assert f"{primary.name} is still the primary." in text
 
 
+@pytest.mark.slow
 def test_without_primary(admin: Admin) -> None:
     """One of two nodes has no majority."""
     remaining, stopped = admin.roles()

@@ -92,6 +92,7 @@ def assert_all_have(nodes: list[SupervisedNode], *names: str) -> None:
     assert [tags(node) for node in nodes] == [list(names)] * len(nodes)
 
 
+@pytest.mark.slow
 def test_the_disk_of_the_primary_hangs_in_a_commit(nodes: list[SupervisedNode]) -> None:
     old = primary_of(nodes)
     assert write(old, "before")
@@ -105,6 +106,7 @@ def test_the_disk_of_the_primary_hangs_in_a_commit(nodes: list[SupervisedNode]) 
     assert_all_have(nodes, "before", "after")
 
 
+@pytest.mark.slow
 def test_the_disk_of_the_standby_hangs_while_nothing_is_written(nodes: list[SupervisedNode]) -> None:
     primary = primary_of(nodes)
     standby, third = sorted(others(nodes, primary), key=lambda node: node.name != primary.standby_name())
@@ -115,6 +117,7 @@ def test_the_disk_of_the_standby_hangs_while_nothing_is_written(nodes: list[Supe
     assert primary.is_primary()
 
 
+@pytest.mark.slow
 def test_a_primary_that_no_node_can_replace_keeps_serving_reads(only_node: SupervisedNode) -> None:
     assert write(only_node, "before")
     litefs = only_node.litefs_process()
@@ -133,6 +136,7 @@ def limit_files_of_litefs(node: SupervisedNode) -> None:
     node.litefs_process().rlimit(resource.RLIMIT_FSIZE, (1024, 1024))
 
 
+@pytest.mark.slow
 def test_commits_fail_for_an_unknown_reason(nodes: list[SupervisedNode]) -> None:
     old = primary_of(nodes)
     limit_files_of_litefs(old)
@@ -151,6 +155,7 @@ def test_a_fixed_primary_restarts_litefs_if_commits_fail(only_node: SupervisedNo
     assert_all_have([only_node], "after")
 
 
+@pytest.mark.slow
 def test_a_commit_hangs_for_an_unknown_reason(nodes: list[SupervisedNode]) -> None:
     old = primary_of(nodes)
     with started(old, str(old.manage), "shell", "-c", _BLOCKED_WRITE):
@@ -159,6 +164,7 @@ def test_a_commit_hangs_for_an_unknown_reason(nodes: list[SupervisedNode]) -> No
         assert_all_have(nodes, "after")
 
 
+@pytest.mark.slow
 def test_a_process_is_stopped_in_its_commit(nodes: list[SupervisedNode]) -> None:
     old = primary_of(nodes)
     with started(old, "-m", "tests.cluster.killed_writer", "stopped", "1", signal.SIGSTOP.name) as writer:
@@ -196,6 +202,7 @@ with transaction.atomic():
 """
 
 
+@pytest.mark.slow
 def test_an_open_transaction_is_reported_and_not_ended(only_node: SupervisedNode) -> None:
     with started(only_node, str(only_node.manage), "shell", "-c", _OPEN_TRANSACTION) as process:
         only_node.wait_for(lambda: f"process {process.pid} has had a transaction" in problems(only_node), "a report")

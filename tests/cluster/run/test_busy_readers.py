@@ -83,6 +83,7 @@ def check_busy_replica(nodes: list[SupervisedNode]) -> None:
     replica.wait_for(lambda: replica.node_file.waiting_since() == NOT_WAITING, "no transaction waits")
 
 
+@pytest.mark.slow
 def test_busy_replica(nodes: list[SupervisedNode]) -> None:
     check_busy_replica(nodes)
 
@@ -96,6 +97,7 @@ def test_busy_replica_with_consul(tmp_path: Path, litefs_binary: Path, consul_bi
         check_busy_replica(nodes)
 
 
+@pytest.mark.slow
 def test_transaction_that_waits(nodes: list[SupervisedNode]) -> None:
     """Readers can see in the node file that a transaction waits for them."""
     primary = primary_of(nodes)
@@ -112,6 +114,7 @@ def test_transaction_that_waits(nodes: list[SupervisedNode]) -> None:
         assert Group.objects.using(reader.alias).exists()
 
 
+@pytest.mark.slow
 def test_litefs_restarts(nodes: list[SupervisedNode]) -> None:
     """LiteFS applies transactions before the supervisor can follow its events again."""
     primary = primary_of(nodes)

@@ -56,6 +56,7 @@ def test_commits_and_hooks_wait_until_the_primary_is_alone(
             assert received.state() is State.ALONE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", ["strict"], indirect=True)
 def test_strict(nodes: list[SupervisedNode]) -> None:
     primary = primary_of(nodes[:2])

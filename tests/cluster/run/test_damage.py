@@ -70,6 +70,7 @@ def cluster(tmp_path: Path, litefs_binary: Path) -> Iterator[list[SupervisedNode
         yield [stack.enter_context(node) for node in nodes]
 
 
+@pytest.mark.slow
 def test_raft_cluster(cluster: list[SupervisedNode], tmp_path: Path) -> None:
     """One cluster goes through all cases, because it starts slowly."""
     primary = start(cluster)
@@ -111,6 +112,7 @@ def test_raft_cluster(cluster: list[SupervisedNode], tmp_path: Path) -> None:
     wait_until_restorable(primary_of(cluster), store)
 
 
+@pytest.mark.slow
 def test_a_damaged_replica_is_not_promoted(cluster: list[SupervisedNode]) -> None:
     primary = start(cluster)
     execute(primary.mount / DATABASE, "INSERT INTO t VALUES (1)")
@@ -153,6 +155,7 @@ def wait_until_restorable(primary: SupervisedNode, store: BackupStore) -> None:
     primary.wait_for(is_restorable, "the last transaction can be restored")
 
 
+@pytest.mark.slow
 def test_primary_is_not_replaced_by_an_older_copy(tmp_path: Path, litefs_binary: Path) -> None:
     with ExitStack() as stack:
         found = raft_nodes(3, tmp_path, litefs_binary, witnesses=1, DRAIN_TIME=0)
@@ -210,6 +213,7 @@ def test_each_kind_of_damage_on_a_replica(start_nodes: StartNodes) -> None:
     wait_until_healthy(replica)
 
 
+@pytest.mark.slow
 def test_fixed_primary_keeps_its_data(start_nodes: StartNodes) -> None:
     primary, replica = nodes = start_nodes(2, DRAIN_TIME=0)
     start(nodes)

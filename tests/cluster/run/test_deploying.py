@@ -131,6 +131,7 @@ def continuous_requests(*asking: Callable[[], str]) -> Iterator[list[list[str]]]
             thread.join()
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_no_request_fails(start_nodes: StartNodes, tmp_path: Path) -> None:
     old = make_release(tmp_path / "old", is_new=False)

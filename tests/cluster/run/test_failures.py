@@ -22,10 +22,12 @@ from tests.cluster.run.applications import IDLE, READER, WRITERS, WRITTEN, pytho
 from tests.cluster.run.conftest import StartNodes
 from tests.cluster.run.nodes import DATABASE, SupervisedNode
 from tests.machine import free_ports, mount_points, unmount
+from tests.verdicts import check_duration
 
 pytestmark = pytest.mark.cluster
 
 
+@pytest.mark.slow
 def test_litefs_killed_under_a_reader(node: SupervisedNode) -> None:
     """The application keeps running and reconnects. Files that LiteFS has not finished are deleted."""
     node.start_and_wait("--migrate", application=python(READER))
@@ -49,6 +51,7 @@ def test_litefs_killed_under_a_reader(node: SupervisedNode) -> None:
     node.assert_nothing_left()
 
 
+@pytest.mark.slow
 def test_litefs_hangs(node: SupervisedNode) -> None:
     """It is restarted, also without a lease that could expire. SIGSTOP stands for LiteFS's deadlock, which is rare."""
     node.start_and_wait("--migrate", application=python(READER))
@@ -178,6 +181,7 @@ def test_application_killed(node: SupervisedNode) -> None:
     node.assert_nothing_left()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("who", ["supervisor", "application"])
 def test_killed_under_writers(node: SupervisedNode, who: str) -> None:
     """No acknowledged write is lost."""
@@ -216,6 +220,7 @@ def test_sigbus(node: SupervisedNode) -> None:
     assert node.stop() == 0
 
 
+@pytest.mark.slow
 def test_replica_waits_for_its_primary(start_nodes: StartNodes) -> None:
     """It logs the reason every second. SIGTERM stops it, although LiteFS itself ignores SIGTERM then."""
     primary, replica = start_nodes(2)
@@ -228,7 +233,7 @@ def test_replica_waits_for_its_primary(start_nodes: StartNodes) -> None:
     litefs = replica.litefs_process()
     stopped = time.monotonic()
     assert replica.stop() == 0
-    assert time.monotonic() - stopped < 2
+    check_duration(time.monotonic() - stopped, below=2)
     assert not litefs.is_running()
     replica.assert_nothing_left()
     replica.start()
@@ -269,6 +274,7 @@ def test_blocked_stdout(node: SupervisedNode) -> None:
     assert set(re.findall(r"^(\S+) \| ", output, re.MULTILINE)) <= {"app", "litefs", "litefs_run"}
 
 
+@pytest.mark.slow
 def test_without_fusermount3(node: SupervisedNode) -> None:
     """As root, the bundled fusermount3 mounts and unmounts, also after a crash."""
     node.environment["PATH"] = "/nonexistent"
@@ -295,6 +301,7 @@ for _ in range(5):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prefix", [["unshare", "--pid", "--fork"], ["unshare", "--pid", "--fork", "--mount-proc"]])
 def test_as_pid_1(node: SupervisedNode, prefix: list[str]) -> None:
     """The supervisor reaps orphans."""

@@ -46,6 +46,7 @@ def start(nodes: Sequence[SupervisedNode], disks: ExitStack) -> SupervisedNode:
     return primary
 
 
+@pytest.mark.slow
 def test_switches_over_to_a_node_with_free_space(disks: ExitStack, tmp_path: Path, litefs_binary: Path) -> None:
     with ExitStack() as stack:
         nodes = [stack.enter_context(node) for node in raft_nodes(3, tmp_path, litefs_binary)]
@@ -69,6 +70,7 @@ def test_switches_over_to_a_node_with_free_space(disks: ExitStack, tmp_path: Pat
         wait_equal(nodes)
 
 
+@pytest.mark.slow
 def test_a_full_disk_does_not_damage_the_database(disks: ExitStack, tmp_path: Path, litefs_binary: Path) -> None:
     """The old primary has no room to move its last transactions from the WAL into the database file."""
     with ExitStack() as stack:

@@ -77,6 +77,7 @@ def standby_first(primary: SupervisedNode, replicas: list[SupervisedNode]) -> li
     return sorted(replicas, key=lambda node: node.name != standby)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("disk", [small_disk, pytest.param(disk_with_few_inodes, marks=SLOW)])
 def test_full_standby_is_replaced_and_votes(start: Start, disk: Disk) -> None:
     primary, *replicas = start(disk)

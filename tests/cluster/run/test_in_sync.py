@@ -79,6 +79,7 @@ def delayed_litefs(node: SupervisedNode) -> Iterator[None]:
     gate.touch()
 
 
+@pytest.mark.slow
 def test_all_nodes_restart_and_one_was_away(start: Start) -> None:
     """LiteFS on the other two nodes is still checking its databases when the third one asks for the lease."""
     nodes = start()
@@ -115,6 +116,7 @@ def test_all_nodes_restart_and_one_was_away(start: Start) -> None:
     assert count(other) == "groups: 1"
 
 
+@pytest.mark.slow
 def test_the_last_primary_stops_before_an_old_replica_starts(start: Start) -> None:
     *data, _ = start(witnesses=1)
     primary = primary_of(data)

@@ -48,6 +48,7 @@ def test_replica_with_the_wrong_primary(start_nodes: StartNodes) -> None:
     assert first.stop() == 0
 
 
+@pytest.mark.slow
 def test_wrong_primary_that_does_not_answer(start_nodes: StartNodes) -> None:
     first, second, third = start_nodes(3)
     first.start_and_wait()
@@ -75,6 +76,7 @@ def test_primary_with_an_empty_disk(start_nodes: StartNodes) -> None:
     assert second.stop() == 0
 
 
+@pytest.mark.slow
 def test_primary_with_an_old_disk(start_nodes: StartNodes) -> None:
     """Restored from a backup of DATA_PATH."""
     first, second = start_nodes(2)
@@ -91,6 +93,7 @@ def test_primary_with_an_old_disk(start_nodes: StartNodes) -> None:
     assert second.stop() == 0
 
 
+@pytest.mark.slow
 def test_recovery_from_an_empty_disk(start_nodes: StartNodes) -> None:
     """Make the replica the primary, as the error message suggests."""
     nodes = first, second = start_nodes(2)
@@ -121,6 +124,7 @@ def test_node_of_another_cluster(start_nodes: StartNodes) -> None:
     assert first.stop() == 0
 
 
+@pytest.mark.slow
 def test_second_machine_with_the_same_name(tmp_path: Path, litefs_binary: Path) -> None:
     """It starts only after the first one has stopped. The other nodes notice a power failure a little later."""
     with ExitStack() as stack:
@@ -140,6 +144,7 @@ def test_second_machine_with_the_same_name(tmp_path: Path, litefs_binary: Path) 
         new.wait_for_line("litefs | ")
 
 
+@pytest.mark.slow
 def test_nodes_that_do_not_answer_are_ignored(start_nodes: StartNodes) -> None:
     first, second = start_nodes(2)
     first.start_and_wait()

@@ -46,6 +46,7 @@ def raft_node(tmp_path: Path, litefs_binary: Path) -> Iterator[SupervisedNode]:
         yield node
 
 
+@pytest.mark.slow
 def test_address(raft_node: SupervisedNode, prefix: list[str]) -> None:
     raft_node.litefs["NODES"]["node1"]["ADDRESS"] = ADDRESS
     raft_node.start(prefix=prefix)

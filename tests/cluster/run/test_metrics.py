@@ -16,6 +16,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.cluster.run.applications import web_server
 from tests.cluster.run.nodes import SupervisedNode, primary_of, raft_nodes
 from tests.machine import free_ports, wait_until
+from tests.verdicts import check_duration
 
 pytestmark = pytest.mark.cluster
 
@@ -132,7 +133,8 @@ def test_ended_process(nodes: list[SupervisedNode]) -> None:
 def test_proxied_request(nodes: list[SupervisedNode]) -> None:
     with pytest.raises(HTTPError, match="403") as error:
         fetch(nodes[0], "/litefs/metrics", **{"X-Forwarded-For": "192.0.2.1"})
-    assert b"came through a proxy" in error.value.read()
+    with error.value as response:
+        assert b"came through a proxy" in response.read()
 
 
 def test_litefs_hangs(nodes: list[SupervisedNode]) -> None:
@@ -148,7 +150,7 @@ def test_litefs_hangs(nodes: list[SupervisedNode]) -> None:
     assert found["litefs_django_up", ""] == 0
     assert found["litefs_django_free_disk_bytes", ""] > 0
     assert ("litefs_db_txid", "db.sqlite3") not in found
-    assert elapsed < 4
+    check_duration(elapsed, below=4)
 
 
 @pytest.mark.monitoring

@@ -27,6 +27,7 @@ def manage(node: SupervisedNode, *arguments: object) -> str:
     return str(output)
 
 
+@pytest.mark.slow
 def test_move_a_project(start_nodes: StartNodes, tmp_path: Path) -> None:
     nodes = start_nodes(3)
     plain = tmp_path / "plain.sqlite3"
@@ -57,6 +58,7 @@ def test_move_a_project(start_nodes: StartNodes, tmp_path: Path) -> None:
     assert shown.stdout == "of the plain project\n"
 
 
+@pytest.mark.slow
 def test_stop_during_an_import(start_nodes: StartNodes, tmp_path: Path) -> None:
     """The import fails and changes nothing."""
     (node,) = start_nodes(1)

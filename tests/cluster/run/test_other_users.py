@@ -59,6 +59,7 @@ def opened_by_nobody(*paths: Path) -> list[str]:
     return subprocess.run(command, capture_output=True, text=True, check=True).stdout.splitlines()
 
 
+@pytest.mark.slow
 def test_other_users_cannot_open_or_lock_files(node: SupervisedNode) -> None:
     directories = (node.mount, node.data, node.run_path)
     for directory in directories:
@@ -73,6 +74,7 @@ def test_other_users_cannot_open_or_lock_files(node: SupervisedNode) -> None:
     assert opened_by_nobody(*directories) == []
 
 
+@pytest.mark.slow
 def test_application_in_the_group_of_litefs_run(node: SupervisedNode) -> None:
     """Like gunicorn with --user, under systemd with Group=."""
     node.litefs["ALLOW_OTHER"] = True
@@ -85,6 +87,7 @@ def test_application_in_the_group_of_litefs_run(node: SupervisedNode) -> None:
     assert stat.S_IMODE(node.run_path.stat().st_mode) == 0o750
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("allow_other", [False, True])
 def test_application_without_access(node: SupervisedNode, allow_other: bool) -> None:
     node.litefs["ALLOW_OTHER"] = allow_other

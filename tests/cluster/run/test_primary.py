@@ -16,6 +16,7 @@ from tests.cluster.run.applications import IDLE, WRITERS, WRITTEN, python
 from tests.cluster.run.conftest import StartNodes
 from tests.cluster.run.nodes import SupervisedNode
 from tests.cluster.test_migrate import SLOW, project
+from tests.verdicts import check_duration
 
 # Commands for `--on-primary`; the second one ignores SIGTERM.
 WORKER = shlex.join(python(IDLE))
@@ -44,6 +45,7 @@ def worker_of(node: SupervisedNode, code: str) -> list[psutil.Process]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 def test_restart_delay_of_a_command_grows(start_nodes: StartNodes) -> None:
     node, replica = start_nodes(2)
@@ -84,10 +86,11 @@ def test_command_stops_while_litefs_hangs(start_nodes: StartNodes) -> None:
     litefs.suspend()
     started = time.monotonic()
     assert node.stop() == 0
-    assert time.monotonic() - started < 8
+    check_duration(time.monotonic() - started, below=8)
     node.assert_nothing_left()
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 def test_processes_of_commands_after_a_kill_of_litefs_run(start_nodes: StartNodes, tmp_path: Path) -> None:
     """The next litefs_run waits until they have ended, and litefs_status says how to find them."""
@@ -176,6 +179,7 @@ os.execv(sys.executable, [sys.executable, "-m", "litefs_django._litefs.superviso
 """
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 def test_migrations_that_never_arrive(start_nodes: StartNodes) -> None:
     primary, replica = start_nodes(2)
@@ -211,6 +215,7 @@ def test_failing_migration(start_nodes: StartNodes) -> None:
     node.assert_nothing_left()
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.parametrize("is_killed", [False, True])
 def test_litefs_killed_during_a_migration(start_nodes: StartNodes, tmp_path: Path, is_killed: bool) -> None:
@@ -249,6 +254,7 @@ class Migration(migrations.Migration):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 def test_processes_started_by_a_migration_are_stopped(start_nodes: StartNodes, tmp_path: Path) -> None:
     (node,) = start_nodes(1)

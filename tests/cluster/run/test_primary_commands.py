@@ -65,6 +65,7 @@ def promote_another(nodes: list[SupervisedNode], primary: SupervisedNode) -> Sup
     return other
 
 
+@pytest.mark.slow
 def test_commands_never_run_on_two_nodes(nodes: list[SupervisedNode], tmp_path: Path) -> None:
     path = tmp_path / "notes"
     path.touch()
@@ -98,6 +99,7 @@ def test_commands_never_run_on_two_nodes(nodes: list[SupervisedNode], tmp_path: 
     assert "runs twice" not in path.read_text()
 
 
+@pytest.mark.slow
 def test_a_task_saves_its_result_before_a_change_of_primary(nodes: list[SupervisedNode]) -> None:
     for node in nodes:
         node.start("--migrate", "--on-primary", shlex.join(python(SAVES_RESULT)))

@@ -14,6 +14,7 @@ pytestmark = [
 ]
 
 
+@pytest.mark.slow
 def test_commands_outside_explain_it(node: SupervisedNode) -> None:
     node.start(prefix=["unshare", "--mount"])
     node.wait_for_line("application running, this node is the primary")

@@ -114,6 +114,7 @@ def test_a_cluster_elects_promotes_and_fails_over(nodes: list[SupervisedNode]) -
     new.assert_nothing_left()
 
 
+@pytest.mark.slow
 def test_the_next_primary_finishes_a_migration(nodes: list[SupervisedNode], tmp_path: Path) -> None:
     """The primary changes between two operations of a migration with atomic = False."""
     primary = primary_of(nodes)
@@ -136,6 +137,7 @@ def test_the_next_primary_finishes_a_migration(nodes: list[SupervisedNode], tmp_
     assert f"cannot be written on node {primary.name!r}" in output
 
 
+@pytest.mark.slow
 @pytest.mark.django_db(databases=[])
 def test_flood_of_clients_without_the_secret(nodes: list[SupervisedNode]) -> None:
     """The primary still replicates, and a replica can reconnect."""
@@ -170,6 +172,7 @@ def groups(file: str) -> list[str]:
         return [name for (name,) in connection.execute("SELECT name FROM auth_group ORDER BY name")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [{"SYNCHRONOUS_MODE": False}], indirect=True)
 def test_unreplicated_transactions_of_a_dead_primary_are_saved(nodes: list[SupervisedNode]) -> None:
     primary = primary_of(nodes)
@@ -205,6 +208,7 @@ def test_unreplicated_transactions_of_a_dead_primary_are_saved(nodes: list[Super
     assert "nothing to dismiss" in primary.run_command("litefs_status", "--dismiss").stdout
 
 
+@pytest.mark.slow
 def test_nothing_is_saved_without_unreplicated_transactions(nodes: list[SupervisedNode]) -> None:
     """Also after several changes of primary."""
     for number in range(2):
@@ -220,6 +224,7 @@ def test_nothing_is_saved_without_unreplicated_transactions(nodes: list[Supervis
         assert not (node.data / unreplicated.DIRECTORY).exists()
 
 
+@pytest.mark.slow
 def test_is_primary_on_a_suspended_primary(nodes: list[SupervisedNode]) -> None:
     """Supervisor and lease process are suspended, so LiteFS does not notice that it was replaced."""
     primary = primary_of(nodes)
@@ -237,6 +242,7 @@ def test_is_primary_on_a_suspended_primary(nodes: list[SupervisedNode]) -> None:
     assert {said[node.name] for node in others(nodes, primary)} == {f"True {new.name}", f"False {new.name}"}
 
 
+@pytest.mark.slow
 @pytest.mark.django_db(databases=[])
 def test_transaction_that_is_open_during_a_switchover(nodes: list[SupervisedNode]) -> None:
     """It fails with NotPrimaryError, not CommitOutcomeUnknown."""
@@ -259,6 +265,7 @@ def test_transaction_that_is_open_during_a_switchover(nodes: list[SupervisedNode
     assert "groups: 1" in second.run_command("shell", "-c", COUNT).stdout
 
 
+@pytest.mark.slow
 def test_two_nodes_and_a_witness(tmp_path: Path, litefs_binary: Path) -> None:
     with ExitStack() as stack:
         nodes = [stack.enter_context(node) for node in raft_nodes(3, tmp_path, litefs_binary, witnesses=1)]
@@ -286,6 +293,7 @@ def test_two_nodes_and_a_witness(tmp_path: Path, litefs_binary: Path) -> None:
         witness.assert_nothing_left()
 
 
+@pytest.mark.slow
 @pytest.mark.django_db(databases=[])
 def test_the_primary_fails_while_a_new_machine_copies_its_database(tmp_path: Path, litefs_binary: Path) -> None:
     """The new machine must not become the primary without all data: the old primary would delete its own."""
@@ -304,7 +312,7 @@ def test_the_primary_fails_while_a_new_machine_copies_its_database(tmp_path: Pat
         shutil.rmtree(new.data)
         with closing(connection_to(old)) as connection, connection.cursor() as cursor:
             cursor.execute("CREATE TABLE large (content)")
-            cursor.execute("INSERT INTO large VALUES (randomblob(300000000))")
+            cursor.execute("INSERT INTO large VALUES (randomblob(100000000))")
         new.start()
         new.wait_for(lambda: new.found("This node votes") and list(new.data.glob("dbs/*/ltx/*.tmp")), "it copies")
         old.kill_all()

@@ -35,6 +35,7 @@ def is_complete(levels: dict[str, set[str]]) -> bool:
     return levels.get("voters") == {"ok"} and "in sync" not in levels
 
 
+@pytest.mark.slow
 def test_two_nodes_and_a_witness(tmp_path: Path, litefs_binary: Path) -> None:
     with ExitStack() as stack:
         nodes = [stack.enter_context(node) for node in raft_nodes(3, tmp_path, litefs_binary, witnesses=1)]
@@ -84,6 +85,7 @@ def test_suspended_node(tmp_path: Path, litefs_binary: Path) -> None:
         assert {finding["subject"] for finding in problems} <= {"supervisor", "cluster"}
 
 
+@pytest.mark.slow
 def test_different_settings(tmp_path: Path, litefs_binary: Path) -> None:
     """litefs_run, litefs_check and litefs_status name them."""
     with ExitStack() as stack:
@@ -100,6 +102,7 @@ def test_different_settings(tmp_path: Path, litefs_binary: Path) -> None:
         assert f"- {ttl}." in first.run_command("litefs_status").stdout
 
 
+@pytest.mark.slow
 def test_primary_that_does_not_answer(tmp_path: Path, litefs_binary: Path) -> None:
     """The lease is long, so that it outlasts the commands."""
     with ExitStack() as stack:

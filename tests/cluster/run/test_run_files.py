@@ -24,6 +24,7 @@ def files(node: SupervisedNode) -> dict[str, int]:
     return {path.name: path.stat().st_mode for path in (node.run_path, *node.run_path.glob("[!.]*"))}
 
 
+@pytest.mark.slow
 def test_without_the_state_of_the_standby_nothing_is_written(nodes: list[SupervisedNode]) -> None:
     primary = primary_of(nodes[:2])
     wait_for_status(primary, healthy=True)
@@ -41,6 +42,7 @@ def test_without_the_state_of_the_standby_nothing_is_written(nodes: list[Supervi
     assert not primary_of(nodes[:2]).run_command("shell", "-c", CREATE.format("refused")).returncode
 
 
+@pytest.mark.slow
 def test_all_files_come_back(nodes: list[SupervisedNode]) -> None:
     primary = primary_of(nodes[:2])
     for node in (primary, *others(nodes, primary)):

@@ -92,6 +92,7 @@ def assert_not_repeated(node: SupervisedNode) -> None:
         assert all(value != following for value, following in pairwise(values)), node.output()
 
 
+@pytest.mark.slow
 def test_signals(nodes: list[SupervisedNode]) -> None:
     senders = {}
     for node in nodes:

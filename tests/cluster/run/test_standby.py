@@ -43,6 +43,7 @@ def wait_for_status(node: SupervisedNode, **expected: Any) -> dict[str, Any]:
     return found
 
 
+@pytest.mark.slow
 def test_standby(nodes: list[SupervisedNode]) -> None:
     *data, witness = nodes
     primary = primary_of(data)

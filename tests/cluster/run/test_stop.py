@@ -17,6 +17,7 @@ from tests.cluster.run.applications import IDLE, WRITERS, WRITTEN, python
 from tests.cluster.run.conftest import StartNodes
 from tests.cluster.run.nodes import DATABASE, SupervisedNode, wait_equal
 from tests.machine import free_ports
+from tests.verdicts import check_duration
 
 pytestmark = pytest.mark.cluster
 
@@ -63,7 +64,7 @@ def test_application_that_ignores_sigterm(node: SupervisedNode) -> None:
     node.children()
     started = time.monotonic()
     assert node.stop() == 128 + signal.SIGKILL
-    assert 7.5 < time.monotonic() - started < 15
+    check_duration(time.monotonic() - started, at_least=7.5, below=15)
     assert node.found("LiteFS exited: exit code 0")
     node.assert_nothing_left()
 
@@ -86,6 +87,7 @@ def test_exit_code_of_application_servers(node: SupervisedNode, server: list[str
     node.assert_nothing_left()
 
 
+@pytest.mark.slow
 def test_clean_restart_under_writers(node: SupervisedNode) -> None:
     """LiteFS exits with 0, and no acknowledged write is lost."""
     acknowledged: set[str] = set()
@@ -96,7 +98,7 @@ def test_clean_restart_under_writers(node: SupervisedNode) -> None:
         node.wait_for_line("app | wrote", count=50)
         started = time.monotonic()
         assert node.stop() == 0, node.output()
-        assert time.monotonic() - started < 8
+        check_duration(time.monotonic() - started, below=8)
         assert len(node.found("LiteFS exited: exit code 0")) == 1, node.output()
         assert not node.found("app | failed")
         acknowledged |= {line.split()[-1] for line in node.found("app | wrote")}
@@ -137,7 +139,7 @@ def test_hanging_commit(start_nodes: StartNodes) -> None:
     assert commit_lock.acquire(5)
     started = time.monotonic()
     assert node.stop() == 0
-    assert time.monotonic() - started < 3
+    check_duration(time.monotonic() - started, below=3)
     commit_lock.close()
     assert node.found("litefs_run | timed out waiting for a commit: db.sqlite3")
     assert node.found("litefs_run | no other node confirmed that it has all transactions")
@@ -145,6 +147,7 @@ def test_hanging_commit(start_nodes: StartNodes) -> None:
     node.assert_nothing_left()
 
 
+@pytest.mark.slow
 def test_replica_that_lags(start_nodes: StartNodes) -> None:
     """The stop waits until the replica has the last transaction. Here, a read blocks replication for a while."""
     primary, replica = start_nodes(2)

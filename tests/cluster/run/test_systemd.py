@@ -85,9 +85,9 @@ def server(tmp_path_factory: pytest.TempPathFactory, litefs_binary: Path) -> Ite
         server.write(MANAGE, (DOCS / "mysite-manage").read_text(), mode=0o755)
         unit = (DOCS / "mysite.service").read_text().replace(SERVER, "sleep inf")
         server.write("/etc/systemd/system/mysite.service", unit)
-        server.write(
-            "/etc/systemd/system/mysite.service.d/private.conf", "[Service]\nPrivateTmp=yes\nProtectSystem=yes\n"
-        )
+        visible = "".join(f"BindReadOnlyPaths={path}\n" for path in paths if path.is_relative_to("/tmp"))
+        private = f"[Service]\nPrivateTmp=yes\nProtectSystem=yes\n{visible}"
+        server.write("/etc/systemd/system/mysite.service.d/private.conf", private)
         server.run("systemctl", "daemon-reload")
         yield server
 
@@ -96,6 +96,7 @@ def log(server: SystemdServer) -> str:
     return server.run("journalctl", "--unit=mysite", "--output=cat", "--lines=50").stdout
 
 
+@pytest.mark.slow
 def test_mysite_manage(server: SystemdServer) -> None:
     """Commands have the variables and the mounts of the service."""
     assert server.run("systemctl", "start", "mysite").returncode == 0

@@ -53,6 +53,7 @@ def read_only_root(node: SupervisedNode) -> list[str]:
     return ["unshare", "--mount", "--propagation=private", "sh", "-c", READ_ONLY_ROOT, "sh", str(node.directory)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("allow_other", [False, True])
 def test_the_application_gets_a_directory(start_nodes: StartNodes, allow_other: bool) -> None:
     (node,) = start_nodes(1, ALLOW_OTHER=allow_other)

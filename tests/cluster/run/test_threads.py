@@ -49,6 +49,7 @@ TASKS = {
 }
 
 
+@pytest.mark.slow
 def test_each_thread_recovers_and_each_task_ends_its_process(tmp_path: Path, litefs_binary: Path) -> None:
     (failed := tmp_path / "failed").mkdir()
     with ExitStack() as stack:

@@ -67,6 +67,7 @@ def wait_until_visible(primary: SupervisedNode) -> None:
     primary.wait_for(lambda: query(primary, "SELECT * FROM cluster_counter"), "readers see the row")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [("gunicorn", "strict"), ("uvicorn", "strict")], indirect=True)
 def test_a_row_that_the_standby_never_gets_is_not_reported(nodes: list[SupervisedNode]) -> None:
     primary = primary_of(nodes[:2])
@@ -96,6 +97,7 @@ def begin_reads(node: SupervisedNode) -> UnconfirmedReads:
         return UnconfirmedReads(connection.database_file, ReceivedFile(node.run_path))
 
 
+@pytest.mark.slow
 def test_running_commits_and_changes_of_the_primary(nodes: list[SupervisedNode]) -> None:
     primary = primary_of(nodes[:2])
     with started(primary, "-m", "tests.cluster.killed_writer", "a", "1", signal.SIGSTOP.name) as writer:
@@ -117,6 +119,7 @@ def test_running_commits_and_changes_of_the_primary(nodes: list[SupervisedNode])
         reads.are_received()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_write", [False, True])
 def test_reads_on_a_former_primary(nodes: list[SupervisedNode], is_write: bool) -> None:
     """A GET request may have written to another database. Only a write request can have begun on the primary."""
@@ -128,6 +131,7 @@ def test_reads_on_a_former_primary(nodes: list[SupervisedNode], is_write: bool) 
         assert bool(state.reads) is is_write
 
 
+@pytest.mark.slow
 def test_dbshell_waits_when_it_ends(nodes: list[SupervisedNode]) -> None:
     require_program("sqlite3")
     primary = primary_of(nodes[:2])

@@ -27,6 +27,7 @@ def at(txid: int, letter: str = "a") -> dict[str, Position]:
 RECORD = InSync(version=3, nodes=("web1", "web2"), settled=SETTLED, out_of_sync_since={"web3": 1.0})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limits", [Limits(transactions=2, grants=2, lost_disks=0), Limits(witness=True, grants=2)])
 def test_no_order_of_events_loses_an_agreed_transaction(limits: Limits) -> None:
     count, way = search(limits)

@@ -1,0 +1,150 @@
+"""Puts one mistake after another into a copy of the project, and shows which test of `tox run` finds it.
+
+    python -m tests.seeded_faults [NUMBER ...]
+
+Exits with 1 if a mistake is not found. To save time, only the test files that a mistake names are run.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from configparser import ConfigParser
+from pathlib import Path
+from typing import NamedTuple
+
+ROOT = Path(__file__).parents[1]
+
+
+class Fault(NamedTuple):
+    name: str
+    right: str  # occurs once in the package
+    wrong: str
+    tests: str  # file names, without "test_" and ".py"
+
+
+FAULTS = [
+    Fault(
+        "COMMIT does not wait for the standby",
+        "        if not self.in_transaction:\n            self._wait_until_received()",
+        "        if not self.in_transaction:",
+        "commit_wait",
+    ),
+    Fault(
+        "a single statement does not wait for the standby",
+        "            self._release_locks()\n        self._wait_until_received()",
+        "            self._release_locks()",
+        "commit_wait",
+    ),
+    Fault(
+        "COMMIT does not take the commit lock",
+        "lambda: self.locks.take_commit_lock(self.litefs_has_stopped)",
+        "lambda: False",
+        "backend_primary",
+    ),
+    Fault(
+        "the role is not checked after a commit",
+        'if role is not Role.PRIMARY:\n            what = "this node lost',
+        'if False:\n            what = "this node lost',
+        "backend_failures",
+    ),
+    Fault("a replica opens its database for writing", '"rw" if is_primary else "ro"', '"rw"', "backend_replica"),
+    Fault(
+        "the commit of a killed writer is not repaired",
+        "lambda: self.wal_index.repair(max(0.0, timeout - waited))",
+        "lambda: None",
+        "kill_points",
+    ),
+    Fault(
+        "a response does not wait for what it has read",
+        "while reads.must_wait and not",
+        "while False and not",
+        "unconfirmed_reads",
+    ),
+    Fault(
+        "read-your-writes compares the wrong way",
+        "current is not None and current < txid",
+        "current is not None and current > txid",
+        "read_your_writes",
+    ),
+    Fault(
+        "the signature of a forwarded request is not checked",
+        "hmac.compare_digest(mac, _mac(key, claims, parts))",
+        "True",
+        "signing",
+    ),
+    Fault(
+        "a switchover does not block commits",
+        "        self._block_commits()\n        self._wait_until_caught_up(target)",
+        "        self._wait_until_caught_up(target)",
+        "switchover",
+    ),
+    Fault(
+        "a switchover does not wait for the last transactions",
+        "        self._block_commits()\n        self._wait_until_caught_up(target)",
+        "        self._block_commits()",
+        "switchover",
+    ),
+    Fault(
+        "a node with old data may become the primary",
+        "if record.allows(name, self.positions, self._received()):",
+        "if True:",
+        "candidacy lease in_sync",
+    ),
+    Fault(
+        "a primary without a lease is not stopped",
+        "        if not is_replica:\n            logger.error(",
+        "        if is_replica:\n            logger.error(",
+        "fence",
+    ),
+    Fault(
+        "a restore does not compare the checksum",
+        "if checksum != plan.end.after:",
+        "if False:",
+        "database_backup commands",
+    ),
+    Fault("two migrations may run at once", "if not lock.acquire(timeout=0):", "if False:", "migrate"),
+    Fault(
+        "a standby confirms what it has not applied",
+        "return applied if has_applied else None",
+        "return applied",
+        "receipts",
+    ),
+]
+
+
+def first_failure(fault: Fault, project: Path) -> str | None:
+    """Return the first test that fails with this mistake."""
+    sources = [path for path in project.glob("litefs_django/**/*.py") if fault.right in path.read_text()]
+    if len(sources) != 1:
+        sys.exit(f"{len(sources)} files contain {fault.right!r}. Correct the fault {fault.name!r}.")
+    sources[0].write_text(sources[0].read_text().replace(fault.right, fault.wrong))
+    tox = ConfigParser(interpolation=None)
+    tox.read(project / "tox.ini")
+    files = [file for name in fault.tests.split() for file in project.glob(f"tests/**/test_{name}.py")]
+    files.sort(key=lambda file: "cluster" in file.parts)
+    command = [sys.executable, "-m", "pytest", "-x", "-rf", "-m", f"not ({tox['tests']['long']})", *map(str, files)]
+    environment = os.environ | {"PYTHONPATH": str(project)}
+    output = subprocess.run(command, cwd=project, env=environment, capture_output=True, text=True, check=False).stdout
+    failed = re.search(r"^FAILED (.*?)(?: - .*)?$", output, re.MULTILINE)
+    return failed[1] if failed else None
+
+
+def main(numbers: list[int]) -> int:
+    missed = 0
+    for number in numbers or range(1, len(FAULTS) + 1):
+        with tempfile.TemporaryDirectory() as directory:
+            project = Path(shutil.copytree(ROOT, Path(directory, "project"), ignore=shutil.ignore_patterns(".*")))
+            test = first_failure(FAULTS[number - 1], project)
+        missed += test is None
+        sys.stdout.write(f"{number:2}. {FAULTS[number - 1].name}: {test or 'NOT FOUND'}\n")
+        sys.stdout.flush()
+    return min(missed, 1)
+
+
+if __name__ == "__main__":
+    sys.exit(main([int(number) for number in sys.argv[1:]]))
