@@ -47,6 +47,10 @@ def test_commits_and_hooks_wait_until_the_primary_is_alone(
         assert states == [State.ALONE]
         assert caplog.messages == ["A commit to db.sqlite3 is still waiting for the standby after 0.2 s."]
 
+        with silent_standby(nodes, primary):
+            Group.objects.using(connection.alias).create(name="in autocommit mode")
+            assert received.state() is State.ALONE
+
         def rows() -> Iterator[list[str]]:
             yield from (["b"], ["c"])
             assert received.state() is State.WAITING, "the rows share one wait"
