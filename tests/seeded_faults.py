@@ -79,13 +79,13 @@ FAULTS = [
     ),
     Fault(
         "a switchover does not block commits",
-        "        self._block_commits()\n        self._wait_until_caught_up(target)",
-        "        self._wait_until_caught_up(target)",
+        "        self._block_commits()\n        self._wait_until_caught_up(name)",
+        "        self._wait_until_caught_up(name)",
         "switchover",
     ),
     Fault(
         "a switchover does not wait for the last transactions",
-        "        self._block_commits()\n        self._wait_until_caught_up(target)",
+        "        self._block_commits()\n        self._wait_until_caught_up(name)",
         "        self._block_commits()",
         "switchover",
     ),
