@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Iterable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -12,7 +13,7 @@ import pytest
 from litefs_django._litefs.backup import database_backup
 from litefs_django._litefs.backup.database_backup import BackupOwner, DatabaseBackup
 from litefs_django._litefs.backup.overview import overview
-from litefs_django._litefs.backup.restore import NotInBackup, plan, prove
+from litefs_django._litefs.backup.restore import NotInBackup, plan, prove, restore
 from litefs_django._litefs.backup.store import SNAPSHOTS, BackupError, BackupStore, Conflict, StoredFile
 from tests.backup.history import PAGE_SIZE, History, in_rollback_mode, restored
 
@@ -56,6 +57,15 @@ def assert_moments(store: BackupStore, tmp_path: Path, history: History, txids: 
     for txid in txids:
         at = history.headers[txid - 1].time / 1000
         assert restored(store, tmp_path / "restored", at) == in_rollback_mode(history.states[txid - 1]), txid
+
+
+def test_a_result_with_another_checksum(first: History, store: BackupStore, tmp_path: Path) -> None:
+    first.backup(store)
+    chosen = plan(store, None)
+    expected = replace(chosen, end=replace(chosen.end, after=chosen.end.after ^ 1))
+    (tmp_path / "restored").touch()
+    with pytest.raises(BackupError, match="differs from the one that was stored"):
+        restore(store, expected, tmp_path / "restored", lambda done, total: None)
 
 
 def test_every_transaction(first: History, store: BackupStore, tmp_path: Path) -> None:

@@ -223,8 +223,7 @@ def test_a_migration_that_fails(static_cluster: StaticCluster, tmp_path: Path) -
         assert records.fetchall() == []
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("migration", [SLOW, NOT_ATOMIC])
+@pytest.mark.parametrize("migration", [SLOW, pytest.param(NOT_ATOMIC, marks=pytest.mark.slow)], ids=["atomic", "other"])
 def test_two_at_once(static_cluster: StaticCluster, tmp_path: Path, migration: str) -> None:
     """The second one waits for the first, and does not run its migrations again."""
     primary = static_cluster.primary

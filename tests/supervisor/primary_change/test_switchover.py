@@ -26,7 +26,7 @@ from tests.local_server import LocalServer
 from tests.machine import wait_until
 
 # Short where a test waits for the timeout.
-TIMEOUTS = SwitchoverTimeouts(answer=60.0, connect=0.2, catch_up=0.2, leave=0.4, arrive=0.2)
+TIMEOUTS = SwitchoverTimeouts(answer=60.0, connect=0.2, catch_up=0.2, rest=0.2, leave=0.4, arrive=0.2)
 POSITION = {"txid": "000000000000000a", "checksum": "8f2a60e1c0d3b4a5"}
 
 
@@ -114,6 +114,20 @@ class Attempt:
 
 
 Two = tuple[FakeLiteFS, FakeLiteFS]
+
+
+def test_waits_for_the_last_commit(tmp_path: Path, two: Two, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It happens after the target has caught up, and before commits are blocked."""
+    attempt = Attempt(tmp_path, two)
+    take = attempt.commit_locks.take
+
+    def commit_and_take(timeout: float) -> object:
+        two[0].positions = {"db": {**POSITION, "txid": "000000000000000b"}}
+        return take(timeout)
+
+    monkeypatch.setattr(attempt.commit_locks, "take", commit_and_take)
+    assert "web2 to receive the last transactions" in attempt.fail()
+    assert not two[0].handoff_requests
 
 
 def test_switches_over_while_commits_are_blocked(tmp_path: Path, two: Two) -> None:
