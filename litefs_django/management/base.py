@@ -22,7 +22,8 @@ HINT = 'On a server, ENABLED must be True, also for commands in a shell. If it i
 class LiteFSCommand(BaseCommand):
     """A command that ends with CommandError after a LiteFSError.
 
-    It runs no system checks. They may open the databases, which need LiteFS, and backups must work even if one fails.
+    System checks do not run: a check may open a database while LiteFS is down, and a failing check must not prevent a
+    backup.
     """
 
     requires_system_checks = []

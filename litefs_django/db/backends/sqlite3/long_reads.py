@@ -55,7 +55,8 @@ class CancelableConnection(RoleTrackingConnection):
 
     last_transaction: tuple[float, str] = (0.0, "")
     canceled_transaction: tuple[float, str] | None = None
-    # For the watcher. In SQLite 3.54, `in_transaction` waits for a running statement, and holds the GIL meanwhile.
+    # The watcher reads this copy of `in_transaction`. With SQLite 3.54, the original blocks the whole process until a
+    # running statement ends.
     was_in_transaction = False
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:

@@ -28,7 +28,7 @@ class RetryingCursor(utils.CursorWrapper):
 
     def _executemany(self, sql: str, param_list: Iterable[Any], *args: Any) -> Any:
         taken: list[Any] = []
-        rows = _keeping_first_two(iter(param_list), taken)  # an error of iter() is not one of this cursor
+        rows = _keeping_first_two(iter(param_list), taken)  # an error in iter() must not cause a retry
         try:
             return super()._executemany(sql, rows, *args)  # type: ignore[misc]
         except OperationalError as error:
