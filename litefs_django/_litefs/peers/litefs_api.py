@@ -158,8 +158,8 @@ class LiteFSClient:
             self._connect(connection)
             # A relay keeps the connection open until LiteFS closes it.
             connection.request(method, path, headers={"Connection": "close"})
-            response = connection.getresponse()
-            body = self._body(response, url, deadline)
+            with connection.getresponse() as response:  # it owns the socket now
+                body = self._body(response, url, deadline)
         except ssl.SSLCertVerificationError as error:
             is_clock = error.verify_code in _CLOCK_ERRORS
             problem = "that is not valid now: check the clocks" if is_clock else "of another SECRET"

@@ -179,6 +179,7 @@ class ConsulLease(Watch):
             with urlopen(self._request, timeout=self._times.ttl / 4) as response:
                 (entry,) = json.load(response)
         except HTTPError as error:
+            error.close()
             if error.code == 404:  # no node holds it
                 return False
             raise

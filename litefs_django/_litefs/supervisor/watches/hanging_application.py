@@ -131,4 +131,5 @@ def health_check(url: str, check: str, timeout: float) -> Iterator[HTTPResponse]
     host, port = endpoint(url)
     with closing(connect(host or "", port, timeout=timeout)) as connection:
         connection.request("GET", f"/litefs/{check}")
-        yield connection.getresponse()
+        with connection.getresponse() as response:
+            yield response
