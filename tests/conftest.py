@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import uuid
@@ -49,6 +50,14 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     marker = item.get_closest_marker("timeout")
     with killing_litefs_every(float(marker.args[0] if marker else item.config.getini("timeout")) + 10):
         return (yield)
+
+
+@pytest.fixture(autouse=True)
+def _collect_garbage() -> Iterator[None]:
+    """A socket or file that is left open fails the test that opened it, not a later one."""
+    yield
+    gc.collect()
+    gc.freeze()  # keeps the next collection short
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:

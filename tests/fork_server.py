@@ -27,7 +27,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-# None of them reads the settings or the environment when it is imported.
+# Only gunicorn reads the environment when it is imported, and none the settings.
 PRELOADED = (
     "aiohttp.web",
     "cryptography.x509",
@@ -151,6 +151,8 @@ def _serve() -> tuple[dict[str, Any], list[int]]:
     gc.disable()
     for name in PRELOADED:
         importlib.import_module(name)
+    for name in [name for name in sys.modules if name.partition(".")[0] == "gunicorn"]:
+        del sys.modules[name]  # it keeps the directory in which it was imported; what it has imported stays
     gc.freeze()
     gc.enable()
     with socket.socket(fileno=0) as connection:

@@ -9,9 +9,10 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from http.client import HTTPException
 from pathlib import Path
-from urllib.request import urlopen
 
+from litefs_django._litefs.supervisor.watches.hanging_application import health_check
 from tests.cluster.forwarding.proxy import Proxy, address_of
 from tests.cluster.raft.cluster import query, tags
 from tests.cluster.raft.consistency import Disturbance, find_wrong
@@ -105,8 +106,8 @@ class RollingSite(CleanedUp):
 
     def _wait_until_ready(self, node: SupervisedNode) -> None:
         def is_ready() -> bool:
-            with suppress(OSError), urlopen(f"http://{address_of(node)}/litefs/readiness", timeout=5):
-                return True
+            with suppress(OSError, HTTPException), health_check(f"http://{address_of(node)}", "readiness", 5) as answer:
+                return answer.status == 200
             return False
 
         wait_until(is_ready, f"{node.name} is ready", context=node.output)

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.cluster
 def test_other_database(start_site: StartSite, server: str) -> None:
     site = start_site(server, {"OTHER_DATABASE": True, "ROOT_URLCONF": "tests.cluster.forwarding.other_views"})
     for node in (site.primary, site.replica):
-        assert node.fetch("GET", "/create/").status == 200
+        assert node.fetch("GET", "/create/").status == 200, site.logs()
     for how in READS:
         reply = site.replica.fetch("GET", f"/other/{how}/")
         assert reply.status == 200, f"{how}\n{site.logs()}"

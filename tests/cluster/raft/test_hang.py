@@ -8,7 +8,7 @@ from contextlib import contextmanager
 import psutil
 import pytest
 
-from litefs_django._litefs.system.file_lock import commit_lock_path, find_holder
+from litefs_django._litefs.system.file_lock import commit_lock_path, find_holder, writer_lock_path
 from tests.cluster.raft.cluster import RaftCluster
 from tests.cluster.run.nodes import DATABASE, SupervisedNode
 from tests.machine import wait_until
@@ -18,12 +18,12 @@ pytestmark = [pytest.mark.cluster, pytest.mark.raft]
 
 @contextmanager
 def hanging_application(cluster: RaftCluster, node: SupervisedNode) -> Iterator[None]:
-    """Stop the server between two commits: a switchover waits for a commit that has begun."""
+    """Stop the server between two transactions. In the middle of one, another watch restarts LiteFS instead."""
     processes = cluster.processes(node, "application")
     while True:
         with cluster.stopped(node, "application"):
             wait_until(lambda: all(each.status() == psutil.STATUS_STOPPED for each in processes), "it is stopped")
-            if find_holder(commit_lock_path(node.run_path, DATABASE)) is None:
+            if all(find_holder(path(node.run_path, DATABASE)) is None for path in (writer_lock_path, commit_lock_path)):
                 yield
                 return
 

@@ -114,12 +114,13 @@ class SupervisedNode:
 
     def _read(self, process: subprocess.Popen[str]) -> None:
         assert process.stdout is not None
-        lines = self.lines
+        lines, has_logged = self.lines, False
         with process.stdout:
             for line in process.stdout:
                 text = LOGGED.sub("", line, count=1)
                 # The application starts after the first logged line. Before that, manage.py itself writes.
-                lines.append(f"{'app | ' if text == line and lines and ' | ' in lines[0] else ''}{text}".rstrip("\n"))
+                lines.append(f"{'app | ' if text == line and has_logged else ''}{text}".rstrip("\n"))
+                has_logged |= text != line
 
     @property
     def pid(self) -> int:
