@@ -32,6 +32,24 @@ hypothesis.settings.register_profile("seeded", derandomize=True, database=None, 
 hypothesis.settings.load_profile("seeded")
 
 
+# Tests of the supervisor, the lease process, the backup process, LiteFS and the test tools, which do not use Django.
+_WITHOUT_DJANGO = (
+    *("config", "election", "install", "raft", "replication", "supervisor", "synchronous", "test_verdicts.py"),
+    *(f"backup/test_{name}.py" for name in ("bucket", "damage", "random_events", "retention", "takeover")),
+    *(f"cluster/{name}" for name in ("raft", "test_harness.py", "test_lease.py", "test_relay.py")),
+    *(f"cluster/run/test_{name}.py" for name in ("broken_node", "control", "damage", "failures", "primary", "stop")),
+)
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--only-django", action="store_true", help="Leave out tests of parts that do not use Django.")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    is_left_out = any(collection_path == Path(__file__).parent / each for each in _WITHOUT_DJANGO)
+    return True if is_left_out and config.getoption("only_django") else None
+
+
 def _uses_litefs(item: pytest.Item) -> bool:
     return any(mark.name in ("cluster", "consul") for mark in item.iter_markers())
 

@@ -193,6 +193,7 @@ CLUSTER = "/admin/litefs_django/node/"
 TAB, ENTER = "\ue004", "\ue007"  # WebDriver's codes of the keys
 
 
+@pytest.mark.ci_variants("uvicorn")
 def test_the_admin_through_replicas(nodes: list[Node], browser: Browser, tmp_path: Path) -> None:
     primary, replica, other = nodes
     picture, note = tmp_path / "pixel.png", tmp_path / "note.txt"

@@ -20,7 +20,9 @@ def is_free(port: int) -> bool:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("installs", [False, pytest.param(True, marks=pytest.mark.package)])
+@pytest.mark.parametrize(
+    "installs", [pytest.param(False, marks=pytest.mark.exhaustive), pytest.param(True, marks=pytest.mark.package)]
+)
 def test_one_machine(tmp_path: Path, litefs_binary: Path, installs: bool) -> None:
     """Only the tests of packages run the commands that install litefs_django: they need the registry, and a minute."""
     servers, relays, *_ = [port // 10 for port in free_ports(30) if port % 10 == 0]

@@ -97,6 +97,7 @@ def without_majority(nodes: list[SupervisedNode]) -> Iterator[None]:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_variants("gunicorn")
 def test_reads_continue_and_writes_resume(nodes: list[SupervisedNode]) -> None:
     wait_until(lambda: all(ask(node, "POST", "/write/", name="x") == 200 for node in nodes), "all nodes take writes")
     slowest = 0.0

@@ -17,6 +17,7 @@ pytestmark = pytest.mark.cluster
 
 @pytest.mark.slow
 @pytest.mark.parametrize("atomic_requests", [False, True])
+@pytest.mark.ci_variants("True")
 def test_fault_at_each_moment(tmp_path: Path, litefs_binary: Path, atomic_requests: bool) -> None:
     with StaticCluster(1, tmp_path, litefs_binary) as cluster:
         site = Site(cluster, "gunicorn", tmp_path)

@@ -64,6 +64,7 @@ def timed(node: SiteNode, path: str, *headers: tuple[str, str]) -> tuple[Reply, 
 
 
 @pytest.mark.slow
+@pytest.mark.ci_variants("gunicorn")
 def test_200_writes(site: Site) -> None:
     browser = Browser()
     for number in range(200):

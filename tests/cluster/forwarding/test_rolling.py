@@ -52,7 +52,7 @@ def test_upgrade(make_site: MakeSite, server: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("server", SERVERS)
-@pytest.mark.ci_variants("gunicorn")
+@pytest.mark.exhaustive  # raft/test_members.py has each of these steps
 def test_grow(make_site: MakeSite, server: str) -> None:
     """From one node to three, to four, and back to three and one. The primary is removed each time."""
     site = make_site(server, count=4, running=1)

@@ -70,6 +70,7 @@ def entered() -> Iterator[ExitStack]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.ci_variants("uvicorn")
 def test_visitors_of_other_nodes_get_no_errors(
     server: str, tmp_path: Path, litefs_binary: Path, entered: ExitStack
 ) -> None:

@@ -34,6 +34,7 @@ def test_all_nodes_stopped_at_once(cluster: RaftCluster) -> None:
     print(cluster.finish())
 
 
+@pytest.mark.exhaustive  # forwarding/test_rolling.py does this behind a load balancer
 def test_rolling_restart(cluster: RaftCluster) -> None:
     """As when a release is deployed. Nothing may be lost."""
     for node in cluster.nodes:

@@ -181,7 +181,7 @@ def test_all_nodes_isolated(cluster: RaftCluster) -> None:
 
 @pytest.mark.raft
 @pytest.mark.parametrize(("delay", "loss"), [(0.1, 0.0), (0.0, 0.2)], ids=["slow", "lossy"])
-@pytest.mark.ci_variants("lossy")
+@pytest.mark.exhaustive  # test_slow_and_lossy_links has both
 def test_slow_or_lossy_links(cluster: RaftCluster, delay: float, loss: float) -> None:
     """Writes continue, or resume during the fault, with a round trip of 200 ms or a fifth of all packets lost."""
     cluster.fails_now()

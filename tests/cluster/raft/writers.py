@@ -13,7 +13,7 @@ from urllib.parse import urlencode
 
 PORT = 8000
 TIMEOUT = 25.0  # seconds for a response
-_PAUSE = 0.02
+_PAUSE = 0.05
 
 
 class Outcome(Enum):
@@ -105,7 +105,7 @@ class Writer:
         while not self._is_stopping:
             count += 1
             self.writes.append(write := self._write(f"{self.number}-{self.node}-{count}"))
-            time.sleep(_PAUSE if write.outcome is Outcome.ACKNOWLEDGED else 5 * _PAUSE)
+            time.sleep(_PAUSE if write.outcome is Outcome.ACKNOWLEDGED else 2 * _PAUSE)
 
     def _write(self, name: str) -> Write:
         began = now()

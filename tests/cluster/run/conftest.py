@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -64,3 +65,4 @@ def running_consul(directory: Path, binary: Path) -> Iterator[dict[str, Any]]:
 def _entered(nodes: list[SupervisedNode]) -> Iterator[list[SupervisedNode]]:
     with ExitStack() as stack:
         yield [stack.enter_context(node) for node in nodes]
+        sys.stdout.write("\n".join(node.output() for node in nodes))  # pytest shows it after a failure

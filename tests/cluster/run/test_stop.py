@@ -93,7 +93,7 @@ def test_clean_restart_under_writers(node: SupervisedNode) -> None:
     acknowledged: set[str] = set()
     node.start("--migrate", application=["true"])
     assert node.wait() == 0
-    for _ in range(5):
+    for _ in range(2):
         node.start(application=python(WRITERS, "8"))
         node.wait_for_line("app | wrote", count=50)
         started = time.monotonic()

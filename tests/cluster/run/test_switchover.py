@@ -9,7 +9,6 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from pathlib import Path
-from statistics import median
 
 import psutil
 import pytest
@@ -61,86 +60,55 @@ def check(nodes: Sequence[SupervisedNode], writers: Writers) -> None:
         assert len(there) == len(set(there)), "written twice"
 
 
-def report(
-    what: str, pauses: list[float], before: list[float], writers: Writers, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """Print the pauses, and those of the same load before each change."""
-    pauses.sort()
-    unknown = sum(write.outcome == "unknown" for write in writers.writes())
-    with capsys.disabled():
-        sys.stdout.write(
-            f"\n{what}: {len(pauses)} under {WRITERS} writers, {len(writers.done())} writes acknowledged, "
-            f"{unknown} of unknown outcome; longest time without one: p50 {median(pauses):.3f} s, "
-            f"max {pauses[-1]:.3f} s (before each change: p50 {median(before):.3f} s, max {max(before):.3f} s)\n"
-        )
-
-
 @pytest.fixture(autouse=True)
 def unblocked(django_db_blocker: DjangoDbBlocker) -> object:
     with django_db_blocker.unblock():
         yield
 
 
-def test_switchovers_under_load(
-    three_consul_nodes: list[SupervisedNode], tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_switchovers_under_load(three_consul_nodes: list[SupervisedNode], tmp_path: Path) -> None:
     nodes = three_consul_nodes
     primary = start(nodes)
-    pauses, before = [], []
     with Writers(tmp_path / "writers", nodes, WRITERS, IDLE) as writers:
         for _ in range(ROUNDS):
-            since = time.monotonic()
             writers.wait_for_more(50)
             target = next(node for node in nodes if node is not primary)
             others = [node for node in nodes if node is not primary]
             nodes[0].wait_for(lambda: all(each.follows(primary) for each in others), "all follow")  # noqa: B023
-            begin = time.monotonic()
-            before.append(writers.longest_pause(since, begin))
             result = promote(primary, target.litefs["NODE"])
             assert result.returncode == 0, result.stdout + "\n".join(node.output() for node in nodes)
             assert f"{target.litefs['NODE']} is the primary now." in result.stdout
-            end = time.monotonic()
             primary = primary_of(nodes)
             assert primary is target
             writers.wait_for_more(20)
-            pauses.append(writers.longest_pause(begin, end))
     check(nodes, writers)
     assert not writers.killed_by_sigbus
     for node in nodes:
         assert not node.found("LiteFS exited")
         assert node.stop() == 0
         assert len(node.found("LiteFS exited: exit code 0")) == 1, node.output()
-    report("switchovers", pauses, before, writers, capsys)
 
 
-def test_clean_restarts_of_the_primary_under_load(
-    three_consul_nodes: list[SupervisedNode], tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_clean_restarts_of_the_primary_under_load(three_consul_nodes: list[SupervisedNode], tmp_path: Path) -> None:
     nodes = three_consul_nodes
     primary = start(nodes)
-    pauses, before = [], []
     with Writers(tmp_path / "writers", nodes, WRITERS, IDLE) as writers:
         for _ in range(ROUNDS):
-            since = time.monotonic()
             writers.wait_for_more(50)
             others = [node for node in nodes if node is not primary]
             nodes[0].wait_for(lambda: all(each.follows(primary) for each in others), "all follow")  # noqa: B023
             begin = time.monotonic()
-            before.append(writers.longest_pause(since, begin))
             assert primary.stop() == 0
             check_duration(time.monotonic() - begin, below=8)
             # 1: the writers have open files on the mount.
             (ended,) = primary.found("LiteFS exited")
             assert ended.endswith(("exit code 0", "exit code 1")), primary.output()
-            end = time.monotonic()
             writers.wait_for_more(20)
-            pauses.append(writers.longest_pause(begin, end))
             primary.start_and_wait()
             primary = primary_of(nodes)
     check(nodes, writers)
     for node in nodes:
         assert node.stop() == 0
-    report("clean restarts of the primary", pauses, before, writers, capsys)
 
 
 @pytest.fixture
