@@ -163,14 +163,19 @@ def built_once(name: str, build: Callable[[Path], object]) -> Path:
     return target
 
 
-def from_conda_forge(package: str, program: str) -> Path:
-    """Return the path of a program that Debian lacks. Unless the machine has it, micromamba installs its package."""
+def conda_package(package: str) -> Path:
+    """Return the directory with the programs of a package of conda-forge, which micromamba installs."""
 
     def install(directory: Path) -> None:
         subprocess.run(["micromamba", "create", "-y", "-q", "-p", directory, "-c", "conda-forge", package], check=True)
 
+    return built_once(package.replace("=", "-"), install) / "bin"
+
+
+def from_conda_forge(package: str, program: str) -> Path:
+    """Return the path of a program that Debian lacks: the machine's own, or conda-forge's."""
     found = shutil.which(program)
-    return Path(found) if found else built_once(package.replace("=", "-"), install) / "bin" / program
+    return Path(found) if found else conda_package(package) / program
 
 
 def litefs() -> Path:

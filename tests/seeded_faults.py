@@ -105,7 +105,7 @@ FAULTS = [
         "a restore does not compare the checksum",
         "if checksum != plan.end.after:",
         "if False:",
-        "database_backup commands",
+        "moments commands",
     ),
     Fault("two migrations may run at once", "if not lock.acquire(timeout=0):", "if False:", "migrate"),
     Fault(
@@ -113,6 +113,13 @@ FAULTS = [
         "return applied if has_applied else None",
         "return applied",
         "receipts",
+    ),
+    Fault("a lease expires without a margin", "return self.ttl + self.margin", "return self.ttl", "timing"),
+    Fault(
+        "a lease that was renewed expires",
+        "if isinstance(command, Expire) and command.renewals != state.lease.renewals:",
+        "if False:",
+        "state",
     ),
 ]
 

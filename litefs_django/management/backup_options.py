@@ -1,16 +1,22 @@
-"""The arguments that litefs_backups and litefs_restore share. Both need no running node."""
+"""The parts that the commands for the backup share."""
 
 from __future__ import annotations
 
-from datetime import datetime
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from django.core.management.base import CommandError, CommandParser
-from django.utils import timezone
 
 from litefs_django import conf
+from litefs_django._litefs.backup.errors import NotInBackup
 from litefs_django._litefs.config.validators import backup_url
 from litefs_django._litefs.peers.peers import missing_packages
+from litefs_django.management.moments import format_exactly
+
+if TYPE_CHECKING:
+    from litefs_django._litefs.backup.store import BackupStore
 
 
 def add_url_argument(parser: CommandParser) -> None:
@@ -44,6 +50,23 @@ def find_file(name: str, url: str | None) -> str:
     return names.get(name, name)
 
 
-def format_moment(seconds: float) -> str:
-    """Return a Unix time in the project's time zone."""
-    return f"{datetime.fromtimestamp(seconds, timezone.get_default_timezone()):%Y-%m-%d %H:%M:%S %Z}"
+def open_store(url: str, file: str) -> BackupStore:
+    """Return the backup of one database, for reading. Raise BackupError."""
+    # These need packages that only sites with a backup have.
+    from litefs_django._litefs.backup.restore import PATIENCE
+    from litefs_django._litefs.backup.store import BackupStore, database_url
+
+    return BackupStore(database_url(url, file), mkdir=False, patience=PATIENCE)
+
+
+@contextmanager
+def offering_moments(option: str) -> Iterator[None]:
+    """Add the nearest moments that can be restored to the message of NotInBackup."""
+    try:
+        yield
+    except NotInBackup as error:
+        nearest = {"before": error.before, "after": error.after}
+        offers = [f"{option} '{format_exactly(at)}' ({side})" for side, at in nearest.items() if at is not None]
+        if not offers:
+            raise
+        raise NotInBackup(f"{error} The nearest moments that can be restored: {' or '.join(offers)}.") from error

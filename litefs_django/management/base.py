@@ -74,7 +74,8 @@ def command_errors(unchanged: str) -> Iterator[None]:
     except CommitOutcomeUnknown as error:
         raise CommandError(str(error)) from error
     except (LiteFSError, DatabaseError, sqlite3.Error) as error:
-        raise CommandError(f"{str(error).removesuffix('.')}. {unchanged}") from error
+        end = "" if str(error).endswith((".", "?")) else "."
+        raise CommandError(f"{error}{end} {unchanged}") from error
 
 
 def add_noinput_argument(parser: CommandParser, help: str) -> None:

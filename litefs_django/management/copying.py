@@ -28,6 +28,7 @@ from django.db.utils import ConnectionHandler
 from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.databases.wal import leave_wal_mode
 from litefs_django._litefs.errors import LiteFSError
+from litefs_django._litefs.system.paths import exists
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.management.base import require_settings
 from litefs_django.management.progress import InterruptibleProgress
@@ -79,6 +80,18 @@ def connect(database: DatabaseWrapper) -> None:
     except Exception:
         if database.connection is None:
             raise
+
+
+def database_size(database: DatabaseWrapper) -> int:
+    """Return the database's size in bytes, 0 if it has no tables."""
+    if not exists(database.database_file.path):
+        return 0
+    connect(database)
+    with database.cursor() as cursor:
+        tables = cursor.execute("SELECT count(*) FROM sqlite_master").fetchone()
+        pages = cursor.execute("PRAGMA page_count").fetchone()
+        size = cursor.execute("PRAGMA page_size").fetchone()
+    return int(pages[0] * size[0]) if tables[0] else 0
 
 
 def begin_snapshot(reader: DatabaseWrapper) -> Snapshot:

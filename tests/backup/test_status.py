@@ -37,11 +37,11 @@ def test_replica(tmp_path: Path) -> None:
     file = StatusFile(tmp_path)
     file.set("a", BackupStatus(complete_at=5.0, stored=7, proved_at=3.0))
     before = time.time()
-    file.set("a", BackupStatus())
+    file.set_replica("a")
     first = read(tmp_path)["a"]
     assert first == BackupStatus(first.complete_at)
     assert before <= (first.complete_at or 0.0) <= time.time()
-    file.set("a", BackupStatus())
+    file.set_replica("a")
     assert read(tmp_path)["a"] == first
 
 

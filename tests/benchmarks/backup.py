@@ -206,7 +206,7 @@ def _watching(store: BackupStore) -> Iterator[list[tuple[int, float]]]:
     def watch() -> None:
         last = 0
         while not has_ended.wait(0.02):
-            if files := store.files(0, after=last):
+            if files := store.files(0, 0, start=last + 1):
                 last = files[-1].last
                 stored.append((last, time.monotonic()))
 
@@ -268,9 +268,9 @@ def _restores(directory: Path, url: str) -> Iterator[dict[str, Any]]:
                 seconds[name].append(time.monotonic() - began)
                 _check_rows(target)
                 target.unlink()
-        *own, beside = (median(each) for each in seconds.values())
-        for name, figure in zip(restores, own, strict=False):
-            yield _figure(f"{name}, s", figure, LITESTREAM, beside)
+        own, same_backup, own_backup = (median(each) for each in seconds.values())
+        yield _figure("litefs_restore, s", own, "litestream restore", same_backup, "<= 1")
+        yield _figure("litefs_restore, s", own, "Litestream, of its own backup", own_backup)
 
 
 def _write_rows(files: Sequence[Path]) -> None:

@@ -21,7 +21,6 @@ from tests.machine import wait_until
 
 # The modules that start a thread or a task without `Loop`, `run_in_thread` or `BackgroundTasks`, and the test for it.
 STARTERS = {
-    "_litefs/backup/maintenance.py": "test_a_thread_of_the_backup_ends_its_process",
     "_litefs/backup/process.py": "test_a_thread_of_the_backup_ends_its_process",
     "_litefs/election/process.py": "test_each_thread_recovers_and_each_task_ends_its_process",
     "_litefs/system/file_lock.py": "test_the_helper_thread_dies",
@@ -103,7 +102,7 @@ import pathlib, sys, threading
 from litefs_django._litefs.backup import process
 from litefs_django._litefs.backup.process_config import BackupConfig
 path = pathlib.Path(sys.argv[1])
-process._Database.run = lambda self: 1 / 0 if self._name == "a" else threading.Event().wait()
+process._Database.run = lambda self, stop: 1 / 0 if self._name == "a" else threading.Event().wait()
 paths = dict.fromkeys(["mount_path", "data_path", "run_path"], path)
 process.run(BackupConfig(name="", url="", keep=1, databases=("b", "a"), litefs_url="", is_raft=False, **paths))
 """

@@ -5,12 +5,17 @@ Litestream ignores, contain LiteFS's checksums of the database:
 
 - `node id`: the checksum after the last transaction
 - `salts`: the checksum before the first one. If it is set, the WAL offset must not be 0.
+
+The last 20 bytes of the header, which Litestream ignores as well, contain the other fields of StoredHeader and a CRC-32
+of the header: a restore reads only the header of most files. They are zeros in format version 2.
 """
 
 from __future__ import annotations
 
 import struct
+import zlib
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from heapq import merge as merge_sorted
 from itertools import accumulate
 
@@ -20,32 +25,70 @@ from fastcrc import crc64
 
 from litefs_django._litefs.databases.transaction_files import HEADER, MAGIC, PAGE_SIZES, Header, Page
 
+SECOND = 1000  # all times in a backup are Unix times in milliseconds
+MAX_SKEW = 60 * SECOND  # of two clocks that are both considered right
+
 _HAS_NO_CHECKSUMS = 2  # flag in the header
+_EXTENSION = struct.Struct(">qI?3x")  # before the CRC-32
+_EXTENSION_AT = HEADER.size - _EXTENSION.size - 4
 
 _PAGE_HEADER = struct.Struct(">IH")  # page number, flags
 _END_OF_PAGES = bytes(_PAGE_HEADER.size)
 # Each page is an LZ4 frame with one block: 7 bytes, the block's size, the block, 4 zeros, and a checksum of 4 bytes.
-_FRAME_HEADER = struct.Struct("<7xI")
+_BLOCK_SIZE = struct.Struct(f"<{_PAGE_HEADER.size + 7}xI")
 _FRAME_FOOTER_SIZE = 8
 _IS_UNCOMPRESSED = 1 << 31
 _CHECKSUM_FLAG = 1 << 63
+_OVERHEAD = 64  # bytes for each page at most, including its entry in the index
 
 
 class FormatError(Exception):
     """The content is not a whole transaction file."""
 
 
-def parse_header(content: bytes) -> Header:
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoredHeader(Header):
+    """The header of a file in the backup.
+
+    - `begin`: the time of the first transaction; 0 if it is unknown
+    - `term`: the number of the owner that has written the file; 0 in format version 2
+    - `ends_second`: True if no transaction follows in the second of the last one
+    """
+
+    begin: int = 0
+    term: int = 0
+    ends_second: bool = False
+
+    @property
+    def until(self) -> int:
+        """The time until which, by this file alone, its last transaction was the newest."""
+        return self.time // SECOND * SECOND + SECOND - 1 if self.ends_second else self.time
+
+
+def max_size(pages: int, page_size: int) -> int:
+    """Return the size in bytes that a file with this many pages does not exceed."""
+    return 2 * HEADER.size + pages * (page_size + _OVERHEAD)
+
+
+def parse_header(content: bytes) -> StoredHeader:
     """Read the first HEADER.size bytes of a file in the backup. Raise FormatError."""
     if len(content) < HEADER.size or not content.startswith(MAGIC):
         raise FormatError("it has no LTX header")
     _, _, page_size, size, first, last, time, _, _, _, before, after = HEADER.unpack_from(content)
     if page_size not in PAGE_SIZES:
         raise FormatError(f"its page size is {page_size}")
-    return Header(page_size, size, first, last, time, int.from_bytes(before), after)
+    if any(content[_EXTENSION_AT : HEADER.size]) and content[: HEADER.size] != _with_crc(content[: HEADER.size - 4]):
+        raise FormatError("the checksum of its header is wrong")
+    begin, term, ends_second = _EXTENSION.unpack_from(content, _EXTENSION_AT)
+    fields = page_size, size, first, last, time, int.from_bytes(before), after
+    return StoredHeader(*fields, begin=begin, term=term, ends_second=ends_second)
 
 
-def encode(header: Header, pages: Iterable[Page]) -> Iterator[bytes]:
+def _with_crc(content: bytes) -> bytes:
+    return content + zlib.crc32(content).to_bytes(4)
+
+
+def encode(header: StoredHeader, pages: Iterable[Page]) -> Iterator[bytes]:
     """Yield the content of a file with these pages, which are in ascending order."""
     is_chained = header.first > 1 and header.before
     content = HEADER.pack(
@@ -62,6 +105,7 @@ def encode(header: Header, pages: Iterable[Page]) -> Iterator[bytes]:
         header.before.to_bytes(8) if is_chained else bytes(8),
         header.after,
     )
+    content = _with_crc(content[:_EXTENSION_AT] + _EXTENSION.pack(header.begin, header.term, header.ends_second))
     yield content
     checksum, offset, index = crc64.go_iso(content), len(content), bytearray()
     for number, page in pages:
@@ -87,51 +131,48 @@ def _varint(number: int) -> bytes:
     return bytes(content)
 
 
-def decode(chunks: Iterable[bytes]) -> tuple[Header, Iterator[Page]]:
+def decode(chunks: Iterable[bytes]) -> tuple[StoredHeader, Iterator[Page]]:
     """Return the header of a file in the backup, and its pages. Both raise FormatError, also after the last page."""
-    stream = _Stream(chunks)
-    start = stream.read(HEADER.size)
-    header = parse_header(start)
-    return header, _decode_pages(stream, header.page_size, crc64.go_iso(start))
+    rest = iter(chunks)
+    content = _filled(b"", rest, HEADER.size)
+    header = parse_header(content)
+    return header, _decode_pages(content, rest, header.page_size)
 
 
-def _decode_pages(stream: _Stream, page_size: int, checksum: int) -> Iterator[Page]:
-    while (start := stream.read(_PAGE_HEADER.size)) != _END_OF_PAGES:
-        (length,) = _FRAME_HEADER.unpack(stream.read(_FRAME_HEADER.size))
-        page = stream.read(length & ~_IS_UNCOMPRESSED)
-        stream.read(_FRAME_FOOTER_SIZE)
-        if not length & _IS_UNCOMPRESSED:
-            try:
-                page = lz4.block.decompress(page, uncompressed_size=page_size)
-            except lz4.block.LZ4BlockError as error:
-                raise FormatError("a page cannot be decompressed") from error
-        checksum = crc64.go_iso(page, crc64.go_iso(start, checksum))
-        yield _PAGE_HEADER.unpack(start)[0], page
-    rest = start + stream.read_all()
-    checksum = crc64.go_iso(rest[:-8], checksum) | _CHECKSUM_FLAG
-    if int.from_bytes(rest[-8:]) != checksum:
+def _filled(content: bytes, chunks: Iterator[bytes], size: int) -> bytes:
+    """Add chunks until the content has `size` bytes, or none are left."""
+    while len(content) < size and (chunk := next(chunks, None)) is not None:
+        content += chunk
+    return content
+
+
+def _decode_pages(content: bytes, chunks: Iterator[bytes], page_size: int) -> Iterator[Page]:
+    """A restore spends most of its time in this loop."""
+    crc, decompress, longest = crc64.go_iso, lz4.block.decompress, page_size + _OVERHEAD
+    checksum, at = crc(content[: HEADER.size]), HEADER.size
+    try:
+        while True:
+            if len(content) - at < longest:
+                content, at = _filled(content[at:], chunks, longest), 0
+            if (start := content[at : at + _PAGE_HEADER.size]) == _END_OF_PAGES:
+                break
+            (length,) = _BLOCK_SIZE.unpack_from(content, at)
+            block = at + _BLOCK_SIZE.size
+            end = block + (length & ~_IS_UNCOMPRESSED)
+            page = content[block:end] if length & _IS_UNCOMPRESSED else decompress(content[block:end], page_size)
+            if len(page) != page_size:
+                raise FormatError("a page is incomplete")
+            checksum, at = crc(page, crc(start, checksum)), end + _FRAME_FOOTER_SIZE
+            yield int.from_bytes(start[:4]), page
+    except struct.error as error:
+        raise FormatError("it is incomplete") from error
+    except lz4.block.LZ4BlockError as error:
+        raise FormatError("a page cannot be decompressed") from error
+    rest = content[at:]
+    for chunk in chunks:  # in a damaged file, this can be most of it
+        checksum, rest = crc(rest[:-8], checksum), rest[-8:] + chunk
+    if int.from_bytes(rest[-8:]) != crc(rest[:-8], checksum) | _CHECKSUM_FLAG:
         raise FormatError("its checksum is wrong")
-
-
-class _Stream:
-    """Reads a number of bytes at a time from chunks of any size."""
-
-    def __init__(self, chunks: Iterable[bytes]) -> None:
-        self._chunks = iter(chunks)
-        self._content = b""
-        self._at = 0
-
-    def read(self, size: int) -> bytes:
-        while len(self._content) - self._at < size:
-            chunk = next(self._chunks, None)
-            if chunk is None:
-                raise FormatError("it is incomplete")
-            self._content, self._at = self._content[self._at :] + bytes(chunk), 0
-        self._at += size
-        return self._content[self._at - size : self._at]
-
-    def read_all(self) -> bytes:
-        return b"".join((self._content[self._at :], *map(bytes, self._chunks)))
 
 
 def merge(files: Sequence[tuple[Header, Iterable[Page]]]) -> Iterator[Page]:

@@ -1,90 +1,240 @@
-"""Snapshots, merging, retention and tests of one database's backup, in a thread of their own."""
+"""Snapshots, merges, deletion and tests of one database's backup. Transactions never wait for them."""
 
 from __future__ import annotations
 
 import logging
-import threading
+import math
 import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
 
+from litefs_django._litefs.backup.batches import local_checksum, stored_header, time_of
+from litefs_django._litefs.backup.catalog import Catalog, is_late
 from litefs_django._litefs.backup.database_backup import DatabaseBackup
-from litefs_django._litefs.backup.restore import NotInBackup, prove
-from litefs_django._litefs.backup.store import BackupError, BackupStore, Conflict, DamagedBackup
+from litefs_django._litefs.backup.errors import BackupError, Conflict, DamagedBackup, LateFile, NotInBackup
+from litefs_django._litefs.backup.litestream_format import MAX_SKEW, SECOND, StoredHeader, max_size
+from litefs_django._litefs.backup.merging import Merger
+from litefs_django._litefs.backup.records import write_start
+from litefs_django._litefs.backup.restore import prove
+from litefs_django._litefs.backup.retention import delete_expired, delete_shortcuts
+from litefs_django._litefs.backup.snapshot import TakeSnapshot
+from litefs_django._litefs.backup.status import NOT_DELETED
+from litefs_django._litefs.backup.store import SNAPSHOTS, StoredFile, in_parallel
+from litefs_django._litefs.backup.takeover import LATE_UPLOADS
+from litefs_django._litefs.databases.transaction_files import LtxFiles
 from litefs_django._litefs.errors import LiteFSError
 
 logger = logging.getLogger("litefs_django.backup")
 
-_INTERVAL = 1.0  # seconds
-_MAX_PAUSE = 600.0  # seconds between two attempts after an error
-_PROOF_RETRY = 3600.0
-# Seconds between two test restores: a day for each GB, at most a week.
-_PROOF_INTERVAL = 86400.0
-_MAX_PROOF_INTERVAL = 7 * _PROOF_INTERVAL
+_HOUR = 3600.0
+_DAY = 86400.0
+_UPLOAD_ATTEMPTS = 3  # with one copy of the database
+
+
+@dataclass(slots=True)
+class _Task:
+    """Runs every `interval` seconds. After an error, the pauses grow up to `max_pause`."""
+
+    run: Callable[[], None]
+    interval: float
+    max_pause: float = 30.0
+    due: float = -math.inf
+    pause: float = 0.0
+    error: str = ""
 
 
 class Maintenance:
-    """Maintains a backup until `stop`."""
+    """`keep` is BACKUP_KEEP in seconds; with infinity, nothing is deleted."""
 
-    def __init__(self, backup: DatabaseBackup, store: BackupStore) -> None:
+    def __init__(self, backup: DatabaseBackup, keep: float, take_snapshot: TakeSnapshot) -> None:
         self._backup = backup
-        self._store = store
-        self._error = ""
+        self._owner = backup.owner
+        self._store = backup.owner.store
+        self._keep = keep
+        self._take_snapshot = take_snapshot
+        self._began = time.monotonic()
+        self._first_floor = backup.reader.floor
+        self._snapshot: StoredFile | None = None
+        self._snapshot_at: float | None = None  # Unix time
+        self._has_new_snapshot = False
         self._proof_error = ""
-        self._next_proof = 0.0
-        self._conflict: Conflict | None = None
-        self._stop = threading.Event()
-        threading.Thread(target=self._run, daemon=True).start()
+        self._next_proof = -math.inf
+        self._checked: set[StoredFile] | None = set()  # None when no late file can arrive any more
+        merger = Merger(backup)
+        self._tasks = [
+            _Task(backup.checksums.prepare, 0.0),
+            _Task(self._move_late_files, 10.0),
+            _Task(self._store_snapshot_if_due, 0.0, max_pause=60.0),
+            _Task(partial(merger.merge, 1), 30.0),
+            _Task(partial(merger.merge, 2), 300.0),
+            _Task(partial(merger.merge, 3), _HOUR),
+            _Task(self._check_snapshot, 30.0),
+            _Task(self._check_chain, 300.0),
+            _Task(self._prove_if_due, 0.0, max_pause=600.0),
+            _Task(self._delete, 0.0, max_pause=600.0),
+        ]
 
     @property
     def error(self) -> str:
-        """The current error, or ""."""
-        return self._error or self._proof_error
+        """The reason why a task has failed the last time, or ""."""
+        return next((task.error for task in self._tasks if task.error), self._proof_error)
 
-    def check(self) -> None:
-        """Raise Conflict if the backup has to be taken over again."""
-        if self._conflict is not None:
-            raise self._conflict
-
-    def stop(self) -> None:
-        """End after the current step, without waiting for it."""
-        self._stop.set()
-
-    def _run(self) -> None:
-        pause = 0.0
-        while not self._stop.wait(pause):
+    def run(self) -> None:
+        """Run the tasks that are due. Call this every second, in a thread of its own. Raise Conflict."""
+        for task in self._tasks:
+            self._owner.raise_if_stopped()
+            if (began := time.monotonic()) < task.due:
+                continue
             try:
-                self._backup.maintain()
-                self._prove()
-                self._error, pause = "", _INTERVAL
-            except Conflict as error:
-                self._conflict = error
-                return
-            except BaseException as error:  # even a bug, or a panic of obstore, must not end the maintenance
+                task.run()
+            except Conflict:
+                raise
+            except BaseException as error:  # even a bug, or a panic of obstore, must not end the other tasks
                 if not isinstance(error, LiteFSError | OSError):
                     logger.exception("internal error")
-                self._error = str(error) or repr(error)
-                pause = min(max(pause, _INTERVAL) * 2, _MAX_PAUSE)
+                task.error, task.pause = str(error) or repr(error), min(2 * task.pause or 2.0, task.max_pause)
+                task.due = time.monotonic() + task.pause
+            else:
+                task.error, task.pause, task.due = "", 0.0, began + task.interval
 
-    def _prove(self) -> None:
-        """Restore the newest state if it is time for it, and record the result."""
-        last, owner = self._backup.last, self._backup.owner
-        if last is None or time.monotonic() < self._next_proof:
+    def _store_snapshot_if_due(self) -> None:
+        backup, now = self._backup, time.time()
+        self._follow_clock()
+        if self._snapshot_at is None:
+            self._snapshot_at = self._last_snapshot_time()
+        if not backup.needs_snapshot and abs(now - self._snapshot_at) < _DAY:
             return
-        interval = min(_MAX_PROOF_INTERVAL, _PROOF_INTERVAL * max(1.0, last.size * last.page_size / 1e9))
-        if abs(time.time() - (owner.proved_at or 0.0)) < interval:
+        # If the bucket deletes files by their age, an unchanged database needs a new copy, too.
+        if backup.needs_snapshot or backup.last.last > backup.base or self._keep == math.inf:
+            self._store_snapshot()
+        self._snapshot_at, self._has_new_snapshot = time.time(), True
+
+    def _follow_clock(self) -> None:
+        """If a clock was ahead, use the present time again, beginning with a snapshot.
+
+        If that was another node's clock, this one may be behind instead, and gets an hour to be corrected.
+        """
+        reader, mark, now = self._backup.reader, self._owner.mark, int(time.time() * SECOND)
+        if reader.floor > now + MAX_SKEW and (
+            reader.floor > self._first_floor or time.monotonic() > self._began + _HOUR
+        ):
+            if mark.start is not None and mark.start.since > now:
+                self._owner.update(start=(start := mark.start._replace(since=now)))
+                write_start(self._store, mark.history, start)
+            reader.floor = self._backup.base = self._first_floor = 0
+
+    def _last_snapshot_time(self) -> float:
+        files = self._store.files(SNAPSHOTS, self._owner.mark.history)
+        header = self._find_header(files[-1]) if files else None
+        return header.time / SECOND if header else 0.0
+
+    def _store_snapshot(self) -> None:
+        floor = self._backup.reader.floor  # transactions that are stored during the copy are later than it
+        with self._take_snapshot() as (taken, pages):
+            header = stored_header(taken, time_of(taken, floor))
+            if isinstance(last := self._backup.last, StoredHeader) and last.last == header.last:
+                header = replace(header, ends_second=last.ends_second and last.time // SECOND == header.time // SECOND)
+            for attempt in range(1, _UPLOAD_ATTEMPTS + 1):
+                try:
+                    self._owner.check()
+                    self._owner.write(SNAPSHOTS, header, pages, max_size(header.size, header.page_size))
+                    break
+                except BackupError as error:
+                    if isinstance(error, Conflict) or attempt == _UPLOAD_ATTEMPTS:
+                        raise
+        self._backup.base = header.last
+
+    def _move_late_files(self) -> None:
+        """Move files that a former owner was still sending at the takeover to `lost`."""
+        mark = self._owner.mark
+        takeovers = [each for each in mark.takeovers if each.term > 1 or each.after]
+        if self._checked is None or not takeovers:
+            return
+        is_last_time, after = time.monotonic() > self._began + LATE_UPLOADS, min(each.after for each in takeovers)
+        for level in (0, SNAPSHOTS):
+            files = self._store.files(level, mark.history, start=after + 1)
+            files = [file for file in files if file.last > after and file not in self._checked]
+            for file, header in zip(files, in_parallel(self._find_header, files), strict=True):
+                if header is not None and is_late(header, mark.takeovers):
+                    with suppress(DamagedBackup):
+                        self._move(file, header)
+                self._checked.add(file)
+        if is_last_time:
+            self._checked = None
+
+    def _find_header(self, file: StoredFile) -> StoredHeader | None:
+        with suppress(DamagedBackup):
+            return self._store.header(file)
+        return None
+
+    def _move(self, file: StoredFile, header: StoredHeader) -> None:
+        mark = self._owner.mark
+        self._owner.check()
+        if local_checksum(LtxFiles(self._backup.ltx), file.last) != header.after:
+            logger.warning("%s: moving %s to lost: the cluster does not have its transactions", self._store.url, file)
+            self._store.copy_to_lost(file, min(each.at for each in mark.takeovers if each.term > header.term))
+        self._store.remove(file)
+        # It may have replaced a file of this owner.
+        others = self._store.files(0, mark.history, file.first, file.last) if file.level == 0 else []
+        is_covered = any(each.first == file.first and each.path != file.path for each in others)
+        if file.level == 0 and not is_covered and file.last <= self._backup.last.last:
+            self._backup.store_again(file.first, file.last, 0)
+
+    def _check_snapshot(self) -> None:
+        """Ask for a snapshot if the last one is gone: nothing that is stored now could be restored."""
+        if self._backup.needs_snapshot:
             return
         try:
-            txid = prove(self._store, lambda done, total: self._raise_if_stopped())
-        except Conflict:
-            raise
-        except BackupError as error:
-            self._next_proof = time.monotonic() + _PROOF_RETRY
-            self._proof_error = f"The test restore failed: {error}"
-            if isinstance(error, DamagedBackup | NotInBackup):
-                self._backup.needs_snapshot = True  # so that the next test succeeds
-            return
-        self._backup.record_proof(txid)
-        self._proof_error = ""
+            if self._snapshot is None or self._snapshot.last != self._backup.base:
+                files = self._store.files(SNAPSHOTS, self._owner.mark.history)
+                self._snapshot = next(file for file in files if file.last == self._backup.base)
+            self._store.header(self._snapshot)
+        except (DamagedBackup, StopIteration):
+            logger.warning("%s: the last snapshot is missing or damaged. A new one follows.", self._store.url)
+            self._backup.base, self._snapshot = 0, None
 
-    def _raise_if_stopped(self) -> None:
-        if self._stop.is_set():
-            raise Conflict("This node is no longer the primary.")
+    def _check_chain(self) -> None:
+        """Ask for a snapshot if a file is gone that the last stored transaction needs."""
+        last, catalog = self._backup.last.last, Catalog(self._store)
+        history = replace(catalog.histories[-1], parent=None)
+        ends = catalog.files(history, SNAPSHOTS)[-1:]
+        ends += catalog.follow(history, ends[0].last).files if ends else []
+        if not self._backup.needs_snapshot and not (ends and ends[-1].last >= last):
+            logger.warning("%s lacks files that the newest state needs. A snapshot follows.", self._store.url)
+            self._backup.base = 0
+
+    def _prove_if_due(self) -> None:
+        """Restore the newest state: each day, above 1 GB every day per GB, and at least once a week."""
+        last = self._backup.last
+        interval = _DAY * min(7.0, max(1.0, last.size * last.page_size / 1e9))
+        is_due = abs(time.time() - (self._owner.mark.proved_at or 0.0)) >= interval
+        if not is_due or self._backup.needs_snapshot or time.monotonic() < self._next_proof:
+            return
+        catalog = Catalog(self._store)
+        try:
+            txid = prove(catalog, lambda done, total: self._owner.raise_if_stopped())
+        except (DamagedBackup, NotInBackup) as error:
+            # The first time, the gap may be an upload that is still running, or one that the next merge fills.
+            if self._proof_error or catalog.unusable or isinstance(error, DamagedBackup):
+                self._backup.base = 0
+            self._next_proof = time.monotonic() + (_HOUR if self._proof_error else 40.0)
+            self._proof_error = f"The test restore failed: {error}"
+            return
+        if any(not isinstance(error, LateFile) for error in catalog.unusable.values()):
+            self._backup.base = 0  # Litestream would read the damaged file
+        self._proof_error = ""
+        self._owner.update(proved_at=time.time(), proved=txid)
+
+    def _delete(self) -> None:
+        if not self._has_new_snapshot or self._backup.needs_snapshot or self._keep == math.inf:
+            return
+        self._owner.check()
+        with suppress(BackupError):  # `delete_expired` reports it, once these files have expired
+            delete_shortcuts(self._store)
+        try:
+            delete_expired(self._store, self._keep)
+        except BackupError as error:
+            raise BackupError(f"{NOT_DELETED} {error}") from error
+        self._has_new_snapshot = False

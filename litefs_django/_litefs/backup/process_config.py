@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from litefs_django._litefs.peers.identity import Identity
 from litefs_django._litefs.system.atomic_file import write_atomically
 
 
@@ -16,6 +18,7 @@ class BackupConfig:
     - `url`, `keep`: BACKUP and BACKUP_KEEP (in seconds)
     - `litefs_url`: URL of this node's LiteFS
     - `is_raft`: True if only a node with a valid lease is the primary
+    - `others`, `identity`: the other nodes that can become the primary (Peers); None from an earlier release
     """
 
     name: str
@@ -27,6 +30,8 @@ class BackupConfig:
     run_path: Path
     litefs_url: str
     is_raft: bool
+    others: Mapping[str, str] | None = None
+    identity: Identity | None = None
 
     def write(self, path: Path) -> None:
         """Write the file atomically, readable only by its owner: the URL may contain a password."""
@@ -37,4 +42,5 @@ class BackupConfig:
         """Read the file that `write` wrote."""
         fields = json.loads(path.read_text("utf-8"))
         fields |= {key: Path(fields[key]) for key in ("mount_path", "data_path", "run_path")}
+        fields["identity"] = fields.get("identity") and Identity(**fields["identity"])
         return cls(**fields | {"databases": tuple(fields["databases"])})

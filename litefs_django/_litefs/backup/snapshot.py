@@ -6,9 +6,10 @@ checksum shows both: it must be that of the database after a transaction.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
+from functools import partial
 from http.client import HTTPConnection, HTTPException, HTTPResponse
 from pathlib import Path
 from tempfile import TemporaryFile
@@ -30,15 +31,16 @@ from litefs_django._litefs.errors import LiteFSApiError
 
 _TIMEOUT = 60.0  # seconds without any data
 
+Snapshot = tuple[Header, Callable[[], Iterator[Page]]]  # the function can be called again
+TakeSnapshot = Callable[[], AbstractContextManager[Snapshot]]
+
 
 class NoSnapshot(LiteFSApiError):
     """LiteFS did not send a whole database."""
 
 
 @contextmanager
-def take_snapshot(
-    litefs_url: str, database: str, ltx: Path, directory: Path
-) -> Iterator[tuple[Header, Iterator[Page]]]:
+def take_snapshot(litefs_url: str, database: str, ltx: Path, directory: Path) -> Iterator[Snapshot]:
     """Yield the header and the pages of a snapshot. Meanwhile, `directory` contains a compressed copy.
 
     `ltx` is the directory with the database's transactions. Raise LiteFSApiError or OSError.
@@ -62,8 +64,7 @@ def take_snapshot(
             header = next((each for each in candidates if (each.size, each.after) == (size, checksum)), None)
             if header is None:
                 raise NoSnapshot(f"LiteFS exported a copy of {database} that is not the state after any transaction")
-            file.seek(0)
-            yield replace(header, first=1, before=0), _pages(file, header.page_size, size)
+            yield replace(header, first=1, before=0), partial(_pages, file, header.page_size, size)
     finally:
         connection.close()
 
@@ -101,6 +102,7 @@ def page_checksum(number: int, page: bytes) -> int:
 
 
 def _pages(file: IO[bytes], page_size: int, size: int) -> Iterator[Page]:
+    file.seek(0)
     with lz4.frame.open(file, "rb") as copy:
         for number in range(1, size + 1):
             page = copy.read(page_size)

@@ -16,6 +16,13 @@ from litefs_django._litefs.system.json_fields import known_fields
 
 NAME = "backup_status"
 
+NOT_DELETED = "CannotDelete:"  # an id in an error, like those of S3
+UNFINISHED_UPLOAD = (
+    "An upload was cut off. Its parts may remain in the bucket, where they are billed and not listed. Give the bucket "
+    "a lifecycle rule that aborts incomplete multipart uploads"
+)
+
+_UNFINISHED_DAYS = 7  # for which such an upload is reported
 _REPLICA_INTERVAL = 10.0  # seconds between two writes while the node is a replica
 
 
@@ -28,6 +35,8 @@ class BackupStatus:
     - `proved_at`: when the backup was last restored as a test; None on a replica
     - `error`: why transactions cannot be stored, or the test failed; otherwise ""
     - `error_since`: when the errors began; None without one
+    - `needs_decision`: True if the error lasts until an admin acts
+    - `unfinished_at`: when an upload was last cut off
     """
 
     complete_at: float | None = None
@@ -35,6 +44,12 @@ class BackupStatus:
     proved_at: float | None = None
     error: str = ""
     error_since: float | None = None
+    needs_decision: bool = False
+    unfinished_at: float | None = None
+
+
+def is_recent_upload(unfinished_at: float | None) -> bool:
+    return unfinished_at is not None and time.time() < unfinished_at + _UNFINISHED_DAYS * 86400
 
 
 class StatusFile:
@@ -46,26 +61,28 @@ class StatusFile:
         self._statuses = dict(read(run_path))
 
     def set(self, database: str, status: BackupStatus) -> None:
-        """Store the status of a database. BackupStatus() is that of a replica."""
+        """Store the status of a database on the primary."""
+        with self._lock:
+            previous = self._statuses.get(database, BackupStatus())
+            error_since = (previous.error_since or time.time()) if status.error else None
+            complete_at = status.complete_at or previous.complete_at
+            self._replace(database, replace(status, complete_at=complete_at, error_since=error_since))
+
+    def set_replica(self, database: str) -> None:
+        """Store that this node has nothing to store."""
         now = time.time()
         with self._lock:
             previous = self._statuses.get(database, BackupStatus())
-            if status.error:
-                status = replace(
-                    status,
-                    complete_at=status.complete_at or previous.complete_at,
-                    error_since=previous.error_since or now,
-                )
-            elif status.complete_at is None:
-                is_recent = 0 <= now - (previous.complete_at or 0.0) < _REPLICA_INTERVAL
-                if is_recent and previous == BackupStatus(previous.complete_at):
-                    return
-                status = BackupStatus(now)
-            if status != previous:
-                self._statuses[database] = status
-                # If RUN_PATH is full, the status becomes old, which is reported like a backup that is behind.
-                with suppress(OSError):
-                    self._write()
+            is_recent = 0 <= now - (previous.complete_at or 0.0) < _REPLICA_INTERVAL
+            if not is_recent or previous != BackupStatus(previous.complete_at):
+                self._replace(database, BackupStatus(now))
+
+    def _replace(self, database: str, status: BackupStatus) -> None:
+        if status != self._statuses.get(database):
+            self._statuses[database] = status
+            # If RUN_PATH is full, the status becomes old, which is reported like a backup that is behind.
+            with suppress(OSError):
+                self._write()
 
     def _write(self) -> None:
         content = json.dumps({name: asdict(each) for name, each in self._statuses.items()})

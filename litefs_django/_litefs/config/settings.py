@@ -167,9 +167,15 @@ class LiteFSSettings:
     synchronous_mode: SynchronousMode = setting(validators.synchronous_mode, REQUIRED, "True, False or 'strict'")
     # LiteFS also limits the time for a snapshot to this.
     retention: float = setting(seconds(least=1), 600.0, "seconds, like 600, or timedelta(minutes=10)")
-    backup: str | None = setting(validators.backup_url, None, "a URL, like 's3://my-bucket/mysite'")
+    backup: str | None = setting(
+        validators.backup_url,
+        None,
+        "a URL, like 's3://my-bucket/mysite' or 's3://my-bucket/mysite?endpoint=https://s3.example.com'",
+    )
     backup_keep: float = setting(
-        seconds(least=86400), 30 * 86400.0, "seconds, like 2592000, or timedelta(days=30), which is at least a day"
+        validators.backup_keep,
+        30 * 86400.0,
+        "seconds, like 2592000, or timedelta(days=30), which is at least a day; or None to delete nothing",
     )
     # DRAIN_TIME can take up to half of it. The rest is for the requests in progress and for LiteFS.
     stop_timeout: float = setting(seconds(least=10), 25.0, "seconds, like 25, or timedelta(seconds=25)")

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, Literal, TypeVar
-from urllib.parse import urlsplit
+from urllib.parse import parse_qs, urlsplit
 
 T = TypeVar("T")
 
@@ -158,7 +158,23 @@ def backup_url(value: object) -> str:
         raise ValueError("does not name a bucket and a directory in it")
     if parts.fragment:
         raise ValueError("has a fragment")
+    for endpoint in parse_qs(parts.query, keep_blank_values=True).get("endpoint", ()):
+        if not re.fullmatch(r"https?://[A-Za-z0-9._:\[\]-]+(/[!-~]*)?", endpoint):
+            raise ValueError("has an endpoint that is not an https:// or http:// URL")
+        if not _has_valid_port(endpoint):
+            raise ValueError("has an endpoint without a valid host and port")
     return url
+
+
+def _has_valid_port(url: str) -> bool:
+    try:
+        return bool(urlsplit(url).hostname) and urlsplit(url).port != 0
+    except ValueError:
+        return False
+
+
+def backup_keep(value: object) -> float:
+    return math.inf if value is None else seconds(least=86400)(value)
 
 
 def consul_key(value: object) -> str:

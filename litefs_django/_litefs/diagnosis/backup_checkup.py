@@ -1,48 +1,69 @@
-"""Check the storage of the backup, for litefs_check: list, write, read and delete a small file."""
+"""Check the storage of the backup, for litefs_check: each kind of request that the backup sends, with small files."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+import math
+import os
+import shutil
+import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from secrets import token_hex
 from urllib.parse import urlsplit
 
-from litefs_django._litefs.backup.database_backup import read_owner
-from litefs_django._litefs.backup.store import SNAPSHOTS, BackupError, BackupStore, StoredFile, database_url
+from litefs_django._litefs.backup.bucket import Bucket, endpoint_variable
+from litefs_django._litefs.backup.errors import BackupError
+from litefs_django._litefs.backup.records import read_mark
+from litefs_django._litefs.backup.status import UNFINISHED_UPLOAD, is_recent_upload
+from litefs_django._litefs.backup.storage import Storage
+from litefs_django._litefs.backup.store import BackupStore, database_url
 from litefs_django._litefs.config.directories import directory_problem
-from litefs_django._litefs.config.settings import DatabaseConfig
+from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.config.validators import redacted
 from litefs_django._litefs.diagnosis.results import Finding
-from litefs_django._litefs.diagnosis.storage_errors import explain
+from litefs_django._litefs.diagnosis.storage_errors import DELETION_HINT, explain
 from litefs_django._litefs.system.threads import run_in_thread
 
-_TIMEOUT = 10.0  # seconds
+_TIMEOUT = 10.0  # seconds for one step
 _SUBJECT = "backup"
 _HINT = "Check the URL, the credentials in the environment, and that a firewall lets this machine connect."
+_SMALL, _LARGE = "files/small", "files/large"
+_CONTENT = b"A test of litefs_check. It can be deleted."
 
 
-def check_backup(url: str, databases: Sequence[DatabaseConfig], cluster_id: str | None) -> list[Finding]:
-    """Return what would prevent a backup to this URL. `cluster_id` is None before the node's first start."""
+def check_backup(settings: LiteFSSettings, cluster_id: str | None) -> list[Finding]:
+    """Return what would prevent the backup. `cluster_id` is None before the node's first start."""
+    url = settings.backup
+    assert url is not None
     name, directory = f'LITEFS["BACKUP"]: {redacted(url)}', None
     if url.startswith("file:"):
         directory = Path(urlsplit(url).path)
         if not directory.is_dir():
             return [_missing_directory(name, directory)]
-
-    def check() -> list[Finding]:
-        found = list(_check_access(BackupStore(url), name))
-        for database in () if found else databases:
-            if directory is None or (directory / database.name).is_dir():  # BackupStore would create it
-                found += _check_owner(BackupStore(database_url(url, database.name)), name, cluster_id)
-        return found
-
+    trial = database_url(url, f"litefs_check-{settings.cluster.this_name}")
+    found = list(_check_endpoint(url, name))
     try:
-        found = run_in_thread(check).result(_TIMEOUT)
+        storage = run_in_thread(lambda: BackupStore(trial).storage).result(_TIMEOUT)
+        found += _check_access(storage, name, deletes=settings.backup_keep != math.inf)
+        for database in () if any(each.level == "error" for each in found) else settings.databases:
+            if directory is None or (directory / database.name).is_dir():
+                found += _check_owner(BackupStore(database_url(url, database.name), mkdir=False), name, cluster_id)
     except TimeoutError:
-        return [Finding("error", _SUBJECT, f"{name} did not respond within {_TIMEOUT:g} s.", _HINT)]
+        return [*found, Finding("error", _SUBJECT, f"{name} did not respond within {_TIMEOUT:g} s.", _HINT)]
     except (BackupError, OSError) as error:
-        return [Finding("error", _SUBJECT, f"{name}: {explain(str(error))[0]}.", _HINT)]
+        found.append(Finding("error", _SUBJECT, f"{name}: {explain(str(error))[0]}.", _HINT))
+    if directory is not None:
+        shutil.rmtree(urlsplit(trial).path, ignore_errors=True)
     return found or [Finding("ok", _SUBJECT, f"{redacted(url)} can be read and written")]
+
+
+def _check_endpoint(url: str, name: str) -> Iterator[Finding]:
+    if variable := endpoint_variable(url):
+        yield Finding(
+            "warning",
+            _SUBJECT,
+            f"{name} has no endpoint, so the backup goes to {variable}={redacted(os.environ[variable])}.",
+            "Name the server in the URL, like ?endpoint=https://s3.eu-central-1.amazonaws.com.",
+        )
 
 
 def _missing_directory(name: str, directory: Path) -> Finding:
@@ -52,32 +73,60 @@ def _missing_directory(name: str, directory: Path) -> Finding:
     return Finding("warning", _SUBJECT, message, "If it should be on another disk, mount that disk.")
 
 
-def _check_access(store: BackupStore, name: str) -> Iterator[Finding]:
-    file = f"litefs_check-{token_hex(4)}"
+def _check_access(storage: Storage, name: str, *, deletes: bool) -> Iterator[Finding]:
+    """Raise TimeoutError."""
+
+    def write(content: bytes) -> None:
+        storage.write(_SMALL, [content], len(content), time.time())
+
+    def replace() -> None:
+        if isinstance(storage, Bucket):
+            time.sleep(1.05)  # some services accept one write a second to a file
+        write(_CONTENT)
+
     steps: dict[str, Callable[[], object]] = {
-        "list": lambda: store.files(SNAPSHOTS),
-        "write": lambda: store.replace_mark(file, b"", None),
-        "read": lambda: store.mark(file),
-        "delete": lambda: store.delete([StoredFile(0, 0, 0, 0, file)]),
+        "list files": lambda: storage.files("files"),
+        "write files": lambda: write(_CONTENT[:10]),
+        "replace files": replace,
+        "read files": lambda: _read(storage),
     }
-    for verb, step in steps.items():
-        try:
-            step()
-        except BackupError as error:
-            reason, hint = explain(str(error.__cause__ or error))
-            yield Finding("error", _SUBJECT, f"{name}: cannot {verb} files: {reason}.", hint or _HINT)
-            if verb in ("list", "write"):
-                return
+    if isinstance(storage, Bucket):
+        steps["complete or abort a multipart upload"] = lambda: storage.try_parts(_LARGE, _CONTENT)
+    for what, step in steps.items():
+        if failure := _try(step):
+            yield Finding("error", _SUBJECT, f"{name}: cannot {what}: {failure[0]}.", failure[1] or _HINT)
+            return
+    if (failure := _try(lambda: storage.delete([_SMALL, _LARGE]))) and deletes:
+        yield Finding("warning", _SUBJECT, f"{name}: cannot delete files: {failure[0]}.", DELETION_HINT)
+
+
+def _read(storage: Storage) -> None:
+    if (storage.read(_SMALL), storage.read(_SMALL, 2, 6)) != (_CONTENT, _CONTENT[2:6]):
+        raise BackupError("the storage returns other content than was written")
+    if (_SMALL, len(_CONTENT)) not in [file[:2] for file in storage.files("files")]:
+        raise BackupError("a new file is missing in the listing")
+
+
+def _try(step: Callable[[], object]) -> tuple[str, str] | None:
+    """Return the reason and the fix if the step fails."""
+    try:
+        run_in_thread(step).result(_TIMEOUT)
+    except BackupError as error:
+        return explain(str(error.__cause__ or error))
+    return None
 
 
 def _check_owner(store: BackupStore, name: str, cluster_id: str | None) -> Iterator[Finding]:
-    """Report a backup that another cluster writes."""
-    owner = read_owner(store)
+    """Report a backup that another cluster writes, and uploads that were cut off. Raise TimeoutError."""
+    owner = run_in_thread(lambda: read_mark(store)).result(_TIMEOUT)
     if owner is not None and owner.cluster not in (None, cluster_id):
         yield Finding(
             "error" if cluster_id else "warning",
             _SUBJECT,
             f"{name} contains the backup of cluster {owner.cluster} ({owner.node}), and this node belongs to "
             f"{cluster_id or 'no cluster yet'}.",
-            "Use another URL. To continue with the data in this backup, restore it (litefs_restore) and import it.",
+            "Use another URL. To continue with the data in this backup, start empty nodes with litefs_run --restore.",
         )
+    if owner is not None and is_recent_upload(owner.unfinished_at):
+        problem, _, fix = UNFINISHED_UPLOAD.rpartition(". ")
+        yield Finding("warning", _SUBJECT, f"{name}: {problem}.", f"{fix}.")

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
 
-from litefs_django._litefs.backup.status import BackupStatus, parse, read_json
+from litefs_django._litefs.backup.status import BackupStatus, is_recent_upload, parse, read_json
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.diagnosis.results import Problem
 from litefs_django._litefs.diagnosis.storage_errors import explain
@@ -26,6 +26,8 @@ class BackupReport:
     - `untested_for`: seconds since then, or since litefs_run started
     - `error`: why transactions cannot be stored, or the last test failed; otherwise ""
     - `failing_for`: seconds since the errors began
+    - `needs_decision`: True if the error lasts until an admin acts
+    - `has_unfinished_upload`: True if one was cut off in the last days, so that its parts may be billed
     """
 
     database: str
@@ -35,6 +37,8 @@ class BackupReport:
     untested_for: float
     error: str = ""
     failing_for: float = 0.0
+    needs_decision: bool = False
+    has_unfinished_upload: bool = False
 
 
 def backup_reports(settings: LiteFSSettings, supervisor: Mapping[str, Any]) -> Iterator[BackupReport]:
@@ -68,6 +72,8 @@ def _report(database: str, node: str, status: BackupStatus, uptime: float) -> Ba
         untested_for=0.0 if status.stored is None else since(status.proved_at),
         error=status.error,
         failing_for=since(status.error_since) if status.error else 0.0,
+        needs_decision=status.needs_decision,
+        has_unfinished_upload=is_recent_upload(status.unfinished_at),
     )
 
 
@@ -75,7 +81,9 @@ def backup_problems(reports: Iterable[BackupReport]) -> Iterator[Problem]:
     for report in reports:
         log = f"The log of litefs_run on {report.node} contains the details."
         reason, fix = explain(report.error)
-        if report.behind > _PATIENCE:
+        if report.needs_decision:
+            yield Problem(f"The backup of {report.database} on {report.node}: {report.error}")
+        elif report.behind > _PATIENCE:
             message = f"The backup of {report.database} is {formatted_duration(report.behind)} behind"
             if fix:
                 check = f"To test the storage, run `manage.py litefs_check` on {report.node}."

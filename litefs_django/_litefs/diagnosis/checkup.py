@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 from litefs_django._litefs.config.directories import read_cluster_id
 from litefs_django._litefs.config.settings import LiteFSSettings, endpoint
 from litefs_django._litefs.config.validators import redacted
+from litefs_django._litefs.diagnosis.backup_report import backup_problems, backup_reports
 from litefs_django._litefs.diagnosis.lease_checkup import check_lease
 from litefs_django._litefs.diagnosis.local_checkup import (
     LocalState,
@@ -81,7 +82,10 @@ def check_up(settings: LiteFSSettings) -> Iterator[Finding]:
         # This needs packages that only sites with a backup have.
         from litefs_django._litefs.diagnosis.backup_checkup import check_backup
 
-        yield from check_backup(settings.backup, settings.databases, _cluster_id(settings.data_path, reports))
+        yield from check_backup(settings, _cluster_id(settings.data_path, reports))
+        backups = [report for answer in supervisors.values() for report in backup_reports(settings, answer)]
+        for problem in backup_problems(backups):
+            yield Finding("error", "backup", problem.message, problem.hint)
 
 
 def _cluster_id(data_path: Path, reports: Sequence[NodeReport]) -> str | None:

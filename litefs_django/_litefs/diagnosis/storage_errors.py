@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import re
 
+from litefs_django._litefs.backup.status import NOT_DELETED
+
 # A status page has room for this many characters of an unknown error.
 _MAX_LENGTH = 500
 
@@ -17,6 +19,10 @@ _CERTIFICATE = (
     "If a proxy replaces certificates, set SSL_CERT_FILE in the environment of litefs_run to a file with the proxy's "
     "authority, and restart it on each node."
 )
+DELETION_HINT = (
+    'Permit deleting (s3:DeleteObject). If the credentials must not delete, set LITEFS["BACKUP_KEEP"] to None, and let '
+    "the bucket expire old files."
+)
 _CONNECTION = "Check the URL, and that a firewall or proxy lets this machine connect."
 
 # S3's error codes, names of Rust's errors (rustls, std::io), and the path at which a cloud provides credentials.
@@ -25,6 +31,7 @@ _KNOWN = {
     "SignatureDoesNotMatch": ("the secret key is wrong", _CREDENTIALS),
     "ExpiredToken": ("the credentials have expired", _CREDENTIALS),
     "latest/api/token": ("there are no credentials", _CREDENTIALS.replace("Correct", "Set")),
+    NOT_DELETED: ("expired files cannot be deleted", DELETION_HINT),
     "AccessDenied": (
         "access denied",
         "Allow this user to list the bucket, and to read, write and delete its files (s3:ListBucket, s3:GetObject, "

@@ -86,7 +86,7 @@ def prepare(
         litefs_as_replica=(str(litefs), "mount", "-config", str(settings.run_path / _REPLICA_CONFIG), "-no-expand-env"),
         search_path=search_path,
         application=application,
-        backup=_prepare_backup(settings, litefs_config.local_url),
+        backup=_prepare_backup(config, settings, litefs_config.local_url),
         on_primary=tuple(on_primary),
         migrate=migrate,
         stop_timeout=settings.stop_timeout,
@@ -165,7 +165,7 @@ def _prepare_lease(settings: LiteFSSettings, litefs_url: str | None, *, is_boots
     return LeaseCommand(command=command, listener=listener.detach(), path=path, ttl=settings.lease_ttl)
 
 
-def _prepare_backup(settings: LiteFSSettings, litefs_url: str) -> Command:
+def _prepare_backup(config: SupervisorConfig, settings: LiteFSSettings, litefs_url: str) -> Command:
     """Write the backup process's configuration, and return its command; an empty one without BACKUP."""
     if settings.backup is None:
         return ()
@@ -180,6 +180,8 @@ def _prepare_backup(settings: LiteFSSettings, litefs_url: str) -> Command:
         run_path=settings.run_path,
         litefs_url=litefs_url,
         is_raft=settings.has_lease_process,
+        others={name: config.urls[name] for name in config.others if config.is_elected},
+        identity=config.identity,
     ).write(path)
     return (sys.executable, "-P", "-m", "litefs_django._litefs.backup", str(path))
 

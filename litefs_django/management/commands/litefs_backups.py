@@ -1,9 +1,31 @@
 from __future__ import annotations
 
+import os
+import time
+from typing import TYPE_CHECKING
+
 from django.core.management.base import CommandError, CommandParser
 
-from litefs_django.management.backup_options import add_url_argument, database_names, find_file, find_url, format_moment
-from litefs_django.management.base import LiteFSCommand, command_errors, format_size
+from litefs_django._litefs.backup import status
+from litefs_django._litefs.backup.errors import LateFile
+from litefs_django._litefs.backup.node_record import NodeRecord, Permit
+from litefs_django._litefs.databases.mount import LiteFSMount
+from litefs_django.management.backup_options import (
+    add_url_argument,
+    database_names,
+    find_file,
+    find_url,
+    offering_moments,
+    open_store,
+)
+from litefs_django.management.base import LiteFSCommand, command_errors, format_size, require_settings
+from litefs_django.management.moments import format_moment
+
+if TYPE_CHECKING:
+    from litefs_django._litefs.backup.overview import RestorableRange
+    from litefs_django._litefs.backup.store import BackupStore
+
+_TAKEOVER_TIMEOUT = 120.0  # seconds
 
 
 class Command(LiteFSCommand):
@@ -12,37 +34,106 @@ class Command(LiteFSCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("name", nargs="?", metavar="NAME", help="One database: its alias, or its file name.")
         parser.add_argument(
-            "--verify", action="store_true", help="Also restore the newest state as a test. This needs no disk space."
+            "--verify",
+            action="store_true",
+            help="First read every file, and restore the newest state as a test. This needs no disk space.",
+        )
+        parser.add_argument(
+            "--take-over",
+            action="store_true",
+            help="Make this primary write the backup, although it has refused to. The stored moments stay restorable.",
         )
         add_url_argument(parser)
 
-    def handle(self, *, name: str | None, verify: bool, url: str | None, **options: object) -> None:
+    def handle(self, *, name: str | None, verify: bool, take_over: bool, url: str | None, **options: object) -> None:
+        if take_over and (verify or url is not None):
+            raise CommandError("--take-over cannot be combined with --verify or --url.")
         base = find_url(url)
-        missing = False
+        problems = set()
         for file in database_names().values() if name is None else [find_file(name, url)]:
-            with command_errors("Nothing was changed."):
-                missing |= not self._show(base, file, verify=verify)
-        if missing:
-            raise CommandError("Not all databases have a backup.")
+            with command_errors("Nothing was changed."), offering_moments("--at"):
+                store = open_store(base, file)
+                if take_over:
+                    self._take_over(store, file)
+                elif problem := self._show(store, file, verify=verify):
+                    problems.add(problem)
+        if problems:
+            raise CommandError(" ".join(sorted(problems)))
 
-    def _show(self, base: str, file: str, *, verify: bool) -> bool:
+    def _show(self, store: BackupStore, file: str, *, verify: bool) -> str:
+        """Return the problem of this backup, or ""."""
         # These need packages that only sites with a backup have.
-        from litefs_django._litefs.backup.overview import overview
+        from litefs_django._litefs.backup import overview
+        from litefs_django._litefs.backup.catalog import Catalog
         from litefs_django._litefs.backup.restore import prove
-        from litefs_django._litefs.backup.store import BackupStore, database_url
 
-        store = BackupStore(database_url(base, file), mkdir=False)
-        found = overview(store)
-        if found is None:
-            self.stdout.write(f"{file}: no backup in {store.url}")
-            return False
-        proved = f"last tested {format_moment(found.proved_at)}" if found.proved_at else "not tested yet"
-        self.stdout.write(
-            f"{file}: {format_moment(found.first)} to {format_moment(found.last)}; {format_size(found.size)}; {proved}"
-        )
-        for start, end in found.gaps:
-            self.stdout.write(f"  nothing between {format_moment(start)} and {format_moment(end)}")
+        catalog = Catalog(store)
         if verify:
-            prove(store)
-            self.stdout.write("  restored as a test: the checksum is correct")
-        return True
+            with self.progress() as progress:
+                overview.verify(catalog, lambda path: progress.step(f"Reading {path}"))
+        if not (ranges := overview.overview(catalog)):
+            self.stdout.write(f"{file}: no backup in {store.url}")
+            return "Not all databases have a backup."
+        mark = catalog.mark
+        proved = f"last tested {format_moment(mark.proved_at)}" if mark and mark.proved_at else "not tested yet"
+        span = _format_span(min(each.first for each in ranges), max(each.last for each in ranges))
+        self.stdout.write(f"{file}: {span}; {format_size(sum(each.size for each in ranges))}; {proved}")
+        self._show_histories(ranges, current=catalog.histories[-1].name)
+        if mark is not None and status.is_recent_upload(mark.unfinished_at):
+            self.stdout.write(f"  {status.UNFINISHED_UPLOAD}.")
+        damage = [error for error in catalog.unusable.values() if not isinstance(error, LateFile)]
+        for error in damage:
+            self.stdout.write(f"  {error}")
+        if verify:
+            prove(Catalog(store, catalog.unusable))
+            self.stdout.write("  the newest state was restored as a test: the checksum is correct")
+        if not any(each.history is catalog.histories[-1] and not each.is_cut_off for each in ranges):
+            return (
+                "The newest state cannot be restored. A running primary repairs that; litefs_status shows its errors."
+            )
+        return "The backup contains damaged files." if damage else ""
+
+    def _show_histories(self, ranges: list[RestorableRange], current: str) -> None:
+        is_single = [each.history.name for each in ranges] == [current]
+        indent = "  " if is_single else "    "
+        for each in ranges:
+            if not is_single:
+                state = "current" if each.history.name == current else "left behind"
+                self.stdout.write(f"  history {each.history.name} ({state}): {_format_span(each.first, each.last)}")
+            for start, end in each.gaps:
+                self.stdout.write(f"{indent}nothing between {format_moment(start)} and {format_moment(end)}")
+            if each.is_cut_off:
+                self.stdout.write(
+                    f"{indent}nothing after {format_moment(each.last)}: later transactions are incomplete"
+                )
+
+    def _take_over(self, store: BackupStore, file: str) -> None:
+        from litefs_django._litefs.backup.cluster_memory import place_of
+        from litefs_django._litefs.backup.records import read_mark
+
+        settings = require_settings()
+        if os.geteuid() != settings.data_path.stat().st_uid:
+            raise CommandError(
+                f"--take-over writes into {settings.data_path}. Run it as the user that runs litefs_run."
+            )
+        if not LiteFSMount(settings.mount_path).is_primary(file):
+            raise CommandError(f"{settings.cluster.this_name!r} is not the primary. Run --take-over on the primary.")
+        record, former = NodeRecord(settings.data_path, file, store.url), read_mark(store)
+        if former is not None and former.place == place_of(settings.data_path) and not record.memory.refusal:
+            self.log(f"{file}: this node already writes {store.url}.")
+            return
+        record.grant(Permit(former.token if former else "", is_forced=True))
+        try:
+            deadline = time.monotonic() + _TAKEOVER_TIMEOUT
+            while record.permit() is not None:  # the backup process removes it
+                if time.monotonic() > deadline:
+                    reason = status.read(settings.run_path).get(file, status.BackupStatus()).error
+                    raise CommandError(f"litefs_run has not taken over {store.url}. {reason}".strip())
+                time.sleep(0.2)
+        finally:
+            record.revoke()
+        self.log(f"{file}: this node now writes {store.url}. litefs_status shows when the backup is complete.")
+
+
+def _format_span(first: float, last: float) -> str:
+    return f"{format_moment(first)} to {format_moment(last)}"

@@ -43,7 +43,7 @@ class Command(LiteFSCommand):
             with command_errors("Nothing was imported."):
                 directory = _make_directory(database)
                 size = _file_size(database, file)
-                replaced = _database_size(database)
+                replaced = copying.database_size(database)
                 _check_room(directory, _COPIES * max(size, replaced) + replaced)
                 part = stack.enter_context(_part(directory, database, "import"))
                 with self.progress() as progress:
@@ -157,18 +157,6 @@ def _copy_file(file: Path, path: Path, progress: InterruptibleProgress) -> None:
         raise CopyError(f"{file} is damaged. SQLite reports: {error}.") from error
 
 
-def _database_size(database: DatabaseWrapper) -> int:
-    """Return the database's size in bytes, 0 if it has no tables."""
-    if not exists(database.database_file.path):
-        return 0
-    copying.connect(database)
-    with database.cursor() as cursor:
-        tables = cursor.execute("SELECT count(*) FROM sqlite_master").fetchone()
-        pages = cursor.execute("PRAGMA page_count").fetchone()
-        size = cursor.execute("PRAGMA page_size").fetchone()
-    return int(pages[0] * size[0]) if tables[0] else 0
-
-
 def _check_room(directory: Path, needed: int) -> None:
     free = shutil.disk_usage(directory).free
     if free < needed:
@@ -216,7 +204,7 @@ def _replace(
 
     def exchange() -> _Done:
         nonlocal kept, is_committed
-        _pad(path, _database_size(database))
+        _pad(path, copying.database_size(database))
         old = begin_snapshot(old_reader)
         if keep_in is not None:
             kept = _keep(database, old, keep_in, progress)

@@ -1,16 +1,16 @@
 from __future__ import annotations
 
-from datetime import datetime, timedelta
+import os
+import shlex
 from functools import partial
 from pathlib import Path
 
 from django.core.management.base import CommandError, CommandParser
-from django.utils import dateparse, timezone
 
 from litefs_django._litefs.system.atomic_file import AtomicFile
-from litefs_django._litefs.system.paths import exists
-from litefs_django.management.backup_options import add_url_argument, find_file, find_url, format_moment
+from litefs_django.management.backup_options import add_url_argument, find_file, find_url, offering_moments, open_store
 from litefs_django.management.base import LiteFSCommand, command_errors, format_size
+from litefs_django.management.moments import format_moment, parse_moment
 
 
 class Command(LiteFSCommand):
@@ -21,73 +21,44 @@ class Command(LiteFSCommand):
         parser.add_argument(
             "--at", metavar="TIME", help="In the project's time zone, like '2026-12-24 17:59:30'. Default: the newest."
         )
+        parser.add_argument(
+            "--history",
+            help="A history that litefs_backups lists. Default: the one on which the site ran at that time.",
+        )
         parser.add_argument("--output", type=Path, metavar="FILE", required=True, help="A new file.")
         add_url_argument(parser)
 
-    def handle(self, *, name: str, at: str | None, output: Path, url: str | None, **options: object) -> None:
+    def handle(
+        self, *, name: str, at: str | None, history: str | None, output: Path, url: str | None, **options: object
+    ) -> None:
         moment = parse_moment(at).timestamp() if at is not None else None
         base = find_url(url)
-        # These need packages that only sites with a backup have.
-        from litefs_django._litefs.backup.restore import NotInBackup, restore_at
-        from litefs_django._litefs.backup.store import BackupStore, database_url
+        # This needs packages that only sites with a backup have.
+        from litefs_django._litefs.backup.restore import restore
 
-        if exists(output) or output.is_symlink():
-            raise CommandError(f"{output} exists. Choose another name.")
-        file = find_file(name, url)
+        file, output = find_file(name, url), Path(output)
+        _check_output(output)
         with command_errors(f"{output} was not created."), self.progress() as progress:
-            store = BackupStore(database_url(base, file), mkdir=False)
-            with AtomicFile(output.absolute()) as part:
-                try:
-                    chosen = restore_at(store, moment, part.path, partial(progress.step, "Restoring"))
-                except NotInBackup as error:
-                    raise NotInBackup(f"{error}{_offer(error.nearest)}") from error
+            store = open_store(base, file)
+            with AtomicFile(output.absolute()) as part, offering_moments("--at"):
+                chosen = restore(store, part.path, moment, history, partial(progress.step, "Restoring"))
                 size = format_size(part.path.stat().st_size)
+                _check_output(output)
                 part.put(part.target)
+        where = "the backup" if chosen.is_current else f"history {chosen.history.name}"
+        newest = f", the newest in {where}" if chosen.is_newest else "" if chosen.is_current else f", in {where}"
         self.log(
             f"{output}: {file} as it was after its last transaction at {format_moment(chosen.end.time / 1000)}"
-            f"{', the newest in the backup' if chosen.is_newest else ''}; {size}. Its checksum is correct.\n"
-            f"To put it into the running cluster: manage.py litefs_import {name} {output}"
+            f"{newest}; {size}. Its checksum is correct.\n"
+            f"To put it into the running cluster: manage.py litefs_import {shlex.join([name, str(output)])}"
         )
 
 
-def _offer(nearest: float | None) -> str:
-    """Return the end of the error if the moment is not in the backup: another one that can be restored."""
-    if nearest is None:
-        return ""
-    moment = datetime.fromtimestamp(nearest, timezone.get_default_timezone())
-    return f" Restore --at '{moment.isoformat(' ', 'milliseconds')}' instead."
-
-
-def parse_moment(text: str) -> datetime:
-    """Return the time that a user has typed, in the project's time zone. A whole second is meant until its end.
-
-    Raise CommandError.
-    """
-    moment = _parse(text.strip())
-    if moment is None:
-        raise CommandError(f"--at {text!r} is not a time. Write it like '2026-12-24 17:59:30' or, for today, '17:59'.")
-    if timezone.is_naive(moment):
-        moment = _make_aware(moment, text)
-    if moment > timezone.now():
-        raise CommandError(f"--at {text!r} is in the future: it is {timezone.localtime():%Y-%m-%d %H:%M:%S %Z} now.")
-    return moment if moment.microsecond else moment.replace(microsecond=999_999)
-
-
-def _parse(text: str) -> datetime | None:
-    try:
-        if time := dateparse.parse_time(text):
-            return datetime.combine(timezone.localdate(), time)
-        return dateparse.parse_datetime(text) if ":" in text else None
-    except ValueError:
-        return None
-
-
-def _make_aware(moment: datetime, text: str) -> datetime:
-    zone = timezone.get_default_timezone()
-    first, second = (moment.replace(tzinfo=zone, fold=fold) for fold in (0, 1))
-    if first.utcoffset() == second.utcoffset():
-        return first
-    if (first.utcoffset() or timedelta()) < (second.utcoffset() or timedelta()):
-        raise CommandError(f"--at {text!r} does not exist in {zone}: the clocks were set forward.")
-    choices = " or ".join(f"'{each.isoformat(' ')}'" for each in (first, second))
-    raise CommandError(f"--at {text!r} happened twice in {zone}, when the clocks were set back. Write {choices}.")
+def _check_output(output: Path) -> None:
+    if os.path.lexists(output):
+        raise CommandError(f"{output} exists. Choose another name.")
+    for suffix in ("-wal", "-shm", "-journal"):
+        if os.path.lexists(f"{output}{suffix}"):
+            raise CommandError(
+                f"{output}{suffix} exists, and SQLite would apply it to the restored database. Choose another name."
+            )

@@ -123,7 +123,8 @@ def _backup_row(backup: BackupReport) -> tuple[str, str]:
     tested = "not tested yet"
     if backup.tested_at is not None:
         tested = f"last tested {formatted_duration(backup.untested_for)} ago"
-    return "BACKUP", f"{backup.database}: {formatted_duration(backup.behind)} behind, {tested}"
+    unfinished = ", an upload was cut off (see litefs_backups)" if backup.has_unfinished_upload else ""
+    return "BACKUP", f"{backup.database}: {formatted_duration(backup.behind)} behind, {tested}{unfinished}"
 
 
 def _expiry(seconds: float | None) -> str:

@@ -9,7 +9,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
@@ -83,14 +83,17 @@ class ObjectStorage(CleanedUp):
         wait_until(self._is_ready, "the S3 server stores a file", context=(self._directory / "log").read_text)
 
     def _is_ready(self) -> bool:
-        """Store a file in the bucket, which this creates."""
-        with suppress(OSError):
-            return {self._request("PUT", path, "", b"") for path in (f"/{_BUCKET}", f"/{_BUCKET}/ready")} <= {200, 409}
+        """Create the bucket and its volumes. In SeaweedFS's first 15 s, an upload that needs a new volume hangs."""
+        with suppress(OSError), closing(HTTPConnection("127.0.0.1", self._ports["master.port"], timeout=60)) as master:
+            if self._request("PUT", f"/{_BUCKET}", "") in (200, 409):
+                master.request("GET", f"/vol/grow?collection={_BUCKET}&count=4")
+                with master.getresponse() as response:
+                    return response.status == 200 and self._request("PUT", f"/{_BUCKET}/ready", "") == 200
         return False
 
     def create_bucket(self, name: str, allowed: str = "") -> None:
         """Create a bucket. All users may do what is `allowed`, like "s3:PutObject"."""
-        assert self._request("PUT", f"/{name}", "") == 200
+        assert self._request("PUT", f"/{name}", "") in (200, 409)
         if allowed:
             rule = {"Effect": "Allow", "Principal": "*", "Action": [allowed], "Resource": [f"arn:aws:s3:::{name}/*"]}
             policy = json.dumps({"Version": "2012-10-17", "Statement": [rule]})

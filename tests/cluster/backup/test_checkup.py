@@ -12,7 +12,7 @@ from threading import Thread
 
 import pytest
 
-from litefs_django._litefs.backup.database_backup import BackupOwner
+from litefs_django._litefs.backup.records import Mark, write_mark
 from litefs_django._litefs.backup.store import BackupStore
 from litefs_django._litefs.diagnosis import backup_checkup
 from litefs_django._litefs.peers.certificates import issue
@@ -28,10 +28,9 @@ pytestmark = pytest.mark.cluster
 
 
 @pytest.fixture(scope="module")
-def storage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ObjectStorage]:
-    with ObjectStorage(tmp_path_factory.mktemp("storage") / "s3") as storage:
-        storage.create_bucket("write-only", allowed="s3:PutObject")
-        yield storage
+def storage(_object_storage: ObjectStorage) -> ObjectStorage:
+    _object_storage.create_bucket("write-only", allowed="s3:PutObject")
+    return _object_storage
 
 
 def check(node: SupervisedNode, url: str, **environment: str) -> tuple[str, str, str]:
@@ -65,7 +64,7 @@ def test_refusals(
     node: SupervisedNode, storage: ObjectStorage, bucket: str, environment: dict[str, str], message: str, hint: str
 ) -> None:
     level, found, fix = check(node, storage.url("x", bucket=bucket), **environment)
-    assert level == "error"
+    assert level == ("warning" if "delete" in message else "error")
     assert found.endswith(message)
     assert hint in fix
 
@@ -133,8 +132,7 @@ def test_directories(node: SupervisedNode, tmp_path: Path) -> None:
 
 def test_backup_of_another_cluster(node: SupervisedNode, tmp_path: Path) -> None:
     url = f"file://{tmp_path}/backup"
-    owner = BackupOwner("web9", "LFSC0000000000000009", "token")
-    BackupStore(f"{url}/{DATABASE}").replace_mark("litefs_django.json", owner.encode(), None)
+    write_mark(BackupStore(f"{url}/{DATABASE}"), Mark(node="web9", cluster="LFSC0000000000000009", token="token"))
     assert check(node, url)[0] == "warning"
     node.data.mkdir(parents=True)
     (node.data / "clusterid").write_text("LFSC0000000000000001\n")

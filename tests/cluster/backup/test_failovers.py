@@ -1,22 +1,21 @@
-"""The backup of a cluster whose primary changes, and restores of random moments."""
+"""The backup of a cluster whose primary changes, and restores of each second with writes."""
 
 from __future__ import annotations
 
 import os
-import random
 import signal
 import sqlite3
 import subprocess
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.backup.restore import plan, restore
 from litefs_django._litefs.backup.store import BackupStore
+from tests.backup.transactions import restored
 from tests.cluster.backup.litestream import litestream
 from tests.cluster.backup.stored import wait_until_stored
 from tests.cluster.run.nodes import DATABASE, SupervisedNode, primary_of, raft_nodes
@@ -24,7 +23,6 @@ from tests.cluster.run.nodes import DATABASE, SupervisedNode, primary_of, raft_n
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
 
 CHANGES = int(os.environ.get("LITEFS_TEST_CHANGES", "3"))
-MOMENTS = 5 * CHANGES // 2
 PRECISION = 0.05  # seconds between a row's time and that of its commit
 
 
@@ -76,37 +74,33 @@ def change_primary(nodes: Sequence[SupervisedNode], number: int) -> None:
             primary.wait_for(primary.is_up, "it is back")
 
 
-def restore_here(url: str, moment: float, target: Path) -> None:
-    store = BackupStore(url)
-    target.touch()
-    restore(store, plan(store, moment), target, lambda done, total: None)
-
-
 def restore_with_litestream(url: str, moment: float, target: Path) -> None:
     timestamp = datetime.fromtimestamp(moment, UTC).isoformat()
     subprocess.run([litestream(), "restore", "-timestamp", timestamp, "-o", target, url], check=True)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("restore_at", [restore_here, pytest.param(restore_with_litestream, marks=pytest.mark.backup)])
-def test_any_moment(
-    nodes: list[SupervisedNode], url: str, tmp_path: Path, restore_at: Callable[[str, float, Path], None]
-) -> None:
+@pytest.mark.backup
+def test_any_moment(nodes: list[SupervisedNode], url: str, tmp_path: Path) -> None:
     first = primary_of(nodes)
     with closing(sqlite3.connect(first.mount / DATABASE)) as connection:
         connection.execute("PRAGMA journal_mode = WAL")
         connection.execute("CREATE TABLE t (at REAL)")
-    began = time.time()
+    wait_until_stored(nodes)
     for number in range(CHANGES):
         write(primary_of(nodes), 50)
+        wait_until_stored(nodes)
         change_primary(nodes, number)
     write(primary_of(nodes), 20)
     primary = wait_until_stored(nodes)
     expected = rows(primary.mount / DATABASE)
-    for number, moment in enumerate(random.Random(0).uniform(began + 1, expected[-1]) for _ in range(MOMENTS)):
+    seconds = sorted({int(at) + 0.999 for at in expected if at < expected[-1] - 1})
+    assert len(seconds) >= CHANGES
+    for number, moment in enumerate(seconds):
         target = tmp_path / f"{number}.sqlite3"
-        restore_at(f"{url}/{DATABASE}", moment, target)
+        restore_with_litestream(f"{url}/{DATABASE}", moment, target)
+        restored(BackupStore(f"{url}/{DATABASE}"), tmp_path / "restored", moment)
         found = rows(target)
+        assert rows(tmp_path / "restored") == found
         assert found == expected[: len(found)]
         assert sum(at < moment - PRECISION for at in expected) <= len(found)
         assert len(found) <= sum(at < moment + PRECISION for at in expected)

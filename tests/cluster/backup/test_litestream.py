@@ -12,10 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.backup import database_backup
-from litefs_django._litefs.backup.restore import plan, restore
+from litefs_django._litefs.backup import owner
+from litefs_django._litefs.backup.catalog import Catalog
+from litefs_django._litefs.backup.maintenance import Maintenance
 from litefs_django._litefs.backup.store import BackupStore, database_url
-from tests.backup.history import History, in_rollback_mode, split
+from tests.backup.simulation import Node
+from tests.backup.transactions import Transactions, in_rollback_mode, restored, split
 from tests.cluster.backup.litestream import litestream
 
 pytestmark = [pytest.mark.cluster, pytest.mark.backup]
@@ -35,44 +37,53 @@ def change(database: Path, choose: random.Random) -> None:
                 connection.execute("COMMIT")
 
 
-def commit(history: History, database: Path) -> None:
+def commit(history: Transactions, database: Path) -> None:
     """Write what has changed in the database as the next transaction."""
     pages = split(database.read_bytes(), history.page_size)
     history.commit({at: page for at, page in pages.items() if history.pages.get(at) != page}, len(pages))
 
 
+def litestream_restore(url: str, target: Path, at: float | None = None) -> bytes:
+    target.unlink(missing_ok=True)
+    moment = [] if at is None else ["-timestamp", datetime.fromtimestamp(at, UTC).isoformat()]
+    subprocess.run([litestream(), "restore", *moment, "-o", target, url], check=True)
+    return target.read_bytes()
+
+
 @pytest.mark.parametrize("page_size", [512, 4096, 65536])
+@pytest.mark.ci_variants("file-512", "file-65536", "s3-4096")
 def test_each_moment(url: str, tmp_path: Path, page_size: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(database_backup, "_INTERVALS", {1: 0.0, 2: 0.0, 3: 0.0})
-    choose, database = random.Random(page_size), tmp_path / "source"
+    """Also across a failover that loses transactions."""
+    monkeypatch.setattr(owner, "_WRITE_INTERVAL", 0.0)
+    choose, database, target = random.Random(page_size), tmp_path / "source", tmp_path / "restored"
     url = database_url(url, "my 100%41 säfe.sqlite3")
     with closing(sqlite3.connect(database)) as connection:
         connection.execute(f"PRAGMA page_size = {page_size}")
         connection.execute("CREATE TABLE t (value BLOB)")
-    history = History(tmp_path / "ltx", page_size)
-    commit(history, database)
-    store = BackupStore(url)
-    backup = history.backup(store)
-    moments = []
+    node = Node(tmp_path / "first", BackupStore(url), Transactions(tmp_path / "first/ltx", page_size))
+    commit(node.disk, database)
+    node.tick()
+    states = {}
     for number in range(20):
         if number in (0, 19):
             time.sleep(1)  # Litestream reads from S3 in which seconds the backup begins and ends
+        if number == 10:
+            node = node.replica("second", until=node.disk.last - 2)
+            database.write_bytes(node.disk.states[-1])
+            node.tick()
+        assert node.backup is not None
         change(database, choose)
-        commit(history, database)
-        backup.store_new()
+        commit(node.disk, database)
+        node.backup.finish(0)
+        if choose.random() < 0.1:
+            node.backup.base = 0
         if choose.random() < 0.3:
-            backup.maintain()
-        backup.needs_snapshot = choose.random() < 0.1
+            Maintenance(node.backup, node.keep, node.disk.snapshot).run()  # a new one merges at once
         time.sleep(0.01)
-        moments.append(time.time())
+        states[time.time()] = node.disk.states[-1]
         time.sleep(0.01)
-    for number in (0, 5, 12, 18):
-        target = tmp_path / f"{number}.sqlite3"
-        timestamp = datetime.fromtimestamp(moments[number], UTC).isoformat()
-        subprocess.run([litestream(), "restore", "-timestamp", timestamp, "-o", target, url], check=True)
-        assert target.read_bytes() == history.states[number + 1]
-        restore(store, plan(store, moments[number]), target, lambda done, total: None)
-        assert target.read_bytes() == in_rollback_mode(history.states[number + 1])
-    newest = tmp_path / "newest"
-    subprocess.run([litestream(), "restore", "-o", newest, url], check=True)
-    assert newest.read_bytes() == history.states[-1]
+    for at in (list(states)[number] for number in (0, 5, 12, 18)):
+        assert litestream_restore(url, target, at) == states[at]
+        assert restored(node.store, target, at) == in_rollback_mode(states[at])
+    assert litestream_restore(url, target) == node.disk.states[-1]
+    assert [history.number for history in Catalog(node.store).histories] == [0, 1]

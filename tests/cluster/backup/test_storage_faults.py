@@ -11,11 +11,12 @@ from pathlib import Path
 
 import pytest
 
+from litefs_django._litefs.backup.catalog import Catalog
+from litefs_django._litefs.backup.errors import NotInBackup
 from litefs_django._litefs.backup.overview import overview
-from litefs_django._litefs.backup.restore import NotInBackup
 from litefs_django._litefs.backup.status import BackupStatus, read
 from litefs_django._litefs.backup.store import BackupStore, database_url
-from tests.backup.history import restored
+from tests.backup.transactions import restored
 from tests.cluster.backup.object_storage import FaultyProxy, ObjectStorage, away, full, slow
 from tests.cluster.run.nodes import DATABASE, SupervisedNode, static_nodes
 
@@ -96,12 +97,11 @@ def test_bad_storage(
     proxy.fault = lambda method: None
     restored(store, tmp_path / "restored")
     assert rows(tmp_path / "restored") == rows(node.mount / DATABASE)
-    found = overview(store)
-    assert found is not None
-    assert not found.gaps
+    assert [each.gaps for each in overview(Catalog(store))] == [[]]
 
 
 @pytest.mark.parametrize("fault", [away, full])
+@pytest.mark.ci_variants("away")
 def test_outage(
     node: SupervisedNode, proxy: FaultyProxy, store: BackupStore, tmp_path: Path, fault: Callable[[str], int | None]
 ) -> None:
@@ -111,26 +111,25 @@ def test_outage(
     before = rows(node.mount / DATABASE)
     proxy.fault = fault
     began = time.time()
-    assert write(node, 20) < MAX_WRITE
+    assert write(node, 8) < MAX_WRITE
     node.wait_for(lambda: status(node).error, "the status contains the error")
     assert len(node.found("backup of db.sqlite3: ")) == 2, node.output()  # it began, and the error
-    proxy.requests = 0
-    assert write(node, 10) < MAX_WRITE
-    assert proxy.requests < 20  # the pauses grow
+    # The process keeps up to 16 seconds in its memory.
+    while time.time() < began + 25:
+        assert write(node, 1) < MAX_WRITE
     proxy.fault = lambda method: None
-    ended = time.time()
     wait_until_stored(node)
     node.wait_for(lambda: not status(node).error, "the status contains no error")
     write(node, 1)
     wait_until_stored(node)
     restored(store, tmp_path / "restored")
-    assert rows(tmp_path / "restored") == rows(node.mount / DATABASE)
+    assert rows(tmp_path / "restored") == (written := rows(node.mount / DATABASE))
+    (found,) = overview(Catalog(store))
+    ((start, end),) = found.gaps
+    assert before[-1] <= start < began + 19 < began + 24 < end
     with pytest.raises(NotInBackup) as error:
-        restored(store, tmp_path / "restored", ended - 5)
-    restored(store, tmp_path / "restored", error.value.nearest)
-    assert rows(tmp_path / "restored") == before
-    found = overview(store)
-    assert found is not None
-    ((gap_start, gap_end),) = found.gaps
-    assert began - 2 < gap_start < began + 2
-    assert gap_end > ended - 2
+        restored(store, tmp_path / "restored", began + 20)
+    restored(store, tmp_path / "restored", error.value.before)
+    kept = rows(tmp_path / "restored")
+    assert kept == written[: len(kept)]
+    assert start - 1 < kept[-1] <= start

@@ -12,8 +12,10 @@ from pathlib import Path
 
 import pytest
 
+from litefs_django._litefs.backup.catalog import Catalog
+from litefs_django._litefs.backup.errors import BackupError
 from litefs_django._litefs.backup.restore import prove
-from litefs_django._litefs.backup.store import BackupError, BackupStore, database_url
+from litefs_django._litefs.backup.store import BackupStore, database_url
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.peers.control import ask
 from tests.cluster.run.conftest import StartNodes
@@ -149,7 +151,7 @@ def wait_until_restorable(primary: SupervisedNode, store: BackupStore) -> None:
     def is_restorable() -> bool:
         position = primary.detector.position(DATABASE)
         with suppress(BackupError):
-            return position is not None and prove(store) == position.txid
+            return position is not None and prove(Catalog(store)) == position.txid
         return False
 
     primary.wait_for(is_restorable, "the last transaction can be restored")

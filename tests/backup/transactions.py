@@ -2,27 +2,27 @@
 
 from __future__ import annotations
 
+import random
 import shutil
 import struct
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
-from litefs_django._litefs.backup.database_backup import BackupOwner, DatabaseBackup, Snapshot
-from litefs_django._litefs.backup.restore import restore_at
-from litefs_django._litefs.backup.snapshot import page_checksum
+from litefs_django._litefs.backup.restore import restore
+from litefs_django._litefs.backup.snapshot import Snapshot, page_checksum
 from litefs_django._litefs.backup.store import BackupStore
 from litefs_django._litefs.databases.page_checksums import EMPTY
 from litefs_django._litefs.databases.transaction_files import Header
 
 PAGE_SIZE = 512
-KEEP = 30 * 86400.0
 
 _HEADER = struct.Struct(">4sIIIQQqQ")
 
 
-class History:
+class Transactions:
     """The transactions of one node. `pages` is the database, `headers` has one entry for each transaction."""
 
     def __init__(self, directory: Path, page_size: int = PAGE_SIZE) -> None:
@@ -53,12 +53,19 @@ class History:
         self.headers.append(Header(self.page_size, size, txid, txid, moment, before.after, checksum))
         self.states.append(b"".join(self.pages[number] for number in range(1, size + 1)))
 
+    def change(self, choose: random.Random) -> None:
+        """Write a transaction, which can also make the database smaller."""
+        size = len(self.pages)
+        wanted = min(12, max(2, size + choose.choice([0, 0, 1, 3, -2])))
+        changed = {1, *range(size + 1, wanted + 1), *choose.sample(range(1, wanted + 1), choose.randint(1, 2))}
+        self.commit({number: choose.randbytes(self.page_size) for number in changed}, wanted)
+
     def path(self, txid: int) -> Path:
         return self.directory / f"{txid:016x}-{txid:016x}.ltx"
 
-    def copy(self, directory: Path, until: int) -> History:
+    def copy(self, directory: Path, until: int) -> Transactions:
         """Return another node that has the transactions until this one."""
-        other = History(directory, self.page_size)
+        other = Transactions(directory, self.page_size)
         for header in self.headers[:until]:
             if self.path(header.last).exists():
                 shutil.copy(self.path(header.last), other.path(header.last))
@@ -74,21 +81,8 @@ class History:
     @contextmanager
     def snapshot(self) -> Iterator[Snapshot]:
         last = self.headers[-1]
-        yield (
-            Header(self.page_size, last.size, 1, last.last, last.time, 0, last.after),
-            iter(sorted(self.pages.items())),
-        )
-
-    def backup(self, store: BackupStore, node: str = "a", keep: float = KEEP) -> DatabaseBackup:
-        """Return the backup after this node has taken it over, with a snapshot if it needs one."""
-        owner = BackupOwner(node, "cluster", f"{node} {time.monotonic_ns()}")
-        backup = DatabaseBackup(store, self.directory, owner, keep, self.snapshot)
-        backup.take_over()
-        if self.headers:
-            while not backup.store_new():
-                pass
-            backup.maintain()
-        return backup
+        header = Header(self.page_size, last.size, 1, last.last, last.time, 0, last.after)
+        yield header, partial(iter, sorted(self.pages.items()))
 
 
 def split(content: bytes, page_size: int) -> dict[int, bytes]:
@@ -96,10 +90,10 @@ def split(content: bytes, page_size: int) -> dict[int, bytes]:
     return {at // page_size + 1: content[at : at + page_size] for at in range(0, len(content), page_size)}
 
 
-def restored(store: BackupStore, target: Path, at: float | None = None) -> bytes:
+def restored(store: BackupStore, target: Path, at: float | None = None, history: str | None = None) -> bytes:
     """Return the database at this time, as `litefs_restore` writes it."""
     target.touch()
-    restore_at(store, at, target, lambda done, total: None)
+    restore(store, target, at, history)
     return target.read_bytes()
 
 

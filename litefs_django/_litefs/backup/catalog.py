@@ -1,0 +1,212 @@
+"""The histories in the backup of one database, and the files of each (DESIGN.md, "Histories")."""
+
+from __future__ import annotations
+
+import logging
+from bisect import bisect
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import TypeVar
+
+from litefs_django._litefs.backup.errors import DamagedBackup, LateFile
+from litefs_django._litefs.backup.litestream_format import SECOND, StoredHeader
+from litefs_django._litefs.backup.records import End, HistoryStart, Takeover, read_mark, read_starts
+from litefs_django._litefs.backup.store import LOST, MAX_TRANSACTIONS, MERGED, SNAPSHOTS, BackupStore, StoredFile
+
+T = TypeVar("T")
+
+logger = logging.getLogger("litefs_django.backup")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class History:
+    """Transactions that follow each other. The site has run on them from the time `since`.
+
+    Those up to the TXID `shared` are in the history `parent`. A history in `lost` has a `directory`, and the site has
+    left it at the time `replaced_at`.
+    """
+
+    number: int
+    since: int = 0
+    shared: int = 0
+    parent: History | None = None
+    end: End | None = None
+    takeovers: tuple[Takeover, ...] = ()
+    directory: str = ""
+    replaced_at: int = 0
+
+    @property
+    def name(self) -> str:
+        return self.directory.rstrip("/") or str(self.number)
+
+
+@dataclass(frozen=True, slots=True)
+class Chain:
+    """`files` continue a snapshot as far as possible, up to a time.
+
+    `last` is the last file up to that time, also beyond a gap. `later` is the first one after it in each level.
+    """
+
+    files: Sequence[StoredFile]
+    last: StoredFile | None
+    later: Sequence[StoredFile]
+
+
+class Catalog:
+    """The backup at one time. All methods raise BackupError.
+
+    `unusable` contains the files that were found damaged or late, with the error. A method that finds another one
+    raises DamagedBackup, and leaves it out the next time: see `avoiding_damage`.
+    """
+
+    def __init__(self, store: BackupStore, unusable: dict[StoredFile, DamagedBackup] | None = None) -> None:
+        self.store = store
+        self.mark = read_mark(store)  # first, so that the files that it confirms are listed
+        self.unusable = {} if unusable is None else unusable
+        self._headers: dict[StoredFile, StoredHeader] = {}
+        self._listed: dict[str, StoredFile] = {}
+
+    def avoiding_damage(self, work: Callable[[], T]) -> T:
+        """Call `work` until it finds no further damaged file."""
+        while True:
+            try:
+                return work()
+            except DamagedBackup as error:
+                if (file := self._listed.get(error.path or "")) is None or file in self.unusable:
+                    raise
+                if not isinstance(error, LateFile):
+                    logger.warning("%s", error)
+                self.unusable[file] = error
+
+    @cached_property
+    def all_snapshots(self) -> list[StoredFile]:
+        return self.store.files(SNAPSHOTS)
+
+    @cached_property
+    def histories(self) -> list[History]:
+        """Oldest first, without those in `lost`. The first one may be empty."""
+        starts, mark = {0: HistoryStart(0), **read_starts(self.store)}, self.mark
+        if mark is not None and mark.start is not None:
+            starts[mark.history] = mark.start
+        for snapshot in self.all_snapshots:
+            if snapshot.history not in starts:  # the file with the start is lost
+                starts[snapshot.history] = HistoryStart(self._time_of(snapshot))
+        found: list[History] = []
+        for number, start in sorted(starts.items()):
+            ended = mark if mark is not None and mark.history == number else starts.get(number + 1)
+            history = History(number=number, since=start.since)
+            if ended is not None:
+                history = replace(history, end=ended.end, takeovers=ended.takeovers)
+            if start.shared and found[-1].number == number - 1:
+                history = replace(history, shared=start.shared, parent=found[-1])
+            found.append(history)
+        return found
+
+    def _time_of(self, file: StoredFile) -> int:
+        with suppress(DamagedBackup):
+            return self.store.header(file).time
+        return 1 << 62  # no moment belongs to this history
+
+    def lost(self, after: int = 0) -> Iterator[History]:
+        """Yield the histories in `lost` that the site has left after this time."""
+        by_number = {history.number: history for history in self.histories}
+        for name in self.store.storage.directories(LOST):
+            if not name.isdecimal() or (replaced_at := int(name) * SECOND) <= after:
+                continue
+            directory = f"{LOST}/{name}/"
+            for file in self.store.files(0, directory=directory):
+                with suppress(DamagedBackup):
+                    yield History(
+                        number=file.history,
+                        since=self.store.header(file).begin,
+                        shared=file.first - 1,
+                        parent=by_number.get(file.history),
+                        directory=directory,
+                        replaced_at=replaced_at,
+                    )
+                    break
+
+    def files(self, history: History, level: int, after: int = 0, until: int | None = None) -> list[StoredFile]:
+        """Return a level's usable files that end after the TXID `after`, and begin at `until` at the latest.
+
+        They are sorted by their last TXID. Merged files that begin much earlier are left out.
+        """
+        found = []
+        if history.parent is not None and after < history.shared:
+            limit = history.shared if until is None else min(until, history.shared)
+            found = [file for file in self.files(history.parent, level, after, limit) if file.last <= history.shared]
+        if level == SNAPSHOTS and not history.directory:
+            own = [file for file in self.all_snapshots if file.history == history.number]
+        else:
+            own = self.store.files(level, history.number, max(0, after - MAX_TRANSACTIONS), until, history.directory)
+        return found + [file for file in own if file.last > after and file not in self.unusable]
+
+    def header(self, file: StoredFile) -> StoredHeader:
+        if file not in self._headers:
+            self.watch(file)
+            self._headers[file] = self.checked(file, self.store.header(file))
+        return self._headers[file]
+
+    def watch(self, file: StoredFile) -> None:
+        """Call this before reading a file, so that `avoiding_damage` can leave it out."""
+        self._listed[file.path] = file
+
+    def checked(self, file: StoredFile, header: StoredHeader) -> StoredHeader:
+        """Return the header. Raise LateFile."""
+        takeovers = [each for history in self.histories if history.number == file.history for each in history.takeovers]
+        if is_late(header, takeovers) and not file.path.startswith(LOST):
+            raise LateFile(f"{file} in {self.store.url} is from a former primary.", file.path)
+        return header
+
+    def damage_after(self, history: History, txid: int) -> list[StoredFile]:
+        """Return the damaged files that were found with later transactions of this history."""
+        return sorted(
+            file
+            for file, error in self.unusable.items()
+            if file.last > txid and not isinstance(error, LateFile) and _belongs_to(file, history)
+        )
+
+    def follow(self, history: History, after: int, time: int | None = None, until: int | None = None) -> Chain:
+        """Return the files that continue the TXID `after` up to a time, or to the end.
+
+        The highest level comes first, so that only the end of level 0 is listed.
+        """
+        usable: list[StoredFile] = []
+        later: list[StoredFile] = []
+        chain: list[StoredFile] = []
+        for level in reversed((0, *MERGED)):
+            files = self.files(history, level, chain[-1].last if chain else after, until)
+            count = len(files) if time is None else bisect(files, time, key=lambda file: self.header(file).time)
+            usable += files[:count]
+            later += files[count : count + 1]
+            chain = list(connect(after, usable))
+        return Chain(chain, max(usable, key=lambda file: file.last, default=None), later)
+
+
+def is_late(header: StoredHeader, takeovers: Sequence[Takeover]) -> bool:
+    return any(header.term < each.term and header.last > each.after for each in takeovers)
+
+
+def _belongs_to(file: StoredFile, history: History) -> bool:
+    is_here = file.path.startswith(history.directory) if history.directory else not file.path.startswith(LOST)
+    if is_here and file.history == history.number:
+        return True
+    return history.parent is not None and file.last <= history.shared and _belongs_to(file, history.parent)
+
+
+def connect(last: int, files: Sequence[StoredFile]) -> Iterator[StoredFile]:
+    """Yield as few files as possible that continue a database after the TXID `last`."""
+    best = last
+    candidate: StoredFile | None = None
+    for file in sorted(files):
+        if file.first > last + 1 and candidate is not None:
+            yield candidate
+            last, candidate = best, None
+        if file.first > last + 1:
+            return
+        if file.last > best:
+            best, candidate = file.last, file
+    if candidate is not None:
+        yield candidate

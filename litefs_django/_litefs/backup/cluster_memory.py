@@ -1,0 +1,62 @@
+"""Cluster state that the backup process keeps only in memory, so that a disk image does not contain it."""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from secrets import token_hex
+
+from litefs_django._litefs.backup.records import Mark
+from litefs_django._litefs.peers.peers import Peers
+from litefs_django._litefs.system.threads import call_for_each
+
+_TIMEOUT = 1.0  # seconds
+
+
+@dataclass(slots=True, kw_only=True)
+class ClusterMemory:
+    """LiteFS chooses a random id at each start (store.go, NewStore). The other fields are explained in Mark.
+
+    - `own_ids`: the ids of this node's LiteFS since this process started
+    - `followed`: the names of the primaries that this node has followed since then
+    """
+
+    name: str
+    place: str
+    cluster: str | None = None
+    token: str = field(default_factory=partial(token_hex, 8))
+    nodes: dict[str, str] | None = None
+    own_ids: set[str] = field(default_factory=set)
+    followed: set[str] = field(default_factory=set)
+
+    def is_heir(self, mark: Mark) -> bool:
+        """Return True if this node was running in the owner's cluster, so that an election has given it the role."""
+        if mark.token == self.token:
+            return True
+        if mark.nodes is None:  # an earlier release
+            return mark.node in self.followed and mark.cluster in (None, self.cluster)
+        return any(each in self.own_ids for each in mark.nodes.values())
+
+    def update(self, peers: Peers) -> None:
+        """Ask this node's LiteFS and, on the primary, those of the others."""
+        own = peers.find_info(self.name, _TIMEOUT)
+        if own is None or not own.node_id:
+            return
+        self.cluster = own.cluster_id
+        self.own_ids.add(own.node_id)
+        if not own.is_primary and own.primary:
+            self.followed.add(own.primary)
+        if self.nodes is not None and own.is_primary:
+            others = [name for name in peers.urls if name != self.name]
+            found = call_for_each(others, partial(peers.find_info, timeout=_TIMEOUT), _TIMEOUT)
+            ids = {name: info.node_id for name, info in found.items() if info is not None and info.node_id}
+            self.nodes = self.nodes | ids | {self.name: own.node_id}
+
+
+def place_of(data_path: Path) -> str:
+    """Return a text that only processes with this directory have, until the machine restarts. Raise OSError."""
+    status = data_path.stat()
+    boot = Path("/proc/sys/kernel/random/boot_id").read_text("ascii")
+    return hashlib.sha256(repr((boot, str(data_path), status.st_dev, status.st_ino)).encode()).hexdigest()[:16]

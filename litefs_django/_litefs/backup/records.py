@@ -1,0 +1,150 @@
+"""The small JSON files in a backup: the owner's mark, the start of each history, and the claim of a refused node."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from typing import Any, NamedTuple
+
+from litefs_django._litefs.backup.errors import BackupError, DamagedBackup
+from litefs_django._litefs.backup.store import BackupStore
+from litefs_django._litefs.system.json_fields import known_fields
+
+HEARTBEAT = 30.0  # seconds after which the owner writes its mark again
+SILENCE = 45.0  # seconds without a new mark after which the owner counts as gone
+
+_MARK = "litefs_django.json"
+_CLAIM = "litefs_django.claim.json"
+_HISTORIES = "histories"
+# Earlier releases accept only a mark of version 1. They can continue history 0, and would move all others to `lost`.
+_FIRST_VERSION, _VERSION = 1, 2
+
+
+class End(NamedTuple):
+    """The transaction `last`, with this checksum, was still the newest one at the time `until`."""
+
+    last: int
+    checksum: int
+    until: int
+
+
+class Takeover(NamedTuple):
+    """At the Unix time `at`, the owner with this term has continued a history after the TXID `after`."""
+
+    term: int
+    after: int
+    at: int
+
+
+class HistoryStart(NamedTuple):
+    """The site has run on a history from the time `since`. It contains the previous one up to the TXID `shared`.
+
+    `end` and `takeovers` are those of the previous history.
+    """
+
+    since: int
+    shared: int = 0
+    end: End | None = None
+    takeovers: tuple[Takeover, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Mark:
+    """The node that writes the backup. Format version 2 has only the first five fields.
+
+    - `token`: differs for each process
+    - `proved_at`, `proved`: Unix time and last TXID of the last test restore
+    - `term`: grows with each takeover
+    - `history`, `start`, `end`, `takeovers`: the history that it writes; only the takeovers of the last minutes
+    - `nodes`: the id of each LiteFS process that it has seen in its cluster, by node; None if it cannot ask them
+    - `place`: identifies its DATA_PATH until the machine restarts
+    - `written_at`: Unix time; None once the process has ended, when nobody needs to wait for it
+    - `uploading_at`, `unfinished_at`: Unix times of a running upload in parts, and of the last one that was cut off
+    """
+
+    node: str
+    cluster: str | None
+    token: str
+    proved_at: float | None = None
+    proved: int | None = None
+    term: int = 0
+    history: int = 0
+    start: HistoryStart | None = None
+    end: End | None = None
+    takeovers: tuple[Takeover, ...] = ()
+    nodes: Mapping[str, str] | None = None
+    place: str = ""
+    written_at: float | None = None
+    uploading_at: float | None = None
+    unfinished_at: float | None = None
+
+
+class Claim(NamedTuple):
+    """At the Unix time `at`, this node was a primary, and left the backup to the owner with the token `against`."""
+
+    node: str
+    against: str
+    at: float
+
+
+def read_mark(store: BackupStore) -> Mark | None:
+    """Return None if the mark is missing or damaged. Raise BackupError."""
+    with suppress(DamagedBackup, KeyError, TypeError):
+        values = store.read_json(_MARK)
+        if values["version"] > _VERSION:
+            raise BackupError(f"{store.url} was written by a newer release of litefs-django. Upgrade this node.")
+        if "crc" in values:
+            values |= _as_tuples(values["end"], values["takeovers"])
+            values["start"] = values["start"] and _as_start(*values["start"])
+        elif "term" in values:
+            return None
+        return Mark(**known_fields(Mark, values))
+    return None
+
+
+def write_mark(store: BackupStore, mark: Mark) -> None:
+    store.write_json(_MARK, {"version": _VERSION if mark.history else _FIRST_VERSION, **asdict(mark)})
+
+
+def _as_tuples(end: Any, takeovers: Any) -> dict[str, Any]:
+    return {"end": end and End(*end), "takeovers": tuple(Takeover(*each) for each in takeovers)}
+
+
+def _as_start(since: int, shared: int, end: Any, takeovers: Any) -> HistoryStart:
+    return HistoryStart(since, shared, **_as_tuples(end, takeovers))
+
+
+def read_starts(store: BackupStore) -> dict[int, HistoryStart]:
+    """Return the start of each history after the first one, unless its file is damaged."""
+    starts = {}
+    for path, _, _ in store.storage.files(_HISTORIES):
+        with suppress(DamagedBackup, KeyError):
+            values = store.read_json(path)
+            if "crc" in values:
+                starts[values["history"]] = _as_start(*values["start"])
+    return starts
+
+
+def write_start(store: BackupStore, history: int, start: HistoryStart) -> None:
+    store.write_json(_start_path(history), {"history": history, "start": start})
+
+
+def delete_starts(store: BackupStore, before: int) -> None:
+    """Delete the files of the histories before this one."""
+    store.storage.delete([path for path, _, _ in store.storage.files(_HISTORIES) if path < _start_path(before)])
+
+
+def _start_path(history: int) -> str:
+    return f"{_HISTORIES}/{history:04x}.json"
+
+
+def read_claim(store: BackupStore) -> Claim | None:
+    with suppress(DamagedBackup, KeyError):
+        values = store.read_json(_CLAIM)
+        return Claim(values["node"], values["against"], values["at"])
+    return None
+
+
+def write_claim(store: BackupStore, claim: Claim) -> None:
+    store.write_json(_CLAIM, claim._asdict())
