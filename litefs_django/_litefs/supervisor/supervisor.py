@@ -165,7 +165,9 @@ class Supervisor:
             is_synced = yield from wait_until_synced(self._config, self._litefs, self._lease)
             if not is_synced:
                 logger.warning("serving reads from old data, without migrations: no node with the newest data is up")
-            elif self._config.migrate:
+            if is_synced and self._config.restore:
+                yield from self._app.restore()
+            if is_synced and self._config.migrate:
                 yield from self._app.migrate()
             self._run_primary_commands = True
             code = yield from self._app.run_application()

@@ -60,6 +60,7 @@ class SupervisorConfig:
     application: Command = ()
     on_primary: tuple[Command, ...] = ()
     backup: Command = ()  # stores all transactions while this node is the primary
+    restore: Command = ()  # exits with 0 once the databases on this node are filled from the backup, or need not be
     migrate: Command = ()  # exits with 0 once all migrations are applied on this node
     stop_timeout: float = 0.0
     drain_time: float = 0.0

@@ -1,4 +1,4 @@
-"""`manage.py litefs_run [--migrate] [--on-primary CMD ...] -- CMD ...`: run a node of the cluster."""
+"""`manage.py litefs_run [OPTIONS] -- CMD ...`: run a node of the cluster."""
 
 from __future__ import annotations
 
@@ -15,6 +15,9 @@ from litefs_django import conf
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import SettingsError
 from litefs_django.management.base import LiteFSCommand, disabled_message
+from litefs_django.management.moments import parse_moment
+
+_NEWEST = "newest"
 
 
 class Command(LiteFSCommand):
@@ -23,7 +26,7 @@ class Command(LiteFSCommand):
     help = "Runs LiteFS and, when it is in sync, the application server. Exits with the server's exit code."
 
     def create_parser(self, prog_name: str, subcommand: str, **kwargs: Any) -> CommandParser:
-        usage = "%(prog)s [--migrate] [--on-primary CMD ...] [OPTIONS] -- CMD ..."
+        usage = "%(prog)s [--restore [TIME]] [--migrate] [--on-primary CMD ...] [OPTIONS] -- CMD ..."
         parser = super().create_parser(prog_name, subcommand, usage=usage, **kwargs)
         original_error = parser.error
 
@@ -35,6 +38,13 @@ class Command(LiteFSCommand):
         return parser
 
     def add_arguments(self, parser: CommandParser) -> None:
+        parser.add_argument(
+            "--restore",
+            nargs="?",
+            const=_NEWEST,
+            metavar="TIME",
+            help="If the cluster has no data, first restore the backup: the newest state, or the one at this time.",
+        )
         parser.add_argument(
             "--migrate",
             action="store_true",
@@ -63,6 +73,7 @@ class Command(LiteFSCommand):
     def handle(
         self,
         *,
+        restore: str | None,
         migrate: bool,
         on_primary: list[str],
         bootstrap: bool,
@@ -98,6 +109,7 @@ class Command(LiteFSCommand):
                     settings,
                     tuple(command),
                     on_primary=commands,
+                    restore=_recovery(options, settings, restore),
                     migrate=migration,
                     is_bootstrap=bootstrap,
                     report=self._report,
@@ -141,6 +153,16 @@ class Command(LiteFSCommand):
             os.execvp(command[0], command)
         except OSError as error:
             raise CommandError(f"{command[0]!r} cannot be started: {error.strerror}.", returncode=127) from error
+
+
+def _recovery(options: dict[str, Any], settings: LiteFSSettings, at: str | None) -> tuple[str, ...]:
+    """Return the command line for --restore."""
+    if at is None:
+        return ()
+    if settings.backup is None:
+        raise CommandError('--restore needs LITEFS["BACKUP"]. Set it to the URL of the backup.')
+    moment = () if at == _NEWEST else ("--at", parse_moment(at, "--restore", needs_date=True).isoformat())
+    return _manage(options, "litefs_recover", *moment)
 
 
 def _split(line: str) -> tuple[str, ...]:

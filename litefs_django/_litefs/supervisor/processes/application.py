@@ -1,4 +1,4 @@
-"""The migrations, then the application. litefs_run exits when one of them fails or the application exits."""
+"""The restore, the migrations and the application. litefs_run exits when one fails, or the application exits."""
 
 from __future__ import annotations
 
@@ -42,6 +42,14 @@ class ApplicationProcess:
         code = self.application.returncode if self.application is not None else None
         return 0 if code in (None, -signal.SIGTERM) else _shell_exit_code(code)
 
+    def restore(self) -> Generator[str, None, None]:
+        """Run litefs_recover: it fills empty databases on the primary, and waits for that on replicas."""
+        child = yield from self._run(
+            "recover", self._config.restore, lambda: "restoring the databases if they are empty"
+        )
+        if child.returncode:
+            raise SupervisorError('The restore failed. See the lines "recover | ..." above.')
+
     def migrate(self) -> Generator[str, None, None]:
         """Run litefs_migrate: it migrates on the primary and waits for the migrations on replicas."""
         start = time.monotonic()
@@ -80,7 +88,7 @@ class ApplicationProcess:
 
         SQLite maps the -shm file into memory, so an exit of LiteFS can kill processes that use the database.
         """
-        label = "application" if name == _APPLICATION else "litefs_migrate"
+        label = "application" if name == _APPLICATION else f"litefs_{name}"
         backoff = Backoff()
         while True:
             try:
