@@ -30,7 +30,7 @@ from typing import Any
 
 import psutil
 
-from litefs_django._litefs.backup.status import read
+from litefs_django._litefs.backup.status_file import read
 from litefs_django._litefs.backup.store import BackupStore, database_url
 from tests.benchmarks.sizes import fill
 from tests.cluster.backup.litestream import litestream

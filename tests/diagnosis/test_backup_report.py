@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from litefs_django._litefs.backup.status import BackupStatus, StatusFile
+from litefs_django._litefs.backup.status_file import BackupStatus, StatusFile
 from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.diagnosis.backup_report import (
     BackupReport,

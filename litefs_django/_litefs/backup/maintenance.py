@@ -20,7 +20,7 @@ from litefs_django._litefs.backup.records import write_start
 from litefs_django._litefs.backup.restore import prove
 from litefs_django._litefs.backup.retention import delete_expired, delete_shortcuts
 from litefs_django._litefs.backup.snapshot import TakeSnapshot
-from litefs_django._litefs.backup.status import NOT_DELETED
+from litefs_django._litefs.backup.status_file import NOT_DELETED
 from litefs_django._litefs.backup.store import SNAPSHOTS, StoredFile, in_parallel
 from litefs_django._litefs.backup.takeover import LATE_UPLOADS
 from litefs_django._litefs.databases.transaction_files import LtxFiles

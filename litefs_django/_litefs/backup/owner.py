@@ -14,7 +14,7 @@ from litefs_django._litefs.backup.bucket import PART_SIZE
 from litefs_django._litefs.backup.errors import IS_MOUNTED, BackupError, Conflict, UnfinishedUpload
 from litefs_django._litefs.backup.litestream_format import StoredHeader
 from litefs_django._litefs.backup.records import HEARTBEAT, Mark, read_claim, read_mark, write_mark
-from litefs_django._litefs.backup.status import UNFINISHED_UPLOAD
+from litefs_django._litefs.backup.status_file import UNFINISHED_UPLOAD
 from litefs_django._litefs.backup.store import SNAPSHOTS, BackupStore
 from litefs_django._litefs.databases.transaction_files import Page
 

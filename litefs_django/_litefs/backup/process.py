@@ -23,7 +23,7 @@ from litefs_django._litefs.backup.maintenance import Maintenance
 from litefs_django._litefs.backup.node_record import NodeRecord
 from litefs_django._litefs.backup.process_config import BackupConfig
 from litefs_django._litefs.backup.snapshot import take_snapshot
-from litefs_django._litefs.backup.status import BackupStatus, StatusFile
+from litefs_django._litefs.backup.status_file import BackupStatus, StatusFile
 from litefs_django._litefs.backup.store import BackupStore, database_url
 from litefs_django._litefs.backup.takeover import Successor, Waiting
 from litefs_django._litefs.databases.mount import LiteFSMount

@@ -30,7 +30,7 @@ from litefs_django._litefs.backup.records import (
     write_claim,
     write_start,
 )
-from litefs_django._litefs.backup.status import UNFINISHED_UPLOAD
+from litefs_django._litefs.backup.status_file import UNFINISHED_UPLOAD
 from litefs_django._litefs.backup.store import SNAPSHOTS, BackupStore
 from litefs_django._litefs.databases.transaction_files import Header, LtxFiles, read_header
 

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 from litefs_django._litefs.backup.bucket import Bucket, endpoint_variable
 from litefs_django._litefs.backup.errors import BackupError
 from litefs_django._litefs.backup.records import read_mark
-from litefs_django._litefs.backup.status import UNFINISHED_UPLOAD, is_recent_upload
+from litefs_django._litefs.backup.status_file import UNFINISHED_UPLOAD, is_recent_upload
 from litefs_django._litefs.backup.storage import Storage
 from litefs_django._litefs.backup.store import BackupStore, database_url
 from litefs_django._litefs.config.directories import directory_problem

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
 
-from litefs_django._litefs.backup.status import BackupStatus, is_recent_upload, parse, read_json
+from litefs_django._litefs.backup.status_file import BackupStatus, is_recent_upload, parse, read_json
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.diagnosis.results import Problem
 from litefs_django._litefs.diagnosis.storage_errors import explain

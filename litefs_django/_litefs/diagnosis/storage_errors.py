@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 
-from litefs_django._litefs.backup.status import NOT_DELETED
+from litefs_django._litefs.backup.status_file import NOT_DELETED
 
 # A status page has room for this many characters of an unknown error.
 _MAX_LENGTH = 500

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 
 from litefs_django._litefs import __version__
-from litefs_django._litefs.backup.status import read_json
+from litefs_django._litefs.backup.status_file import read_json
 from litefs_django._litefs.config.directories import free_space
 from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.databases.transaction_files import last_write_time

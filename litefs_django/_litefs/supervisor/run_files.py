@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from litefs_django._litefs.backup import status
+from litefs_django._litefs.backup import status_file
 from litefs_django._litefs.config.directories import owner_problem
 from litefs_django._litefs.errors import SupervisorError
 
@@ -38,7 +38,7 @@ class RunFiles:
                     self._copies[path] = found, None
                 elif stat.S_ISREG(found.st_mode) and found.st_size < _MAX_SIZE and path not in self._in_use:
                     self._copies[path] = found, path.read_bytes()
-        self._copies.pop(run_path / status.NAME, None)  # the backup process writes it again
+        self._copies.pop(run_path / status_file.NAME, None)  # the backup process writes it again
 
     def add_in_use(self, path: Path, create: Callable[[], None]) -> None:
         self._in_use[path], self._inodes[path] = create, _inode(path)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from django.core.management.base import CommandError, CommandParser
 
-from litefs_django._litefs.backup import status
+from litefs_django._litefs.backup import status_file
 from litefs_django._litefs.backup.errors import LateFile
 from litefs_django._litefs.backup.node_record import NodeRecord, Permit
 from litefs_django._litefs.databases.mount import LiteFSMount
@@ -79,8 +79,8 @@ class Command(LiteFSCommand):
         span = _format_span(min(each.first for each in ranges), max(each.last for each in ranges))
         self.stdout.write(f"{file}: {span}; {format_size(sum(each.size for each in ranges))}; {proved}")
         self._show_histories(ranges, current=catalog.histories[-1].name)
-        if mark is not None and status.is_recent_upload(mark.unfinished_at):
-            self.stdout.write(f"  {status.UNFINISHED_UPLOAD}.")
+        if mark is not None and status_file.is_recent_upload(mark.unfinished_at):
+            self.stdout.write(f"  {status_file.UNFINISHED_UPLOAD}.")
         damage = [error for error in catalog.unusable.values() if not isinstance(error, LateFile)]
         for error in damage:
             self.stdout.write(f"  {error}")
@@ -127,7 +127,7 @@ class Command(LiteFSCommand):
             deadline = time.monotonic() + _TAKEOVER_TIMEOUT
             while record.permit() is not None:  # the backup process removes it
                 if time.monotonic() > deadline:
-                    reason = status.read(settings.run_path).get(file, status.BackupStatus()).error
+                    reason = status_file.read(settings.run_path).get(file, status_file.BackupStatus()).error
                     raise CommandError(f"litefs_run has not taken over {store.url}. {reason}".strip())
                 time.sleep(0.2)
         finally:

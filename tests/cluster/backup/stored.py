@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from litefs_django._litefs.backup.status import BackupStatus, read
+from litefs_django._litefs.backup.status_file import BackupStatus, read
 from tests.cluster.run.nodes import DATABASE, SupervisedNode, primary_of, wait_equal
 
 

@@ -15,7 +15,7 @@ import pytest
 
 from litefs_django._litefs.backup.catalog import Catalog
 from litefs_django._litefs.backup.records import read_mark
-from litefs_django._litefs.backup.status import BackupStatus, read
+from litefs_django._litefs.backup.status_file import BackupStatus, read
 from litefs_django._litefs.backup.store import BackupStore
 from tests.backup.transactions import restored
 from tests.cluster.backup.stored import wait_until_stored

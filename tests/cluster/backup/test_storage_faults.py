@@ -14,7 +14,7 @@ import pytest
 from litefs_django._litefs.backup.catalog import Catalog
 from litefs_django._litefs.backup.errors import NotInBackup
 from litefs_django._litefs.backup.overview import overview
-from litefs_django._litefs.backup.status import BackupStatus, read
+from litefs_django._litefs.backup.status_file import BackupStatus, read
 from litefs_django._litefs.backup.store import BackupStore, database_url
 from tests.backup.transactions import restored
 from tests.cluster.backup.object_storage import FaultyProxy, ObjectStorage, away, full, slow

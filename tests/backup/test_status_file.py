@@ -3,7 +3,7 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
-from litefs_django._litefs.backup.status import NAME, BackupStatus, StatusFile, parse, read
+from litefs_django._litefs.backup.status_file import NAME, BackupStatus, StatusFile, parse, read
 
 
 def test_primary(tmp_path: Path) -> None:
