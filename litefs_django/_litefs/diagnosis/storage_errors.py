@@ -35,7 +35,7 @@ _KNOWN = {
     "AccessDenied": (
         "access denied",
         "Allow this user to list the bucket, and to read, write and delete its files (s3:ListBucket, s3:GetObject, "
-        "s3:PutObject, s3:DeleteObject).",
+        "s3:PutObject, s3:AbortMultipartUpload, s3:DeleteObject).",
     ),
     "NoSuchBucket": ("the bucket does not exist", "Create it, or correct the URL."),
     "RequestTimeTooSkewed": (

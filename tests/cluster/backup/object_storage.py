@@ -91,11 +91,11 @@ class ObjectStorage(CleanedUp):
                     return response.status == 200 and self._request("PUT", f"/{_BUCKET}/ready", "") == 200
         return False
 
-    def create_bucket(self, name: str, allowed: str = "") -> None:
+    def create_bucket(self, name: str, *allowed: str) -> None:
         """Create a bucket. All users may do what is `allowed`, like "s3:PutObject"."""
         assert self._request("PUT", f"/{name}", "") in (200, 409)
         if allowed:
-            rule = {"Effect": "Allow", "Principal": "*", "Action": [allowed], "Resource": [f"arn:aws:s3:::{name}/*"]}
+            rule = {"Effect": "Allow", "Principal": "*", "Action": allowed, "Resource": [f"arn:aws:s3:::{name}/*"]}
             policy = json.dumps({"Version": "2012-10-17", "Statement": [rule]})
             assert self._request("PUT", f"/{name}", "policy=", policy.encode()) == 204
 

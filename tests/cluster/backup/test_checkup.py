@@ -29,7 +29,7 @@ pytestmark = pytest.mark.cluster
 
 @pytest.fixture(scope="module")
 def storage(_object_storage: ObjectStorage) -> ObjectStorage:
-    _object_storage.create_bucket("write-only", allowed="s3:PutObject")
+    _object_storage.create_bucket("write-only", "s3:PutObject", "s3:*Multipart*", "s3:UploadPart")
     return _object_storage
 
 
@@ -64,8 +64,8 @@ def test_refusals(
     node: SupervisedNode, storage: ObjectStorage, bucket: str, environment: dict[str, str], message: str, hint: str
 ) -> None:
     level, found, fix = check(node, storage.url("x", bucket=bucket), **environment)
-    assert level == ("warning" if "delete" in message else "error")
     assert found.endswith(message)
+    assert level == ("warning" if "delete" in message else "error")
     assert hint in fix
 
 
