@@ -314,8 +314,12 @@ def test_the_primary_fails_while_a_new_machine_copies_its_database(tmp_path: Pat
             cursor.execute("CREATE TABLE large (content)")
             cursor.execute("INSERT INTO large VALUES (randomblob(100000000))")
         new.start()
-        new.wait_for(lambda: new.found("This node votes") and list(new.data.glob("dbs/*/ltx/*.tmp")), "it copies")
+        copying = new.litefs_process()
+        new.wait_for(lambda: list(new.data.glob("dbs/*/ltx/*.tmp")), "it copies")
+        copying.suspend()  # the copy can take less time than the node needs to vote
+        new.wait_for_line("This node votes")
         old.kill_all()
+        copying.resume()
         new.wait_for_line("This node cannot become the primary")
         old.start_and_wait()
         assert primary_of(data) is old
