@@ -104,6 +104,18 @@ def test_waiting_for_the_mark(node: Node, restore: Restore, clock: Clock, monkey
     assert restore(moment) == node.state
 
 
+def test_newest_state_has_the_present_second(
+    node: Node, restore: Restore, clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def sleep(seconds: float) -> None:
+        clock.sleep(seconds)
+        node.tick()
+
+    monkeypatch.setattr("time.sleep", sleep)
+    node.disk.change(node.choose)
+    assert restore() == node.state
+
+
 def test_outage_within_retention(node: Node, restore: Restore, storage: MemoryStorage) -> None:
     storage.fault = refuse()
     states = node.write(70)

@@ -26,6 +26,7 @@ from litefs_django._litefs.system.threads import run_in_thread
 logger = logging.getLogger("litefs_django.backup")
 
 PATIENCE = 300.0  # seconds for which a restore repeats a request that fails
+_UPLOAD_TIME = 0.5  # seconds, with a storage that works normally
 
 # A restore downloads several parts at once. The test restore has to stay within the memory of the backup process.
 _PART_SIZE = 8 << 20
@@ -51,6 +52,8 @@ def restore(
     """
     unusable: dict[StoredFile, DamagedBackup] = {}
     deadline = None
+    if at is None and history is None and _may_follow(Catalog(store), at):
+        time.sleep(1 - time.time() % 1 + _UPLOAD_TIME)  # the primary stores this second when it has ended
     while True:
         catalog = Catalog(store, unusable)
         try:
