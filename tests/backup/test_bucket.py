@@ -39,7 +39,7 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Imitation]:
     for module in (bucket, owner):
         monkeypatch.setattr(module, "PART_SIZE", PART)
     monkeypatch.setattr(bucket, "_SMALL", PART // 2)
-    monkeypatch.setattr(owner, "_WRITE_INTERVAL", 0.0)
+    monkeypatch.setattr(owner, "WRITE_INTERVAL", 0.0)
     with Imitation() as server:
         yield server
 
@@ -56,7 +56,7 @@ def node(server: Imitation, tmp_path: Path) -> Node:
 def test_service(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     service = SERVICES[name]
     if not service.write_interval:
-        monkeypatch.setattr(owner, "_WRITE_INTERVAL", 0.0)
+        monkeypatch.setattr(owner, "WRITE_INTERVAL", 0.0)
     deletes = service.rule is not without_deletion
     with Imitation(service) as server:
         (finding,) = check(server.backup_url(), **{} if deletes else {"BACKUP_KEEP": None})

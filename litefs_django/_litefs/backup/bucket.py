@@ -29,6 +29,7 @@ T = TypeVar("T")
 logger = logging.getLogger("litefs_django.backup")
 
 PART_SIZE = 8 << 20  # larger files are sent in parts
+WRITE_INTERVAL = 1.05  # seconds; Cloudflare R2 and Google accept one write a second to a file
 _MAX_PARTS = 1000  # Scaleway's limit; Amazon's is 10,000
 _PAGE = 1000  # files in one answer to a listing, or in one deletion
 _SMALL = 256 << 10  # bytes of a request that has the short timeout
@@ -184,11 +185,9 @@ class Bucket:
             raise UnfinishedUpload(str(self._as_backup_error(error))) from error
 
     def delete(self, paths: Sequence[str]) -> None:
-        if self._url.startswith("s3:"):
-            groups = [paths[at : at + _PAGE] for at in range(0, len(paths), _PAGE)]
-        else:  # the others stop at the first file that is missing
-            groups = [paths[at : at + 20] for at in range(0, len(paths), 20)]
-        for group in groups:
+        count = _PAGE if self._url.startswith("s3:") else 20  # the others stop at the first file that is missing
+        for at in range(0, len(paths), count):
+            group = paths[at : at + count]
             try:
                 with self._errors(group[0]):
                     obstore.delete(self._client(PART_SIZE if len(group) > 1 else 0), group)

@@ -24,8 +24,7 @@ logger = logging.getLogger("litefs_django.backup")
 class History:
     """Transactions that follow each other. The site has run on them from the time `since`.
 
-    Those up to the TXID `shared` are in the history `parent`. A history in `lost` has a `directory`, and the site has
-    left it at the time `replaced_at`.
+    The transactions up to the TXID `shared` are stored in the history `parent`. A history in `lost` has a `directory`.
     """
 
     number: int
@@ -35,7 +34,6 @@ class History:
     end: End | None = None
     takeovers: tuple[Takeover, ...] = ()
     directory: str = ""
-    replaced_at: int = 0
 
     @property
     def name(self) -> str:
@@ -113,7 +111,7 @@ class Catalog:
         """Yield the histories in `lost` that the site has left after this time."""
         by_number = {history.number: history for history in self.histories}
         for name in self.store.storage.directories(LOST):
-            if not name.isdecimal() or (replaced_at := int(name) * SECOND) <= after:
+            if not name.isdecimal() or int(name) * SECOND <= after:
                 continue
             directory = f"{LOST}/{name}/"
             for file in self.store.files(0, directory=directory):
@@ -124,14 +122,13 @@ class Catalog:
                         shared=file.first - 1,
                         parent=by_number.get(file.history),
                         directory=directory,
-                        replaced_at=replaced_at,
                     )
                     break
 
     def files(self, history: History, level: int, after: int = 0, until: int | None = None) -> list[StoredFile]:
         """Return a level's usable files that end after the TXID `after`, and begin at `until` at the latest.
 
-        They are sorted by their last TXID. Merged files that begin much earlier are left out.
+        The list is sorted by the last TXID. Merged files that begin much earlier are left out.
         """
         found = []
         if history.parent is not None and after < history.shared:

@@ -176,7 +176,7 @@ class Maintenance:
             logger.warning("%s: moving %s to lost: the cluster does not have its transactions", self._store.url, file)
             self._store.copy_to_lost(file, min(each.at for each in mark.takeovers if each.term > header.term))
         self._store.remove(file)
-        # It may have replaced a file of this owner.
+        # The late file may have replaced a file of this owner.
         others = self._store.files(0, mark.history, file.first, file.last) if file.level == 0 else []
         is_covered = any(each.first == file.first and each.path != file.path for each in others)
         if file.level == 0 and not is_covered and file.last <= self._backup.last.last:

@@ -14,7 +14,7 @@ from litefs_django._litefs.system.json_fields import known_fields
 
 @dataclass(frozen=True, slots=True)
 class Memory:
-    """This node has written the backup with `token`, up to the TXID `last`; or has refused to, for this reason."""
+    """The `token` and the `last` TXID with which this node has written the backup, or its reason for a `refusal`."""
 
     token: str = ""
     last: int = 0

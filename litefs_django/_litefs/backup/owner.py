@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from litefs_django._litefs.backup.bucket import PART_SIZE
+from litefs_django._litefs.backup.bucket import PART_SIZE, WRITE_INTERVAL
 from litefs_django._litefs.backup.errors import IS_MOUNTED, BackupError, Conflict, UnfinishedUpload
 from litefs_django._litefs.backup.litestream_format import StoredHeader
 from litefs_django._litefs.backup.records import HEARTBEAT, Mark, read_claim, read_mark, write_mark
@@ -21,7 +21,6 @@ from litefs_django._litefs.databases.transaction_files import Page
 logger = logging.getLogger("litefs_django.backup")
 
 _CHECK_INTERVAL = 10.0  # seconds between two looks at the mark during an upload
-_WRITE_INTERVAL = 1.05  # seconds; Cloudflare R2 and Google accept one write a second to a file
 
 
 class Owner:
@@ -92,7 +91,7 @@ class Owner:
 
     def _write(self, *, is_released: bool = False) -> None:
         if not self.store.is_directory:
-            time.sleep(max(0.0, self._written_at + _WRITE_INTERVAL - time.monotonic()))
+            time.sleep(max(0.0, self._written_at + WRITE_INTERVAL - time.monotonic()))
         write_mark(self.store, replace(self.mark, written_at=None if is_released else time.time()))
         self._written_at = time.monotonic()
 

@@ -35,7 +35,7 @@ class Plan:
 def plan(catalog: Catalog, at: float | None = None, name: str | None = None) -> Plan:
     """Choose the files for the newest state, or for the one at a Unix time.
 
-    They are those of the history with this name, or of the one on which the site ran. Raise BackupError.
+    `name` chooses the history. The default is the one on which the site ran at that time. Raise BackupError.
     """
     time = None if at is None else round(at * SECOND)
     history = _find_history(catalog, time, name)

@@ -74,7 +74,7 @@ class BackupStore:
     ) -> list[StoredFile]:
         """Return a level's files whose first TXID is from `start` to `end`, of one history or of all.
 
-        They are sorted by history and last TXID. `directory` is one in `lost`, with a slash at the end.
+        The list is sorted by history and last TXID. `directory` is in `lost`, with a slash at the end.
         """
         bounds: tuple[str, ...] = ()
         if history is not None and level != SNAPSHOTS:

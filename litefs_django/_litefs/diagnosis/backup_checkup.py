@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from litefs_django._litefs.backup.bucket import Bucket, endpoint_variable
+from litefs_django._litefs.backup.bucket import WRITE_INTERVAL, Bucket, endpoint_variable
 from litefs_django._litefs.backup.errors import BackupError
 from litefs_django._litefs.backup.records import read_mark
 from litefs_django._litefs.backup.status_file import UNFINISHED_UPLOAD, is_recent_upload
@@ -81,7 +81,7 @@ def _check_access(storage: Storage, name: str, *, deletes: bool) -> Iterator[Fin
 
     def replace() -> None:
         if isinstance(storage, Bucket):
-            time.sleep(1.05)  # some services accept one write a second to a file
+            time.sleep(WRITE_INTERVAL)
         write(_CONTENT)
 
     steps: dict[str, Callable[[], object]] = {

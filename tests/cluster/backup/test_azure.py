@@ -74,7 +74,7 @@ def azure_url(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 
 
 def test_all_operations(azure_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(owner, "_WRITE_INTERVAL", 0.0)
+    monkeypatch.setattr(owner, "WRITE_INTERVAL", 0.0)
     (finding,) = check(azure_url)
     assert finding.level == "ok", finding
     play(BackupStore(database_url(azure_url, "my db")), tmp_path)

@@ -54,7 +54,7 @@ def litestream_restore(url: str, target: Path, at: float | None = None) -> bytes
 @pytest.mark.ci_variants("file-512", "file-65536", "s3-4096")
 def test_each_moment(url: str, tmp_path: Path, page_size: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Also across a failover that loses transactions."""
-    monkeypatch.setattr(owner, "_WRITE_INTERVAL", 0.0)
+    monkeypatch.setattr(owner, "WRITE_INTERVAL", 0.0)
     choose, database, target = random.Random(page_size), tmp_path / "source", tmp_path / "restored"
     url = database_url(url, "my 100%41 säfe.sqlite3")
     with closing(sqlite3.connect(database)) as connection:
