@@ -63,8 +63,9 @@ def test_two_nodes_and_a_witness(tmp_path: Path, litefs_binary: Path) -> None:
         )
 
         assert witness.stop() == 0
-        data[0].wait_for(lambda: check(data[0])["voters"] == {"warning"}, "the witness is reported missing")
-        assert check(data[0])["lease"] == {"ok"}
+        # If the witness was Raft's leader, there is none until the others have voted.
+        expected = {"voters": {"warning"}, "lease": {"ok"}}
+        data[0].wait_for(lambda: expected.items() <= check(data[0]).items(), "only the witness is reported missing")
         assert check(witness)["supervisor"] == {"warning"}
 
 
