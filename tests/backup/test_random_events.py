@@ -28,6 +28,7 @@ from tests.backup.transactions import PAGE_SIZE, restored
 
 SEEDS = int(os.environ.get("LITEFS_TEST_SEEDS", "8"))
 SECONDS = 150
+_RARE_SEEDS = [15]  # a late upload replaces a file shortly before its history ends
 
 
 class BadStorage(MemoryStorage):
@@ -207,7 +208,7 @@ class Site:
 _NODE_EVENTS = ("damage", "restart", "failover", "copy", "start_clone", "start_image")
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", sorted({*range(SEEDS), *_RARE_SEEDS}))
 def test_each_second(clock: Clock, tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batches, "_MAX_SIZE", 3 * PAGE_SIZE)  # some transactions are larger
     monkeypatch.setattr(maintenance, "_DAY", 70.0)

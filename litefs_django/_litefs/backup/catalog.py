@@ -152,10 +152,21 @@ class Catalog:
 
     def checked(self, file: StoredFile, header: StoredHeader) -> StoredHeader:
         """Return the header. Raise LateFile."""
-        takeovers = [each for history in self.histories if history.number == file.history for each in history.takeovers]
-        if is_late(header, takeovers) and not file.path.startswith(LOST):
-            raise LateFile(f"{file} in {self.store.url} is from a former primary.", file.path)
+        for history in self.histories:
+            is_here = history.number == file.history and not file.path.startswith(LOST)
+            if is_here and is_late(header, history.takeovers) and not self._is_continued(history, file, header):
+                raise LateFile(f"{file} in {self.store.url} is from a former primary.", file.path)
         return header
+
+    def _is_continued(self, history: History, file: StoredFile, header: StoredHeader) -> bool:
+        """Return True if the cluster has kept the transactions of a late file, which may have replaced the owner's."""
+        if file.level > 0:
+            return False
+        for following in self.store.files(0, file.history, file.last + 1, file.last + 1):
+            with suppress(DamagedBackup):
+                if following.first == file.last + 1 and self.header(following).before == header.after:
+                    return True
+        return history.end is not None and (history.end.last, history.end.checksum) == (header.last, header.after)
 
     def damage_after(self, history: History, txid: int) -> list[StoredFile]:
         """Return the damaged files that were found with later transactions of this history."""
