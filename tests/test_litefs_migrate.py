@@ -54,7 +54,7 @@ def test_a_replica_logs_its_progress_every_ten_seconds(monkeypatch: pytest.Monke
     monkeypatch.setattr(litefs_migrate.Command, "_try_to_migrate", lambda self, database: next(reasons))
     command = litefs_migrate.Command(stdout=(stdout := StringIO()))
     command.verbosity = 1
-    command._migrate_or_wait("default", deadline=1000, timeout=900)
+    command._migrate_or_wait("default", deadline=1000, timeout=900, may_promote=False)
     assert stdout.getvalue().splitlines() == [
         "Waiting: 50 migrations are missing.",
         "Waiting: 30 migrations are missing.",

@@ -6,6 +6,7 @@ import errno
 import os
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 from django.core.checks import CheckMessage, Error, Warning
 
@@ -13,6 +14,7 @@ from litefs_django._litefs.config.directories import directory_problem, temporar
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import BinaryError
 from litefs_django._litefs.install import binary, requirements
+from litefs_django._litefs.system.mount_table import file_system_of
 from litefs_django.checks.base import check, data_node_settings, is_litefs_mounted, valid_settings
 
 
@@ -59,6 +61,20 @@ def check_directories(configured: LiteFSSettings) -> Iterator[CheckMessage]:
                 "create it.",
                 id="litefs_django.E018",
             )
+
+
+@check("directories", valid_settings, deploy=True, linux_only=True)
+def check_volume(configured: LiteFSSettings) -> Iterator[CheckMessage]:
+    """Warn about a DATA_PATH that ends with its container (W013)."""
+    mount_point, kind = file_system_of(configured.data_path)
+    # Fly.io's machines have an ordinary file system, which each deploy replaces.
+    if mount_point == Path("/") and (kind in ("overlay", "fuse.fuse-overlayfs") or "FLY_MACHINE_ID" in os.environ):
+        yield Warning(
+            f'LITEFS["DATA_PATH"]: {str(configured.data_path)!r} is on no volume. When the containers are replaced, '
+            "the databases are lost.",
+            hint=f"Mount a volume on {configured.data_path}, a separate one for each node.",
+            id="litefs_django.W013",
+        )
 
 
 @check("directories", data_node_settings, deploy=True, linux_only=True)

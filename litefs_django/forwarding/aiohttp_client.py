@@ -14,13 +14,17 @@ from weakref import WeakKeyDictionary
 
 import aiohttp
 from aiohttp import ClientConnectorError, ClientOSError, ConnectionTimeoutError, ServerDisconnectedError
+from aiohttp.abc import AbstractResolver, ResolveResult
 from multidict import CIMultiDict
 from yarl import URL
 
+from litefs_django._litefs.peers.applications import https_context
+from litefs_django._litefs.system import host_names
 from litefs_django.forwarding.body import CHUNK_SIZE, Body
 from litefs_django.forwarding.headers import OCTETS, Headers, packed
 from litefs_django.forwarding.transport import (
     CHECK_INTERVAL,
+    CONNECT_TIMEOUT,
     MAX_HEADERS,
     MAX_IDLE,
     MAX_LINE_LENGTH,
@@ -59,6 +63,7 @@ async def send(outgoing: OutgoingRequest) -> PrimaryResponse:
                     # Monitoring libraries may add headers.
                     headers=CIMultiDict(_encodable(outgoing.headers)),
                     data=_data(outgoing.body, partial(_extend, limit, outgoing.timeout)),
+                    ssl=https_context(outgoing.identity) if outgoing.identity else True,
                     allow_redirects=False,
                     skip_auto_headers=_SKIPPED_HEADERS,
                     # No limit between the chunks of a stream. TCP keep-alive detects a dead primary.
@@ -109,13 +114,37 @@ def _create_socket(address: aiohttp.AddrInfoType) -> socket.socket:
     return created
 
 
+class _Resolver(AbstractResolver):
+    async def resolve(self, host: str, port: int = 0, family: int = socket.AF_UNSPEC) -> list[ResolveResult]:
+        return [
+            ResolveResult(
+                hostname=host,
+                host=address,
+                port=port,
+                family=socket.AF_INET6 if ":" in address else socket.AF_INET,
+                proto=socket.IPPROTO_TCP,
+                flags=socket.AI_NUMERICHOST,
+            )
+            for address in await asyncio.to_thread(host_names.resolve, host, CONNECT_TIMEOUT)
+        ]
+
+    async def close(self) -> None:
+        pass
+
+
 def _session() -> aiohttp.ClientSession:
     loop = asyncio.get_running_loop()
     session = _sessions.get(loop)
     if session is None:
         session = _sessions[loop] = aiohttp.ClientSession(
             # No limit on connections: each open stream needs one.
-            connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=MAX_IDLE, socket_factory=_create_socket),
+            connector=aiohttp.TCPConnector(
+                limit=0,
+                keepalive_timeout=MAX_IDLE,
+                socket_factory=_create_socket,
+                resolver=_Resolver(),
+                use_dns_cache=False,
+            ),
             cookie_jar=aiohttp.DummyCookieJar(),
             auto_decompress=False,
             max_line_size=MAX_LINE_LENGTH,

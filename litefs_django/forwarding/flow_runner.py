@@ -15,6 +15,8 @@ from django.http.response import HttpResponseBase
 
 from litefs_django import conf, metrics
 from litefs_django._litefs.config.conflicts import forwarding_problems
+from litefs_django._litefs.config.settings import endpoint
+from litefs_django._litefs.system import host_names
 from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.db.backends.sqlite3.error_handling import raise_for_request
 from litefs_django.exceptions import NotPrimaryError
@@ -51,6 +53,7 @@ class ForwardingMiddleware:
                     f"LiteFSMiddleware under ASGI needs aiohttp ({error}): install 'litefs-django[asgi]'."
                 ) from error
             self._send = aiohttp_client.send
+        host_names.resolve_in_advance(endpoint(node.url)[0] or "" for node in settings.cluster.others if node.url)
         other_databases.track_commits()
         metrics.create_series(database.alias for database in settings.databases)
         signal_sender.start()

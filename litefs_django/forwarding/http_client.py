@@ -9,16 +9,16 @@ import io
 import os
 import select
 import socket
-import ssl
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
-from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection, IncompleteRead, LineTooLong
+from http.client import HTTPConnection, HTTPException, HTTPResponse, IncompleteRead, LineTooLong
 from typing import Any
-from urllib.parse import urlsplit
 
+from litefs_django._litefs.peers.applications import new_connection
+from litefs_django._litefs.peers.identity import Identity
 from litefs_django.forwarding.body import CHUNK_SIZE
 from litefs_django.forwarding.transport import (
     CHECK_INTERVAL,
@@ -106,9 +106,8 @@ class _Pool:
     def __init__(self) -> None:
         self._idle: dict[str, list[tuple[float, HTTPConnection]]] = {}
         self._lock = threading.Lock()
-        self._tls: ssl.SSLContext | None = None
 
-    def take(self, url: str) -> HTTPConnection:
+    def take(self, url: str, identity: Identity | None) -> HTTPConnection:
         """Return an open connection, or a new one that is not connected yet."""
         with self._lock:
             idle, oldest = self._idle.setdefault(url, []), time.monotonic() - MAX_IDLE
@@ -118,19 +117,11 @@ class _Pool:
                     connection.close()
             if idle:
                 return idle.pop()[1]
-        return self._new(url)
+        return new_connection(url, identity)
 
     def give(self, url: str, connection: HTTPConnection) -> None:
         with self._lock:
             self._idle.setdefault(url, []).append((time.monotonic(), connection))
-
-    def _new(self, url: str) -> HTTPConnection:
-        parts = urlsplit(url)
-        assert parts.hostname is not None
-        if parts.scheme == "http":
-            return HTTPConnection(parts.hostname, parts.port)
-        self._tls = self._tls or ssl.create_default_context()
-        return HTTPSConnection(parts.hostname, parts.port, context=self._tls)
 
 
 def _is_closed(connection: HTTPConnection) -> bool:
@@ -154,7 +145,7 @@ os.register_at_fork(after_in_child=_after_fork)
 
 def send(outgoing: OutgoingRequest) -> PrimaryResponse:
     """Send the request and return the response. Raise NotSent or ConnectionLost."""
-    connection = _pool.take(outgoing.url)
+    connection = _pool.take(outgoing.url, outgoing.identity)
     connection.response_class = partial(  # type: ignore[assignment]
         _Response, timeout=outgoing.timeout, should_give_up=outgoing.should_give_up
     )

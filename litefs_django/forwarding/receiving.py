@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import socket
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -59,7 +60,8 @@ def accept(original: OriginalRequest, settings: LiteFSSettings) -> Steps[HttpRes
     if parts is None:
         return refuse(original, settings, status=VALUE_CHANGED_STATUS)
     original.restore(hop, parts)
-    if connection := original.request.META.get("gunicorn.socket"):  # other servers do not pass it on
+    connection = original.request.META.get("gunicorn.socket")  # other servers do not pass it on
+    if connection is not None and connection.family != socket.AF_UNIX:
         set_tcp_options(connection)
     return None
 

@@ -10,6 +10,7 @@ from django.http.response import HttpResponseBase
 from litefs_django import metrics, node
 from litefs_django._litefs.config.settings import LiteFSSettings, Node
 from litefs_django._litefs.config.validators import redacted
+from litefs_django._litefs.peers.applications import https_identity
 from litefs_django.forwarding import envelope, error_pages, read_or_write, signing
 from litefs_django.forwarding.blocking_steps import Forward, ReadBody, ReadMount, Sleep, Steps
 from litefs_django.forwarding.error_pages import Abort
@@ -187,6 +188,7 @@ class Forwarder:
                 *envelope.seal(signer, hop, parts, is_whole=primary.name in _changed_on_way),
             ],
             body=body,
+            identity=https_identity(self.settings),
             timeout=self.settings.forwarding_timeout,
             connect_timeout=connect_timeout,
             # A slow view on the primary must not keep other requests from being sent.

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from django.http import StreamingHttpResponse
 from django.http.response import HttpResponseBase
 
+from litefs_django._litefs.peers.identity import Identity
 from litefs_django.forwarding.body import Body
 from litefs_django.forwarding.headers import Headers, response_headers
 from litefs_django.forwarding.signing import REFUSAL
@@ -70,6 +71,7 @@ class OutgoingRequest:
     body: Body = field(repr=False)
     timeout: float
     connect_timeout: float
+    identity: Identity | None = None  # for https
     on_connected: Callable[[], None] = field(default=lambda: None, repr=False)
     should_give_up: Callable[[], bool] = field(default=lambda: False, repr=False)
 

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import DatabaseError
 
@@ -47,6 +48,8 @@ class LiteFSCommand(BaseCommand):
 
 def disabled_message() -> str:
     """Return a message that names the plain file of each database."""
+    if not hasattr(settings, "LITEFS"):
+        return "LiteFS is disabled, because these settings have no LITEFS."
     if conf.is_enabled_in_settings():
         return 'LiteFS is disabled in tests, unless DATABASES has a TEST["NAME"].'
     files = [f"{alias}: {conf.plain_file_path(name)}" for alias, name in conf.database_files().items()]

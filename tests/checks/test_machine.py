@@ -7,6 +7,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ from litefs_django._litefs.install import requirements
 from litefs_django._litefs.install.requirements import Requirement
 from litefs_django._litefs.start import listening
 from litefs_django.checks import machine
+from litefs_django.checks.machine import check_volume
 from tests.configuring import ONE_NODE, OURS, Configure, ids, run
 from tests.machine import free_ports
 
@@ -281,3 +283,24 @@ class TestDeployment:
         (message,) = machine.check_binary(None)
         assert ids([message]) == ["E015"]
         assert "v0.5.11" in message.msg
+
+
+@pytest.mark.parametrize(
+    ("mounts", "warns"),
+    [
+        ({"/": "overlay"}, True),
+        ({"/": "overlay", "/data": "ext4"}, False),
+        ({"/": "overlay", "/data/other": "ext4"}, True),
+        ({"/": "ext4"}, False),
+    ],
+)
+def test_volume(
+    configure: Callable[..., None], monkeypatch: pytest.MonkeyPatch, tmp_path: Path, mounts: dict[str, str], warns: bool
+) -> None:
+    """A file stands in for the mount table. tests/cluster/deploy/test_containers.py has Docker's."""
+    (tmp_path / "mounts").write_text(
+        "".join(f"1 1 0:1 / {path} rw - {kind} none rw\n" for path, kind in mounts.items())
+    )
+    monkeypatch.setattr("litefs_django._litefs.system.mount_table.MOUNTINFO", tmp_path / "mounts")
+    configure({"DATA_PATH": "/data/litefs"})
+    assert [message.id for message in check_volume(None)] == ["litefs_django.W013"] * warns

@@ -111,6 +111,16 @@ def _check_raft(settings: LiteFSSettings) -> Iterator[SettingProblem]:
         )
 
 
+def _check_bind_address(settings: LiteFSSettings) -> Iterator[SettingProblem]:
+    if settings.bind_address is not None and not settings.has_relay:
+        yield SettingProblem(
+            "E006",
+            'LITEFS["BIND_ADDRESS"]',
+            f'is {settings.bind_address!r}, but LITEFS["LEADER_ELECTION"] is {settings.leader_election!r}.',
+            'Remove it. Without Raft, set LITEFS["LITEFS_YML"] to {"http": {"addr": ":20202"}}.',
+        )
+
+
 def _check_witnesses(settings: LiteFSSettings) -> Iterator[SettingProblem]:
     witness = next((node for node in settings.cluster.nodes if node.is_witness), None)
     if witness is not None and not settings.has_lease_process:
@@ -252,6 +262,7 @@ _CHECKS: tuple[tuple[Check, set[str]], ...] = (
     (_check_primary, {"NODES", "PRIMARY", "LEADER_ELECTION"}),
     (_check_consul, {"CONSUL", "LEADER_ELECTION"}),
     (_check_raft, {"SECRET", "LEADER_ELECTION"}),
+    (_check_bind_address, {"BIND_ADDRESS", "LEADER_ELECTION"}),
     (_check_witnesses, {"NODES", "LEADER_ELECTION"}),
     (_check_synchronous_mode, {"SYNCHRONOUS_MODE", "NODES", "LEADER_ELECTION"}),
     (_check_drain_time, {"DRAIN_TIME", "STOP_TIMEOUT"}),

@@ -162,6 +162,9 @@ class LiteFSSettings:
     leader_election: LeaderElectionMode = setting(
         validators.one_of(*get_args(LeaderElectionMode)), "static", "'static', 'raft' or 'consul'"
     )
+    bind_address: str | None = setting(
+        validators.bind_address, None, "an address of this machine, or '0.0.0.0' for all"
+    )
     # A shorter lease leaves a primary no time to stop writing before another node may take over.
     lease_ttl: float = setting(seconds(least=1.3), 3.0, "seconds, like 3, or timedelta(seconds=3)")
     synchronous_mode: SynchronousMode = setting(validators.synchronous_mode, REQUIRED, "True, False or 'strict'")
@@ -219,6 +222,11 @@ class LiteFSSettings:
     def has_relay(self) -> bool:
         """True if nodes connect to RELAY_PORT of each other, with certificates from SECRET, and not to HTTP_PORT."""
         return self.has_lease_process
+
+    @property
+    def relay_host(self) -> str:
+        """The host on which this node's relay listens."""
+        return self.bind_address or self.cluster.this_node.address
 
     @property
     def supports_standby(self) -> bool:

@@ -124,6 +124,10 @@ def host(value: object) -> str:
     return text(value)
 
 
+def bind_address(value: object) -> str:
+    return text(value) if value in ("0.0.0.0", "::") else host(value)
+
+
 def base_url(value: object) -> str:
     url = text(value)
     if _UNPRINTABLE.search(url) or " " in url:

@@ -20,7 +20,7 @@ _MAX_SIZE = 4096  # bytes; each special file is smaller
 # With such an option, a systemd unit has mounts that other processes do not see (systemd.exec(5)).
 NAMESPACE_HINT = (
     "litefs_run is running, but this process does not see its mount. If the systemd unit contains PrivateTmp=, "
-    "ProtectSystem= or PrivateMounts=, run the command with the script mysite-manage (see 'Run a node with systemd' in "
+    "ProtectSystem= or PrivateMounts=, run the command with the script mysite-manage (see 'Set up nodes by hand' in "
     "the documentation). Otherwise, check MOUNT_PATH."
 )
 

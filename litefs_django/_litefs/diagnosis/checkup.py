@@ -32,12 +32,13 @@ from litefs_django._litefs.diagnosis.problems import replication_problems
 from litefs_django._litefs.diagnosis.results import Finding, Lease, Level
 from litefs_django._litefs.diagnosis.status import ask_supervisors, read_lease, supervisor_problems
 from litefs_django._litefs.errors import SupervisorError
+from litefs_django._litefs.peers.applications import health_check, https_identity
 from litefs_django._litefs.peers.clocks import clock_offsets
 from litefs_django._litefs.peers.control import supervisor_pid
+from litefs_django._litefs.peers.identity import Identity
 from litefs_django._litefs.peers.peers import NodeReport, Peers, ask_all_nodes, peers_from_settings
 from litefs_django._litefs.start.joining import check_joining
 from litefs_django._litefs.start.listening import find_listener
-from litefs_django._litefs.supervisor.watches.hanging_application import health_check
 from litefs_django._litefs.system.node_file import NodeFile
 from litefs_django._litefs.system.threads import call_for_each
 
@@ -163,7 +164,8 @@ def _check_urls(settings: LiteFSSettings, running: Sequence[str]) -> Iterator[Fi
                 "Check that the application server is running there and that this machine can reach it.",
             )
     reached = [name for name in urls if problems.get(name) == ""]
-    for name, found in call_for_each(reached, lambda name: _node_at(urls[name]), _CONNECT_TIMEOUT).items():
+    identity = https_identity(settings)
+    for name, found in call_for_each(reached, lambda name: _node_at(urls[name], identity), _CONNECT_TIMEOUT).items():
         if found == "":
             yield Finding(
                 "warning",
@@ -181,13 +183,13 @@ def _check_urls(settings: LiteFSSettings, running: Sequence[str]) -> Iterator[Fi
             )
 
 
-def _node_at(url: str) -> str | None:
+def _node_at(url: str, identity: Identity | None) -> str | None:
     """Return the name of the node whose application answers at this URL.
 
     Return "" if the application has no health check, and None without a valid answer.
     """
     try:
-        with health_check(url, "liveness", _CONNECT_TIMEOUT) as response:
+        with health_check(url, "liveness", _CONNECT_TIMEOUT, identity) as response:
             return "" if response.status == 404 else str(json.loads(response.read(_MAX_ANSWER))["node"])
     except (OSError, HTTPException, ValueError, LookupError, TypeError):
         return None

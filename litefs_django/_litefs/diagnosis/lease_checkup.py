@@ -69,8 +69,8 @@ def _check_synchronous_mode(this: str, supervisors: Mapping[str, Mapping[str, An
 
 def _check_port(settings: LiteFSSettings, *, is_supervised: bool) -> Finding:
     this = settings.cluster.this_node
-    address = f"{this.address}, port {this.relay_port} (RELAY_PORT)"
-    problem = bind_problem(this.address, this.relay_port)
+    address = f"{settings.relay_host}, port {this.relay_port} (RELAY_PORT)"
+    problem = bind_problem(settings.relay_host, this.relay_port)
     is_in_use = problem is not None and problem.errno == errno.EADDRINUSE
     if is_in_use and is_supervised:
         return Finding("ok", "port", f"the lease process listens on {address}")
@@ -91,7 +91,7 @@ def _check_port(settings: LiteFSSettings, *, is_supervised: bool) -> Finding:
         "error",
         "port",
         f"Cannot listen on {address}: {problem.strerror}.",
-        'Set "ADDRESS" to an address of this machine.',
+        'Set "ADDRESS" to an address of this machine, or LITEFS["BIND_ADDRESS"] to \'0.0.0.0\'.',
     )
 
 

@@ -15,7 +15,7 @@ from litefs_django._litefs.system.atomic_file import write_atomically
 class LeaseProcessConfig:
     """Configuration of one node's lease process.
 
-    - `nodes`: the addresses of all nodes' relays, by name
+    - `nodes`: the addresses of all nodes' relays, by name; for this node, the one on which it listens
     - `urls`, `identity`: for requests to other nodes (Peers)
     - `ttl`: LEASE_TTL in seconds
     - `directory`: for the Raft file; `data_path`: LiteFS's data directory

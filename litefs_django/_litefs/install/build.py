@@ -40,12 +40,13 @@ def build(target: Path, progress: Callable[[str], None] = lambda line: None, arc
     Raise BinaryError if it fails; `target` is then unchanged.
     """
     native = ARCHITECTURES.get(platform.machine()) if sys.platform == "linux" else None
-    if native is None:
+    architecture = architecture or native
+    if architecture is None:
         raise BinaryError(
             f"LiteFS runs on Linux ({' or '.join(ARCHITECTURES)}), not on {sys.platform} ({platform.machine()}). "
             'To develop without it, set LITEFS["ENABLED"] to False.'
         )
-    environment = go_environment(architecture or native)
+    environment = go_environment(architecture)
     go = find_go(environment)
     progress(f"Building LiteFS {VERSION} for linux/{environment['GOARCH']} with {go}")
     try:
@@ -135,7 +136,7 @@ def _is_writable(directory: str) -> bool:
 
 
 def _run_go_build(go: str, output: Path, environment: Mapping[str, str], progress: Callable[[str], None]) -> None:
-    """Run `go build`, which ends when this process ends. Raise BinaryError with Go's last lines if it fails."""
+    """Run `go build`, which on Linux ends with this process. Raise BinaryError with Go's last lines if it fails."""
     libc = ctypes.CDLL(None)
     flags = f"-s -w -buildid= -X main.Version={VERSION} -X main.Commit={_COMMIT}"
     started = time.monotonic()
@@ -148,7 +149,7 @@ def _run_go_build(go: str, output: Path, environment: Mapping[str, str], progres
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         process_group=0,
-        preexec_fn=lambda: libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL),
+        preexec_fn=(lambda: libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)) if hasattr(libc, "prctl") else None,
     ) as process:
         assert process.stdout is not None
         try:

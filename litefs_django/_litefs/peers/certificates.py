@@ -20,6 +20,17 @@ from litefs_django._litefs.peers.keys import derive_key
 
 # "No well-defined expiration date": RFC 5280, 4.1.2.5.
 _VALIDITY = (datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC))
+_SIGNS_CERTIFICATES = x509.KeyUsage(
+    digital_signature=False,
+    content_commitment=False,
+    key_encipherment=False,
+    data_encipherment=False,
+    key_agreement=False,
+    key_cert_sign=True,
+    crl_sign=False,
+    encipher_only=False,
+    decipher_only=False,
+)
 
 
 @lru_cache(maxsize=4)
@@ -29,6 +40,14 @@ def issue(name: str, secrets: Sequence[str]) -> Identity:
     trusted = "".join(authority.certificate.public_bytes(Encoding.PEM).decode() for authority in authorities)
     tokens = " ".join(derive_key(secret, "relay token 1").hex() for secret in secrets)
     return Identity(name=name, key_and_certificate=authorities[0].issue(name), authorities=trusted, tokens=tokens)
+
+
+@lru_cache(maxsize=4)
+def issue_for_https(name: str, secrets: Sequence[str], *hosts: str) -> Identity:
+    """Return an identity for requests between nodes, and for a server with these host names. Relays reject it."""
+    authorities = [Authority(derive_key(secret, "https 1").hex()) for secret in secrets]
+    trusted = "".join(authority.certificate.public_bytes(Encoding.PEM).decode() for authority in authorities)
+    return Identity(name=name, key_and_certificate=authorities[0].issue(name, *hosts), authorities=trusted, tokens="")
 
 
 class Authority:
@@ -42,13 +61,14 @@ class Authority:
             self._builder(self._key)
             .subject_name(self._name)
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+            .add_extension(_SIGNS_CERTIFICATES, critical=True)  # required by the default context of Python 3.13
             .sign(self._key, None)
         )
 
-    def issue(self, name: str) -> str:
+    def issue(self, name: str, *hosts: str) -> str:
         """Return a new private key and its certificate for node `name`, as PEM."""
         key = Ed25519PrivateKey.generate()
-        node = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(NODE_URN + name)])
+        node = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(NODE_URN + name), *map(x509.DNSName, hosts)])
         certificate = (
             self._builder(key)
             .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)]))

@@ -30,7 +30,7 @@ from urllib.parse import urlsplit
 from litefs_django._litefs.errors import LiteFSError, SupervisorError
 from litefs_django._litefs.peers.identity import CONTROL, peer_name
 from litefs_django._litefs.peers.peers import Peers
-from litefs_django._litefs.system import unix_socket
+from litefs_django._litefs.system import host_names, unix_socket
 from litefs_django._litefs.system.threads import Loop
 
 logger = logging.getLogger(__name__)
@@ -205,7 +205,7 @@ def ask_node(
     parts = urlsplit(peers.urls[name])
     try:
         with (
-            closing(socket.create_connection((parts.hostname, parts.port), timeout)) as connection,
+            closing(host_names.create_connection((parts.hostname or "", parts.port or 0), timeout)) as connection,
             peers.identity.client_context(CONTROL).wrap_socket(connection) as server,
         ):
             if (found := peer_name(server)) != name:

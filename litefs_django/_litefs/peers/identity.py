@@ -59,12 +59,16 @@ def _context(identity: Identity, side: int, protocols: tuple[str, ...]) -> ssl.S
     context.verify_mode = ssl.CERT_REQUIRED
     context.load_verify_locations(cadata=identity.authorities)
     context.set_alpn_protocols([*protocols])
+    load_certificate(context, identity)
+    return context
+
+
+def load_certificate(context: ssl.SSLContext, identity: Identity) -> None:
     # load_cert_chain() accepts only a path. This one is in memory, so the key is never on disk.
     descriptor = create_memory_file("litefs_django certificate")
     with open(descriptor, "wb", buffering=0) as file:
         file.write(identity.key_and_certificate.encode())
         context.load_cert_chain(f"/proc/self/fd/{descriptor}")
-    return context
 
 
 def peer_name(connection: ssl.SSLObject | ssl.SSLSocket) -> str | None:

@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.peers.identity import ACCESS_DENIED, API, Identity, peer_name
+from litefs_django._litefs.system import host_names
 
 T = TypeVar("T")
 
@@ -194,6 +195,7 @@ class LiteFSClient:
     def _connect(self, connection: HTTPConnection) -> None:
         if connection.port == 0:  # with Raft, litefs_run chooses the port of this node's LiteFS
             raise LiteFSApiError("litefs_run is not running.")
+        connection._create_connection = host_names.create_connection  # type: ignore[attr-defined]
         connection.connect()
         if self._peer is not None:
             assert isinstance(connection.sock, ssl.SSLSocket)

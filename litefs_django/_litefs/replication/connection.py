@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from litefs_django._litefs.peers.identity import peer_name
+from litefs_django._litefs.system import host_names
 
 # Bytes per read. A connection buffers up to three times as much in each direction.
 CHUNK = 256 << 10
@@ -66,6 +68,16 @@ async def connect(host: str, port: int, **tls: Any) -> Connection:
     """Connect to this address. Raise OSError."""
     loop = asyncio.get_running_loop()
     return await open_connection(lambda protocol: loop.create_connection(protocol, host, port, **tls))
+
+
+async def connect_by_name(host: str, port: int, dns_timeout: float, **tls: Any) -> Connection:
+    """Connect to a host name or an address. Raise OSError."""
+    is_address = host_names.is_address(host)
+    *others, last = [host] if is_address else await asyncio.to_thread(host_names.resolve, host, dns_timeout)
+    for address in others:
+        with suppress(OSError):
+            return await connect(address, port, **tls)
+    return await connect(last, port, **tls)
 
 
 def detect_dead_peer(connection: Connection, seconds: float) -> None:

@@ -25,10 +25,11 @@ from litefs_django._litefs.replication.connection import (
     Connection,
     accept,
     connect,
+    connect_by_name,
     detect_dead_peer,
     open_connection,
 )
-from litefs_django._litefs.system import loopback
+from litefs_django._litefs.system import host_names, loopback
 from litefs_django._litefs.system.async_tasks import BackgroundTasks
 from litefs_django._litefs.system.unix_socket import address_of
 
@@ -124,12 +125,14 @@ class Relay:
         try:
             found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
             family, _, _, _, address = found[0]
-            self._listen(socket.create_server(address[:2], family=family), self._serve_peer)
+            listener = socket.create_server(address[:2], family=family, dualstack_ipv6=host == "::")
+            self._listen(listener, self._serve_peer)
         except OSError as error:
             raise SupervisorError(
                 f"Cannot listen on {host} port {port} ({error.strerror}): "
                 "RELAY_PORT is in use, or ADDRESS is not an address of this machine."
             ) from error
+        await asyncio.to_thread(host_names.resolve_in_advance, [_host_and_port(it)[0] for it in self._nodes.values()])
         for node in self._nodes.keys() - {self._name}:
             listener = loopback.listen()
             self.addresses[node] = listener.getsockname()
@@ -282,7 +285,7 @@ class Relay:
     async def _dial(self, node: str, protocol: str) -> Connection:
         """Connect to the relay of `node`. Raise OSError."""
         host, port = _host_and_port(self._nodes[node])
-        peer = await connect(host, port, ssl=self._connecting[protocol], server_hostname="")
+        peer = await connect_by_name(host, port, self._silence, ssl=self._connecting[protocol], server_hostname="")
         if peer.node != node:
             peer.cut()
             self._warn('The address of %s in LITEFS["NODES"] is the address of %s.', node, peer.node)

@@ -57,8 +57,9 @@ def lock_directory(setting: str, path: Path, *, is_open_to_group: bool = False) 
             raise
     except BlockingIOError:
         raise SupervisorError(
-            f"{where} is in use by another litefs_run. Stop it first. A second node on this machine needs its own "
-            "MOUNT_PATH and DATA_PATH, and its own RUN_PATH if you set that."
+            f"{where} is in use by another litefs_run. Stop it first, also if it runs in a container that this one "
+            "replaces. A second node on this machine needs its own MOUNT_PATH and DATA_PATH, and its own RUN_PATH if "
+            "you set that."
         ) from None
     except OSError as error:
         raise SupervisorError(

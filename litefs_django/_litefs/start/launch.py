@@ -19,6 +19,7 @@ from litefs_django._litefs.election.process_config import LeaseProcessConfig
 from litefs_django._litefs.errors import LiteFSError, SupervisorError
 from litefs_django._litefs.install import binary, fusermount
 from litefs_django._litefs.install.requirements import missing_requirements
+from litefs_django._litefs.peers.applications import https_identity
 from litefs_django._litefs.peers.control import ProgressCallback
 from litefs_django._litefs.peers.peers import peers_from_settings
 from litefs_django._litefs.raft.raft_file import RaftFile
@@ -47,6 +48,7 @@ def prepare(
     on_primary: Sequence[Command] = (),
     restore: Command = (),
     migrate: Command = (),
+    reload: Command = (),
     is_bootstrap: bool = False,
     report: ProgressCallback = lambda text: None,
 ) -> Path:
@@ -82,6 +84,7 @@ def prepare(
         urls={**config.urls, config.name: litefs_config.local_url},
         consul=settings.consul,
         applications={node.name: node.url for node in settings.cluster.data_nodes if node.url},
+        https_identity=https_identity(settings),
         databases=tuple(database.name for database in settings.databases),
         litefs=(str(litefs), "mount", "-config", str(settings.run_path / LITEFS_CONFIG), "-no-expand-env"),
         litefs_as_replica=(str(litefs), "mount", "-config", str(settings.run_path / _REPLICA_CONFIG), "-no-expand-env"),
@@ -91,6 +94,7 @@ def prepare(
         on_primary=tuple(on_primary),
         restore=restore,
         migrate=migrate,
+        reload=reload,
         stop_timeout=settings.stop_timeout,
         drain_time=settings.drain_time,
     )
@@ -142,7 +146,7 @@ def _prepare_lease(settings: LiteFSSettings, litefs_url: str | None, *, is_boots
     """Write the lease process's configuration and open its socket. Call this after DATA_PATH is locked."""
     cluster, this, peers = settings.cluster, settings.cluster.this_node, peers_from_settings(settings)
     assert peers.identity is not None
-    check_relay_port(this)
+    check_relay_port(settings)
     check_name(cluster, peers.identity)
     if not is_bootstrap:
         check_members(cluster, peers, RaftFile(settings.data_path / RAFT_DIRECTORY))
@@ -150,7 +154,8 @@ def _prepare_lease(settings: LiteFSSettings, litefs_url: str | None, *, is_boots
     listener = unix_socket.listen(path)
     LeaseProcessConfig(
         name=this.name,
-        nodes={node.name: f"{node.address}:{node.relay_port}" for node in cluster.nodes},
+        nodes={node.name: f"{node.address}:{node.relay_port}" for node in cluster.nodes}
+        | {this.name: f"{settings.relay_host}:{this.relay_port}"},
         urls=peers.urls if litefs_url is None else {**peers.urls, this.name: litefs_url},
         identity=peers.identity,
         ttl=settings.lease_ttl,

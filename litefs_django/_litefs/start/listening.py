@@ -15,7 +15,7 @@ from pathlib import Path
 import yaml
 
 from litefs_django._litefs.config.generate import ConfigGenerator
-from litefs_django._litefs.config.settings import LiteFSSettings, Node
+from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import LiteFSApiError, SupervisorError
 from litefs_django._litefs.peers.litefs_api import LiteFSClient
 from litefs_django._litefs.system.threads import run_in_thread
@@ -76,11 +76,15 @@ def wait_for_address(settings: LiteFSSettings, report: Callable[[str], None]) ->
     use.
     """
     node, reported = settings.cluster.this_node, ""
-    host = node.address if settings.has_relay else host_and_port(settings)[0]
+    host = settings.relay_host if settings.has_relay else host_and_port(settings)[0]
+    fix = f'correct LITEFS["NODES"]["{node.name}"]["ADDRESS"].'
+    if settings.has_relay:
+        bridge = """ Behind NAT, or in a container on a bridge network, set LITEFS["BIND_ADDRESS"] to '0.0.0.0'."""
+        fix = 'correct LITEFS["BIND_ADDRESS"].' if settings.bind_address else fix + bridge
     while reason := _missing_address(host, bind_problem(host, port=0)):
         if reason != reported:
             reported = reason
-            report(f'Waiting: {reason}. If this is permanent, correct LITEFS["NODES"]["{node.name}"]["ADDRESS"].')
+            report(f"Waiting: {reason}. If this is permanent, {fix}")
         time.sleep(_ADDRESS_INTERVAL)
     if reported:
         report(f"{host} is an address of this machine now.")
@@ -121,10 +125,11 @@ def check_litefs_port(settings: LiteFSSettings) -> None:
         )
 
 
-def check_relay_port(this: Node) -> None:
-    if problem := bind_problem(this.address, this.relay_port):
+def check_relay_port(settings: LiteFSSettings) -> None:
+    this = settings.cluster.this_node
+    if problem := bind_problem(settings.relay_host, this.relay_port):
         raise SupervisorError(
-            f'LITEFS["NODES"]["{this.name}"]: cannot listen on {this.address}, port {this.relay_port} '
+            f'LITEFS["NODES"]["{this.name}"]: cannot listen on {settings.relay_host}, port {this.relay_port} '
             f'({problem.strerror}). "ADDRESS" must be an address of this machine, and "RELAY_PORT" a free port.'
         )
 

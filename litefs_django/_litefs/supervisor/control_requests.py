@@ -30,6 +30,7 @@ from litefs_django._litefs.supervisor.run_files import RunFiles
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watches.node_health import NodeHealth
 from litefs_django._litefs.synchronous.received_file import State
+from litefs_django._litefs.system.file_lock import find_holder, migration_lock_path
 from litefs_django._litefs.system.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
@@ -59,6 +60,7 @@ class ControlRequests:
             "promote": self._promote,
             "check": self._check,
             "stop": partial(request_stop, self.config.name),
+            "reload": lambda request, report: self.app.request_reload(),
             "commands": lambda request, report: self.primary_commands.are_running,
         }
         if self.litefs.lease is not None:
@@ -87,6 +89,7 @@ class ControlRequests:
             "positions": {name: str(position) for name, position in positions.items()},
             "written_at": None if has_no_disk else last_write_time(config.data_path, positions),
             "application": application.pid if application is not None and application.is_running else None,
+            "migrating": self._is_migrating(),
             "orphans_lock": str(self.primary_commands.orphans_lock or ""),
             "free_space": None if has_no_disk else free_space(config.data_path),
             "problems": [*self.health.problems(), *self.run_files.problems()],
@@ -100,6 +103,14 @@ class ControlRequests:
             "backup": read_json(config.run_path),
             "events": list(self.output.events),
         }
+
+    def _is_migrating(self) -> bool:
+        """Return True while a litefs_migrate changes a database of this node."""
+        for database in self.config.databases:
+            with suppress(OSError):
+                if find_holder(migration_lock_path(self.config.run_path, database)) is not None:
+                    return True
+        return False
 
     def _promote(self, request: Mapping[str, Any], report: ProgressCallback) -> str:
         def log_and_report(text: str) -> None:

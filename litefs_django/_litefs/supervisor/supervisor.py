@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Generator
 from functools import partial
 
+from litefs_django._litefs.config.settings import endpoint
 from litefs_django._litefs.errors import LiteFSError, SupervisorError
 from litefs_django._litefs.peers.control import ControlServer
 from litefs_django._litefs.replication.pending_transactions import PendingTransactions
@@ -36,10 +37,11 @@ from litefs_django._litefs.supervisor.watches.fence import ConsulLease, Fence
 from litefs_django._litefs.supervisor.watches.hanging_application import ApplicationWatch
 from litefs_django._litefs.supervisor.watches.litefs_deadlock import DeadlockWatch
 from litefs_django._litefs.supervisor.watches.node_health import NodeHealth
+from litefs_django._litefs.supervisor.watches.readiness import ReadinessWatch
 from litefs_django._litefs.supervisor.watches.switchover_watch import DamagedPrimaryWatch, FullDiskWatch
 from litefs_django._litefs.synchronous.received_file import NAME as RECEIVED_FILE
 from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter
-from litefs_django._litefs.system import write_counters
+from litefs_django._litefs.system import host_names, write_counters
 from litefs_django._litefs.system.node_file import HEARTBEAT, NodeFileWriter
 
 logger = logging.getLogger(__name__)
@@ -76,6 +78,8 @@ class Supervisor:
             ConsulLease(config.consul, config.name, self._node_file, self._litefs).start()
         self._backup = RestartedProcess("backup", config.backup, children, signal.SIGTERM) if config.backup else None
         self._app = ApplicationProcess(config, children, self._litefs)
+        ReadinessWatch(config, self._lease, self._app)
+        host_names.resolve_in_advance(endpoint(url)[0] or "" for url in config.urls.values())
         self._primary_commands = OnPrimaryCommands(config, children, self._litefs)
         self._switchovers = SwitchoverCoordinator(config, commit_locks, self._primary_commands, self._lease)
         self._clean_stop = CleanStop(config, self._switchovers, self._litefs, commit_locks, wake)
@@ -217,8 +221,16 @@ class Supervisor:
                 child.stop(deadline - time.monotonic())
             yield f"stopping {', '.join(child.name for child in alive)}"
 
-    def _forward(self, number: int, server: ChildProcess) -> None:
+    def _forward_after_trial(self, number: int) -> None:
+        if number == signal.SIGHUP and self._config.reload:
+            self._app.try_new_release()
+        else:
+            self._forward(number)
+
+    def _forward(self, number: int) -> None:
         """Forward a signal to the server. After SIGHUP, the `--on-primary` commands also load the new code."""
+        if (server := self._app.application) is None:
+            return
         self._application_watch.allow_reload()
         server.send_signal(number)
         for command in self._primary_commands.children if number == signal.SIGHUP else ():
@@ -230,8 +242,10 @@ class Supervisor:
         for number in self._signals.wait(HEARTBEAT):
             if number in STOP and not self._switchovers.is_stopping:
                 interruption = _StopRequested()
-            elif number in FORWARDED and self._app.application is not None:
-                self._forward(number, self._app.application)
+            elif number in FORWARDED:
+                self._forward_after_trial(number)
+        if self._app.take_reload_request():
+            self._forward(signal.SIGHUP)
         self._node_file.beat()
         exited = self._children.reap()
         if self._fence is not None and any(child.name == LEASE_PROCESS for child in exited):

@@ -53,6 +53,7 @@ class SupervisorConfig:
     settings: Mapping[str, str]
     consul: ConsulConfig | None = None
     applications: Mapping[str, str] = field(default_factory=dict)
+    https_identity: Identity | None = None  # for requests to `applications`
     databases: tuple[str, ...] = ()
     litefs: Command = ()
     litefs_as_replica: Command = ()  # a LiteFS that never becomes the primary
@@ -62,6 +63,7 @@ class SupervisorConfig:
     backup: Command = ()  # stores all transactions while this node is the primary
     restore: Command = ()  # exits with 0 once the databases on this node are filled from the backup, or need not be
     migrate: Command = ()  # exits with 0 once all migrations are applied on this node
+    reload: Command = ()  # asks the supervisor for a reload if the project can start
     stop_timeout: float = 0.0
     drain_time: float = 0.0
 
@@ -107,7 +109,7 @@ class SupervisorConfig:
     def read(cls, path: Path) -> SupervisorConfig:
         raw: dict[str, Any] = {key: _as_tuple(value) for key, value in json.loads(path.read_text("utf-8")).items()}
         raw |= {key: Path(raw[key]) for key in ("mount_path", "data_path", "run_path")}
-        raw["identity"] = raw["identity"] and Identity(**raw["identity"])
+        raw |= {key: Identity(**raw[key]) for key in ("identity", "https_identity") if raw.get(key)}
         if lease := raw["lease"]:
             lease |= {"command": tuple(lease["command"]), "path": Path(lease["path"])}
             raw["lease"] = LeaseCommand(**lease)

@@ -18,6 +18,7 @@ from litefs_django._litefs.supervisor.run_files import RunFiles
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watch import restart_dead_watches
 from litefs_django._litefs.supervisor.watches.failing_disk import FailingDiskWatch
+from litefs_django._litefs.supervisor.watches.readiness import ReadinessWatch
 from litefs_django._litefs.system.node_file import HEARTBEAT, NodeFileWriter
 
 logger = logging.getLogger(__name__)
@@ -36,6 +37,7 @@ class WitnessSupervisor:
         self._children = ProcessManager(self._output)
         self._node_file = NodeFileWriter(config.run_path)
         self._lease = LeaseProcess(config.lease, self._children, self._node_file, self._signals.wake)
+        ReadinessWatch(config, self._lease)
         self._disk = FailingDiskWatch(config.data_path)
         self._disk.probe.start()
         self._disk.start()

@@ -30,13 +30,23 @@ def abort_command(path: Path) -> tuple[str, ...]:
     return ("umount", "--force", "--lazy", "--", str(path))
 
 
+def file_system_of(path: Path) -> tuple[Path, str]:
+    """Return the mount point and the type of the file system that contains this path, which need not exist."""
+    real = Path(os.path.realpath(path))
+    mounts = {Path(os.fsdecode(point)): kind[0].decode() for point, _, kind in _mounts()}
+    return next(((each, mounts[each]) for each in (real, *real.parents) if each in mounts), (Path("/"), ""))
+
+
 def _litefs_mounts() -> Iterator[tuple[bytes, int]]:
-    """Yield the path and the st_dev of each LiteFS mount."""
+    return ((path, device) for path, device, kind in _mounts() if kind == [b"fuse", b"litefs"])
+
+
+def _mounts() -> Iterator[tuple[bytes, int, list[bytes]]]:
+    """Yield the path, the st_dev, and the type and source of each mount."""
     with open(MOUNTINFO, "rb") as mounts:
         for line in mounts:
             before, _, after = line.partition(b" - ")
-            if after.split(b" ")[:2] == [b"fuse", b"litefs"]:
-                _, _, device, _, escaped, *_ = before.split(b" ")
-                major, minor = device.split(b":")
-                path = re.sub(rb"\\(\d{3})", lambda match: bytes([int(match[1], 8)]), escaped)
-                yield path, os.makedev(int(major), int(minor))
+            _, _, device, _, escaped, *_ = before.split(b" ")
+            major, minor = device.split(b":")
+            path = re.sub(rb"\\(\d{3})", lambda match: bytes([int(match[1], 8)]), escaped)
+            yield path, os.makedev(int(major), int(minor)), after.split(b" ")[:2]

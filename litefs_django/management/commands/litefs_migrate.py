@@ -13,9 +13,11 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import DatabaseError, OperationalError, connections
 
 from litefs_django import conf
+from litefs_django import node as nodes
 from litefs_django._litefs.config.settings import ClusterConfig
 from litefs_django._litefs.databases.mount import LiteFSMount
-from litefs_django._litefs.errors import LiteFSApiError, MountError
+from litefs_django._litefs.errors import LiteFSApiError, MountError, SupervisorError
+from litefs_django._litefs.peers.control import ask_status
 from litefs_django._litefs.peers.peers import Peers, peers_from_settings
 from litefs_django._litefs.system.file_lock import migration_lock_path
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
@@ -30,6 +32,7 @@ _PAUSE = 0.5
 _LOG_INTERVAL = 10.0
 # Seconds in which --check expects another node to have the latest transaction. It normally takes milliseconds.
 _SYNC_TIMEOUT = 1.0
+_PROMOTION_DELAY = 2.0  # seconds between two questions whether the primary will migrate
 
 
 class Command(LiteFSCommand):
@@ -37,6 +40,11 @@ class Command(LiteFSCommand):
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("--check", action="store_true", help="Only check: exit with 1 if a node lacks migrations.")
+        parser.add_argument(
+            "--promote",
+            action="store_true",
+            help="With Raft, make this node the primary if the primary serves a release without these migrations.",
+        )
         parser.add_argument(
             "--timeout",
             type=float,
@@ -46,7 +54,7 @@ class Command(LiteFSCommand):
             help="Time a replica waits for the migrations. Default: no limit.",
         )
 
-    def handle(self, *, check: bool, timeout: float, **options: object) -> None:
+    def handle(self, *, check: bool, promote: bool, timeout: float, **options: object) -> None:
         if not timeout >= 0:
             raise CommandError(f"--timeout {timeout:g}: give 0 or more seconds.")
         self._stdout, self._stderr = options.get("stdout"), options.get("stderr")
@@ -64,11 +72,11 @@ class Command(LiteFSCommand):
             return
         deadline = time.monotonic() + timeout
         for alias in aliases:
-            self._migrate_or_wait(alias, deadline, timeout)
+            self._migrate_or_wait(alias, deadline, timeout, may_promote=promote and settings.has_relay)
 
-    def _migrate_or_wait(self, alias: str, deadline: float, timeout: float) -> None:
+    def _migrate_or_wait(self, alias: str, deadline: float, timeout: float, *, may_promote: bool) -> None:
         """Raise CommandError if this node lacks migrations at `deadline` (time.monotonic()), or if one fails."""
-        last_reason, next_line = "", 0.0
+        last_reason, next_line, next_promotion = "", 0.0, time.monotonic() + _PROMOTION_DELAY
         earlier_failures = _failures(alias)
         while reason := self._try_to_migrate(cast(DatabaseWrapper, connections[alias])):
             now = time.monotonic()
@@ -77,11 +85,33 @@ class Command(LiteFSCommand):
             if reason != last_reason and now >= next_line:
                 last_reason, next_line = reason, now + _LOG_INTERVAL
                 self.log(f"Waiting: {reason}")
+            if may_promote and now >= next_promotion:
+                next_promotion = now + (_LOG_INTERVAL if self._try_to_promote(alias) else _PROMOTION_DELAY)
             time.sleep(_PAUSE)
             # Just before the next attempt: it must not repeat an operation that has failed in another process.
             if failures := _failures(alias) - earlier_failures:
                 raise CommandError(f"The primary could not migrate. {max(failures)[1]}")
         self.log(f"Database {alias!r} has all migrations.")
+
+    def _try_to_promote(self, alias: str) -> bool:
+        """Ask for the primary role if waiting is useless. Return True after an attempt."""
+        settings, primary = conf.read(), nodes.primary()
+        if primary is None or primary.name == settings.cluster.this_name:
+            return False
+        status = ask_status(peers_from_settings(settings), primary.name, _SYNC_TIMEOUT)
+        if not status.get("application") or status.get("migrating"):
+            return False
+        # This node may only lag behind.
+        database = cast(DatabaseWrapper, connections[alias])
+        position = status["positions"].get(database.database_file.path.name)
+        if not nodes.wait_for(position, _SYNC_TIMEOUT, alias) or not _missing_migrations(database):
+            return False
+        self.log(f"{primary.name} serves a release without these migrations, so this node takes the primary role.")
+        try:
+            self.log(nodes.promote(settings.cluster.this_name))
+        except SupervisorError as error:
+            self.log(f"Waiting: {error}")
+        return True
 
     def _try_to_migrate(self, database: DatabaseWrapper) -> str:
         """Migrate if this node is the primary. Return why it still lacks migrations, "" if it has all."""

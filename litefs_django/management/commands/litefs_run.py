@@ -14,6 +14,7 @@ from django.core.management.base import CommandError, CommandParser
 from litefs_django import conf
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import SettingsError
+from litefs_django.checks.machine import check_volume
 from litefs_django.management.base import LiteFSCommand, disabled_message
 from litefs_django.management.moments import parse_moment
 
@@ -86,7 +87,7 @@ class Command(LiteFSCommand):
             raise CommandError(
                 'The command to run is missing. Example: "manage.py litefs_run -- gunicorn mysite.wsgi".', returncode=2
             )
-        migration = _manage(options, "litefs_migrate") if migrate else ()
+        migration = _manage(options, "litefs_migrate", "--promote") if migrate else ()
         if not conf.is_enabled():
             if witness:
                 raise CommandError('--witness needs LiteFS, and LITEFS["ENABLED"] is False.')
@@ -102,6 +103,7 @@ class Command(LiteFSCommand):
         try:
             settings = conf.read()
             self._check_role(settings, command, is_witness=witness, is_bootstrap=bootstrap)
+            self._warn_without_volume()
             if witness:
                 description = prepare_witness(settings, is_bootstrap=bootstrap, report=self._report)
             else:
@@ -111,6 +113,7 @@ class Command(LiteFSCommand):
                     on_primary=commands,
                     restore=_recovery(options, settings, restore),
                     migrate=migration,
+                    reload=_manage(options, "litefs_reload"),
                     is_bootstrap=bootstrap,
                     report=self._report,
                 )
@@ -122,6 +125,11 @@ class Command(LiteFSCommand):
 
     def _report(self, text: str) -> None:
         self.stderr.write(text, style_func=str)
+
+    def _warn_without_volume(self) -> None:
+        for warning in check_volume(None):
+            if not warning.is_silenced():
+                self._report(f"WARNING: {warning.msg} {warning.hint}")
 
     def _check_role(
         self, settings: LiteFSSettings, command: list[str], *, is_witness: bool, is_bootstrap: bool

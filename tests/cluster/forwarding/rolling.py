@@ -12,7 +12,7 @@ from functools import partial
 from http.client import HTTPException
 from pathlib import Path
 
-from litefs_django._litefs.supervisor.watches.hanging_application import health_check
+from litefs_django._litefs.peers.applications import health_check
 from tests.cluster.forwarding.proxy import Proxy, address_of
 from tests.cluster.raft.cluster import query, tags
 from tests.cluster.raft.consistency import Disturbance, find_wrong

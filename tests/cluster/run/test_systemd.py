@@ -1,4 +1,4 @@
-"""The unit and the script of docs/howto/systemd.rst, with a real systemd."""
+"""The unit and the script of docs/howto/by_hand.rst, with a real systemd."""
 
 from __future__ import annotations
 
@@ -22,12 +22,14 @@ pytestmark = [
 
 DOCS = ROOT / "docs" / "howto" / "systemd"
 SERVER = "gunicorn mysite.wsgi --bind 0.0.0.0:8000 --threads 8"
+WSGI = "from django.core.wsgi import get_wsgi_application\napplication = get_wsgi_application()"
 MANAGE = "/srv/mysite-manage"
 SETTINGS = """
 import os
 SECRET_KEY = os.environ["SECRET_KEY"]
 ROOT_URLCONF = "settings"
 urlpatterns = []
+MIDDLEWARE = ["litefs_django.middleware.LiteFSMiddleware"]
 INSTALLED_APPS = ["django.contrib.contenttypes", "django.contrib.auth", "litefs_django"]
 DATABASES = {{"default": {{"ENGINE": "litefs_django.db.backends.sqlite3", "NAME": "db.sqlite3"}}}}
 LITEFS = {{
@@ -80,10 +82,11 @@ def server(tmp_path_factory: pytest.TempPathFactory, litefs_binary: Path) -> Ite
         server.run("useradd", "--system", "--home-dir=/var/lib/mysite", "mysite")
         server.write("/srv/mysite/manage.py", PROGRAM.format(root=str(ROOT)))
         server.write("/srv/mysite/settings.py", SETTINGS.format(binary=str(litefs_binary)))
+        server.write("/srv/mysite/mysite/wsgi.py", WSGI)
         server.run("ln", "-s", sys.prefix, "/srv/mysite/.venv")
         server.write("/etc/mysite.env", ENVIRONMENT, mode=0o600)
         server.write(MANAGE, (DOCS / "mysite-manage").read_text(), mode=0o755)
-        unit = (DOCS / "mysite.service").read_text().replace(SERVER, "sleep inf")
+        unit = (DOCS / "mysite.service").read_text().replace(SERVER, f"python -m {SERVER}")
         server.write("/etc/systemd/system/mysite.service", unit)
         visible = "".join(f"BindReadOnlyPaths={path}\n" for path in paths if path.is_relative_to("/tmp"))
         private = f"[Service]\nPrivateTmp=yes\nProtectSystem=yes\n{visible}"
@@ -98,9 +101,9 @@ def log(server: SystemdServer) -> str:
 
 @pytest.mark.slow
 def test_mysite_manage(server: SystemdServer) -> None:
-    """Commands have the variables and the mounts of the service."""
+    """systemctl returns when the node is ready. Commands have the variables and the mounts of the service."""
     assert server.run("systemctl", "start", "mysite").returncode == 0
-    wait_until(lambda: "application running" in log(server), "the node runs", context=lambda: log(server))
+    assert server.run("curl", "--fail", "--silent", "http://127.0.0.1:8000/litefs/readiness").returncode == 0
     pid = server.run("systemctl", "show", "--property=MainPID", "--value", "mysite").stdout.strip()
     variables = server.run("cat", f"/proc/{pid}/environ").stdout.split("\0")
     expected = dict(variable.split("=", 1) for variable in variables if variable)
@@ -113,6 +116,9 @@ def test_mysite_manage(server: SystemdServer) -> None:
     assert {name: found.get(name) for name in names} == {name: expected.get(name) for name in names}
     assert {name: found[name] for name in KEYS} == KEYS
     assert server.run("test", "-e", "/srv/executed").returncode == 1
+
+    assert server.run("systemctl", "reload", "mysite").returncode == 0, log(server)
+    wait_until(lambda: "Handling signal: hup" in log(server), "gunicorn reloads", context=lambda: log(server))
 
 
 def test_mysite_manage_while_the_service_is_stopped(server: SystemdServer) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import signal
 import time
 from collections.abc import Callable, Generator
@@ -25,6 +26,8 @@ class ApplicationProcess:
         self._config = config
         self._children = children
         self._litefs = litefs
+        self._sockets = _sockets_from_systemd()
+        self._is_reload_requested = False
         self.child: ChildProcess | None = None
 
     @property
@@ -41,6 +44,28 @@ class ApplicationProcess:
         """Exit code of litefs_run after SIGTERM: the application's, or 0 if SIGTERM killed it."""
         code = self.application.returncode if self.application is not None else None
         return 0 if code in (None, -signal.SIGTERM) else _shell_exit_code(code)
+
+    def try_new_release(self) -> None:
+        """Start litefs_reload, which calls `request_reload` through the control socket if the release can start."""
+        if self.is_serving:
+            try:
+                self._children.start("reload", self._config.reload, parent_death_signal=signal.SIGKILL)
+            except OSError as error:
+                logger.error("cannot start litefs_reload, so the server is not reloaded: %s", error)
+
+    def request_reload(self) -> str:
+        """Thread-safe. Raise SupervisorError."""
+        if not self.is_serving:
+            raise SupervisorError(f"The server of {self._config.name} is not running, so nothing was reloaded.")
+        self._is_reload_requested = True
+        return "The release can start. Reloading the server."
+
+    def take_reload_request(self) -> bool:
+        """Return True once after `request_reload`."""
+        if not self._is_reload_requested:
+            return False
+        self._is_reload_requested = False
+        return True
 
     def restore(self) -> Generator[str, None, None]:
         """Run litefs_recover: it fills empty databases on the primary, and waits for that on replicas."""
@@ -93,7 +118,11 @@ class ApplicationProcess:
         while True:
             try:
                 child = self.child = self._children.start(
-                    name, argv, parent_death_signal=signal.SIGTERM, is_logged=name != _APPLICATION
+                    name,
+                    argv,
+                    parent_death_signal=signal.SIGTERM,
+                    is_logged=name != _APPLICATION,
+                    descriptors=self._sockets if name == _APPLICATION else (),
                 )
             except OSError as error:
                 raise SupervisorError(f"Cannot start {argv[0]!r}: {error}.") from error
@@ -107,6 +136,12 @@ class ApplicationProcess:
                 if not child.is_gone:
                     child.stop()
                 yield f"restarting {label} once LiteFS is up"
+
+
+def _sockets_from_systemd() -> range:
+    """Return the descriptors of a socket unit (sd_listen_fds(3)). Requests wait in them while the node restarts."""
+    count = os.environ.get("LISTEN_FDS", "") if os.environ.get("LISTEN_PID") == str(os.getpid()) else ""
+    return range(3, 3 + int(count) if count.isdecimal() else 3)
 
 
 def _shell_exit_code(code: int) -> int:

@@ -17,13 +17,12 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
-from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection
+from contextlib import suppress
+from http.client import HTTPException
 
 from litefs_django._litefs import unfinished_requests
-from litefs_django._litefs.config.settings import endpoint
 from litefs_django._litefs.errors import SupervisorError
+from litefs_django._litefs.peers.applications import health_check
 from litefs_django._litefs.supervisor.primary_change.coordinator import SwitchoverCoordinator
 from litefs_django._litefs.supervisor.processes.application import ApplicationProcess
 from litefs_django._litefs.supervisor.processes.children import ChildProcess
@@ -73,7 +72,7 @@ class ApplicationWatch(SwitchoverWatch):
             return
         if server is not self._server:
             self._server, self._last_answer = server, None
-        status = _ask(self._config.applications[self._config.name], "liveness", TIMEOUT)
+        status = self._ask(self._config.name, "liveness", TIMEOUT)
         if status is not None:
             if status == 404 and self._last_answer is None:
                 logger.warning(
@@ -108,28 +107,16 @@ class ApplicationWatch(SwitchoverWatch):
 
     def _answering_nodes(self) -> list[str]:
         """Return the other nodes whose application is ready. Raise SupervisorError if there are none."""
-        urls = self._config.applications
-        others = [name for name in self._config.others if name in urls]
-        found = call_for_each(others, lambda name: _ask(urls[name], "readiness", _ANSWER_TIMEOUT), _ANSWER_TIMEOUT)
+        others = [name for name in self._config.others if name in self._config.applications]
+        found = call_for_each(others, lambda name: self._ask(name, "readiness", _ANSWER_TIMEOUT), _ANSWER_TIMEOUT)
         names = [name for name in others if found.get(name) == 200]
         if not names:
             raise SupervisorError("No other node's application is ready.")
         return names
 
-
-def _ask(url: str, check: str, timeout: float) -> int | None:
-    """Return the status of a health check, or None if the server does not answer."""
-    with suppress(OSError, HTTPException), health_check(url, check, timeout) as response:
-        return response.status
-    return None
-
-
-@contextmanager
-def health_check(url: str, check: str, timeout: float) -> Iterator[HTTPResponse]:
-    """Request /litefs/CHECK from the application at this base URL. Raise OSError or HTTPException."""
-    connect = HTTPSConnection if url.startswith("https:") else HTTPConnection
-    host, port = endpoint(url)
-    with closing(connect(host or "", port, timeout=timeout)) as connection:
-        connection.request("GET", f"/litefs/{check}")
-        with connection.getresponse() as response:
-            yield response
+    def _ask(self, name: str, check: str, timeout: float) -> int | None:
+        """Return the status of a node's health check, or None if its server does not answer."""
+        url, identity = self._config.applications[name], self._config.https_identity
+        with suppress(OSError, HTTPException), health_check(url, check, timeout, identity) as response:
+            return response.status
+        return None

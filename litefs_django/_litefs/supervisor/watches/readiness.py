@@ -1,0 +1,56 @@
+"""Tells systemd when the node is ready (sd_notify(3)), so that `systemctl restart` returns only then."""
+
+from __future__ import annotations
+
+import os
+import socket
+from contextlib import suppress
+from http.client import HTTPException
+
+from litefs_django._litefs.peers.applications import health_check
+from litefs_django._litefs.supervisor.processes.application import ApplicationProcess
+from litefs_django._litefs.supervisor.processes.lease_process import LeaseProcess
+from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django._litefs.supervisor.watch import Watch
+
+_ANSWER_TIMEOUT = 10.0  # seconds; the first request may load the project
+
+
+class ReadinessWatch(Watch):
+    """A node is ready when it votes, and its server passes the health check. A witness has no `app`."""
+
+    name = "readiness"
+    interval = 0.2
+
+    def __init__(
+        self, config: SupervisorConfig, lease: LeaseProcess | None, app: ApplicationProcess | None = None
+    ) -> None:
+        self._config = config
+        self._lease = lease
+        self._app = app
+        # Children must not inherit it: gunicorn would report readiness before it has loaded the project.
+        self._address = os.environ.pop("NOTIFY_SOCKET", "")
+        if self._address:
+            self.start()
+
+    def check(self) -> None:
+        if self._is_voting() and self._is_serving():
+            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+                systemd.sendto(b"READY=1", f"\0{self._address[1:]}" if self._address[0] == "@" else self._address)
+            self.stop()
+
+    def _is_voting(self) -> bool:
+        return self._lease is None or bool((status := self._lease.status()) and status.votes)
+
+    def _is_serving(self) -> bool:
+        if self._app is None:
+            return True
+        url = self._config.applications.get(self._config.name)
+        if url is None or not self._app.is_serving:
+            return self._app.is_serving
+        with (
+            suppress(OSError, HTTPException),
+            health_check(url, "readiness", _ANSWER_TIMEOUT, self._config.https_identity) as response,
+        ):
+            return response.status < 500  # without LiteFSMiddleware, it is 404 or 400
+        return False

@@ -1,0 +1,42 @@
+"""`manage.py litefs_reload`: load a new release into the running server, if it can start."""
+
+from __future__ import annotations
+
+import traceback
+
+from django.conf import settings
+from django.core.management.base import CommandError
+from django.core.servers.basehttp import get_internal_wsgi_application
+from django.urls import get_resolver
+from django.utils.module_loading import import_string
+
+from litefs_django._litefs.peers.control import ask
+from litefs_django.management.base import LiteFSCommand, require_settings
+
+_TIMEOUT = 10.0  # seconds
+
+
+class Command(LiteFSCommand):
+    help = "Loads the project for a trial. If that works, reloads this node's server and its --on-primary commands."
+
+    def handle(self, **options: object) -> None:
+        run_path = require_settings().run_path
+        try:
+            _load_project()
+        except Exception as error:
+            self.stderr.write(traceback.format_exc())
+            raise CommandError(
+                f"This release cannot start: {error}\nThe server keeps running the old one. Correct the release or put "
+                "the old files back now, because a server that restarts would load it."
+            ) from error
+        self.log(ask(run_path, "reload", timeout=_TIMEOUT))
+
+
+def _load_project() -> None:
+    """Import what a server imports for its first request."""
+    if asgi := getattr(settings, "ASGI_APPLICATION", None):
+        import_string(asgi)
+    else:
+        get_internal_wsgi_application()
+    if getattr(settings, "ROOT_URLCONF", None):
+        get_resolver().url_patterns  # noqa: B018
