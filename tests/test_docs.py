@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
-from argparse import ArgumentParser
+from argparse import SUPPRESS, ArgumentParser
 from collections.abc import Iterator
 from dataclasses import fields
 from pathlib import Path
@@ -17,6 +17,7 @@ from django.dispatch import Signal
 import litefs_django
 from litefs_django import decorators, signals
 from litefs_django._litefs.config import settings as config
+from litefs_django.deploy.configuration import DeploySettings
 
 ROOT = Path(__file__).parents[1]
 REFERENCE = ROOT / "docs" / "reference"
@@ -49,13 +50,20 @@ def test_all_settings_are_documented() -> None:
 @pytest.mark.parametrize("name", COMMANDS)
 def test_all_options_of_commands_are_documented(name: str) -> None:
     def options(parser: ArgumentParser) -> set[str]:
-        return {action.option_strings[0] for action in parser._actions if action.option_strings}
+        return {
+            action.option_strings[0] for action in parser._actions if action.option_strings and action.help != SUPPRESS
+        }
 
     text = (REFERENCE / "commands.rst").read_text()
     section = re.split(r"\n\n\n(litefs_\w+)\n-+\n", text)
     command = load_command_class("litefs_django", name)
     added = options(command.create_parser("manage.py", name)) - options(BaseCommand().create_parser("manage.py", ""))
     assert added <= set(re.findall(r"--[a-z-]+", section[section.index(name) + 1]))
+
+
+def test_all_deploy_settings_are_documented() -> None:
+    documented = re.findall(r"^``([A-Z_]+)``$", (REFERENCE / "deploy.rst").read_text(), re.MULTILINE)
+    assert documented == [each.name.upper() for each in fields(DeploySettings)]
 
 
 def test_all_public_names_are_documented() -> None:

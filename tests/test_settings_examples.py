@@ -1,4 +1,4 @@
-"""The settings in README.md and docs/howto/install.rst, added to a site whose own settings contain tuples."""
+"""The settings in docs/howto/by_hand.rst, added to a site whose own settings contain tuples."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from textwrap import dedent
 from tests.machine import SECRET
 
 ROOT = Path(__file__).parents[1]
+PAGE = ROOT / "docs" / "howto" / "by_hand.rst"
 SITE = """
 import os
 
@@ -57,23 +58,18 @@ EXPECTED = [
 ]
 
 
-def readme_settings() -> str:
-    match = re.search(r"^```python\n(.*?)^```$", (ROOT / "README.md").read_text(), re.MULTILINE | re.DOTALL)
+def page_settings() -> str:
+    match = re.search(r"^    LITEFS = \{\n.*?^    \}$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
     assert match is not None
-    return match[1]
-
-
-def test_readme(tmp_path: Path) -> None:
-    (tmp_path / "site_settings.py").write_text(SITE + readme_settings())
-    assert run(tmp_path, "site_settings") == EXPECTED
+    return dedent(match[0])
 
 
 def test_own_module(tmp_path: Path) -> None:
     """The site's settings are not changed, and still read its environment variables."""
-    page = (ROOT / "docs" / "howto" / "install.rst").read_text()
+    page = PAGE.read_text()
     match = re.search(r":caption: /etc/mysite/(\w+)\.py\n\n((?: {4}.*\n|\n)+)", page)
     assert match is not None
-    litefs = readme_settings().partition("LITEFS = ")[2]
+    litefs = page_settings().partition("LITEFS = ")[2]
     text = dedent(match[2]).replace("mysite.settings", "site_settings")
     assert "{...}  # as above" in text
     (tmp_path / "site_settings.py").write_text(SITE)

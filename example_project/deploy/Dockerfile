@@ -2,15 +2,19 @@
 FROM python:3.13-slim AS litefs
 COPY pyproject.toml setup.cfg README.md LICENSE /src/
 COPY litefs_django /src/litefs_django
-COPY example_project /src/example_project
-RUN pip install "/src[build]" && DEBUG=1 python /src/example_project/manage.py litefs_install
+RUN pip install "/src[build]" \
+    && printf 'INSTALLED_APPS = ["litefs_django"]\nLITEFS = {}\n' > /src/minimal.py \
+    && django-admin litefs_install --settings minimal --pythonpath /src
 
 FROM python:3.13-slim
 ENV PYTHONUNBUFFERED=1
 COPY --from=litefs /src /src
 COPY --from=litefs /usr/local/bin/litefs-v0.5.14 /usr/local/bin/
 RUN pip install --no-cache-dir "/src[raft]" gunicorn whitenoise
+COPY example_project /src/example_project
 WORKDIR /src/example_project
 EXPOSE 8000
+HEALTHCHECK --interval=2s --start-period=10m \
+    CMD ["python", "-c", "import urllib.request as r; r.urlopen('http://127.0.0.1:8000/litefs/readiness')"]
 CMD ["python", "manage.py", "litefs_run", "--migrate", "--", \
      "gunicorn", "board_site.wsgi", "--bind", "0.0.0.0:8000", "--workers", "2", "--threads", "8"]

@@ -4,7 +4,6 @@ x-node: &node
   build:
     context: ../..
     dockerfile: example_project/deploy/Dockerfile
-  image: message-board
   # LiteFS is a FUSE file system.
   devices: [/dev/fuse]
   cap_add: [SYS_ADMIN]

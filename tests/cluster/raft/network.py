@@ -29,7 +29,7 @@ def network_problem() -> str | None:
     return f"{', '.join(missing)} is missing" if missing else None
 
 
-def _enter(namespace: BinaryIO) -> None:
+def enter_namespace(namespace: BinaryIO) -> None:
     if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), CLONE_NEWNET):
         raise OSError(ctypes.get_errno(), "setns")
 
@@ -46,7 +46,7 @@ class Network(CleanedUp):
     def start(self) -> None:
         # This thread may enter a host, and later tests need the machine's own network.
         own = Path("/proc/thread-self/ns/net")
-        self._exit_stack.callback(_enter, self._exit_stack.enter_context(own.open("rb")))
+        self._exit_stack.callback(enter_namespace, self._exit_stack.enter_context(own.open("rb")))
         self._switch = subprocess.Popen(
             [sys.executable, "-m", "tests.cluster.raft.switch", str(len(self.hosts))],
             cwd=ROOT,
@@ -74,7 +74,7 @@ class Network(CleanedUp):
     def enter(self, host: int) -> None:
         """Move this thread to the host: affects its new sockets."""
         with Path(self._namespaces[host - 1]).open("rb") as namespace:
-            _enter(namespace)
+            enter_namespace(namespace)
 
     def heal(self) -> None:
         self.fail()

@@ -1,0 +1,10 @@
+FROM python:3.13-slim
+ENV PYTHONUNBUFFERED=1
+WORKDIR /srv/mysite
+COPY requirements.txt .
+RUN pip install --no-cache-dir --requirement requirements.txt "litefs-django[raft]" gunicorn
+COPY . .
+HEALTHCHECK --interval=2s --start-period=10m \
+    CMD ["python", "-c", "import urllib.request as r; r.urlopen('http://127.0.0.1:8000/litefs/readiness')"]
+CMD ["python", "manage.py", "litefs_run", "--migrate", "--", \
+     "gunicorn", "mysite.wsgi", "--bind", "0.0.0.0:8000", "--threads", "8"]

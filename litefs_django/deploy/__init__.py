@@ -1,0 +1,1 @@
+"""`manage.py litefs_deploy`. Only that command imports this package. DESIGN.md explains it."""

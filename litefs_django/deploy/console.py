@@ -1,0 +1,61 @@
+"""The steps of a deploy and their times, warnings, and questions."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from django.core.management.base import OutputWrapper
+
+from litefs_django.deploy.errors import DeployError
+
+
+class Console:
+    """`note` is thread-safe."""
+
+    def __init__(self, stdout: OutputWrapper, *, is_interactive: bool, verbosity: int) -> None:
+        self.is_interactive = is_interactive
+        self._stdout = stdout
+        self._verbosity = verbosity
+        self._is_line_open = False
+        self._lock = threading.Lock()
+
+    @contextmanager
+    def step(self, title: str) -> Iterator[None]:
+        began = time.monotonic()
+        if self._verbosity:
+            self._write(f"{title}...", is_line_open=True)
+        outcome = "failed after "
+        try:
+            yield
+            outcome = ""
+        finally:
+            if self._verbosity:
+                self._write(f" {outcome}{time.monotonic() - began:.1f} s", continues=True)
+
+    def note(self, text: str) -> None:
+        self._write(text)
+
+    def ask(self, question: str) -> bool:
+        """Return the user's answer. Raise DeployError without a terminal."""
+        self._write(f"{question}? [y/N] ", is_line_open=True)
+        try:
+            return input().strip().lower() in ("y", "yes")
+        except EOFError:
+            raise DeployError("There is no terminal for this question. Add --noinput.") from None
+        finally:
+            self._is_line_open = False
+
+    def confirm(self, question: str) -> None:
+        """Raise DeployError unless the user agrees, or has passed --noinput."""
+        if self.is_interactive and not self.ask(question):
+            raise DeployError("Canceled. The site runs the same release as before.")
+
+    def _write(self, text: str, *, is_line_open: bool = False, continues: bool = False) -> None:
+        with self._lock:
+            start = "\n" if self._is_line_open and not continues else ""
+            self._stdout.write(f"{start}{text}", ending="" if is_line_open else "\n")
+            self._stdout.flush()
+            self._is_line_open = is_line_open

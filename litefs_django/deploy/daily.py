@@ -1,0 +1,92 @@
+"""Status, logs and management commands, from the user's computer. They take no lock."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import Sequence
+from datetime import UTC, datetime
+
+from litefs_django.deploy import layout
+from litefs_django.deploy.cluster import Cluster
+from litefs_django.deploy.console import Console
+from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.machine import Machine
+
+_LOG_LINES = 100
+
+
+def _deployed(cluster: Cluster) -> list[Machine]:
+    """Connect, and return the machines that have a release, those of the last deploy first."""
+    cluster.connect()
+    found = [each for each in cluster.machines if each.facts["current"] and each.facts["NODE"] == each.name]
+    found = [each for each in found if set(each.facts["domains"].split()) & set(cluster.deploy.domains)]
+    if not found:
+        raise DeployError("\n".join([*map(str, cluster.absent.values()), "No machine that answers runs this site."]))
+    return sorted(found, key=lambda machine: (-machine.generation, machine.is_witness))
+
+
+def manage(cluster: Cluster, arguments: Sequence[str]) -> int:
+    """Run a management command on the primary; without one, on another node. Return its exit code."""
+    machines = _deployed(cluster)
+    cluster.read_status()
+    machine = cluster.primary or next((each for each in machines if each in cluster.running), machines[0])
+    if machine is not cluster.primary:
+        sys.stderr.write(f"No primary answers, so the command runs on {machine.name}.\n")
+    return _run(machine, arguments)
+
+
+def _run(machine: Machine, arguments: Sequence[str]) -> int:
+    options = ("-t", "-oLogLevel=ERROR") if sys.stdin.isatty() and sys.stdout.isatty() else ("-T",)
+    return subprocess.call(machine.command(f"{layout.CURRENT}/run", "python", "manage.py", *arguments, options=options))
+
+
+def show_status(cluster: Cluster, console: Console) -> int:
+    """Print the release of each machine, and litefs_status. Return 1 if something is wrong."""
+    machines = _deployed(cluster)
+    is_whole = not cluster.absent
+    for machine in cluster.machines:
+        state = machine.facts["service"] if machine.is_witness else machine.facts["server"].partition(" ")[0]
+        is_current = machine.facts["current"] == machines[0].facts["current"]
+        is_whole = is_whole and is_current and state in ("serving", "active")
+        console.note(f"{machine}: release {machine.facts['current'] or 'none'}, {state or 'not running'}")
+    for error in cluster.absent.values():
+        console.note(str(error))
+    console.note("")
+    code = _run(next((each for each in machines if each.facts["service"] == "active"), machines[0]), ["litefs_status"])
+    if not is_whole:
+        console.note("\nWarning: not all machines serve the newest release. Start those that are down, and deploy.")
+    return code or int(not is_whole)
+
+
+def show_logs(cluster: Cluster, console: Console, *, follows: bool) -> None:
+    """Print the last lines of all machines in the order of their times. If it `follows`, continue until Ctrl-C."""
+    machines = _deployed(cluster)
+    for error in cluster.absent.values():
+        console.note(str(error))
+    journal = ("journalctl", "--unit=litefs-site*", "--output=json", "--output-fields=MESSAGE", "--all")
+    found = cluster.each(lambda machine: machine.ask(*journal, f"--lines={_LOG_LINES}"), machines)
+    entries = [_entry(machine, line) for machine, output in found.items() for line in output.splitlines()]
+    for entry in sorted(filter(None, entries), key=lambda entry: entry[0]):
+        console.note(" ".join(entry))
+
+    def follow(machine: Machine) -> None:
+        command = machine.command(*journal, "--follow", "--lines=0")
+        with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, encoding="utf-8") as process:
+            for entry in filter(None, (_entry(machine, line) for line in process.stdout or ())):
+                console.note(" ".join(entry))
+
+    if follows:
+        cluster.each(follow, machines)
+
+
+def _entry(machine: Machine, line: str) -> tuple[str, str, str] | None:
+    """Return the time, the node and the text of a line of journalctl."""
+    if not line.startswith("{"):
+        return None
+    fields = json.loads(line)
+    time, message = datetime.fromtimestamp(int(fields["__REALTIME_TIMESTAMP"]) / 1e6, UTC), fields.get("MESSAGE") or ""
+    # The journal gives a list of bytes for text with control characters, which must not reach the terminal.
+    text = message if isinstance(message, str) else repr(bytes(message))[2:-1]
+    return time.isoformat(" ", "milliseconds"), machine.name, text

@@ -1,0 +1,25 @@
+"""Names on the machines. machine.sh and the templates use the same ones, and so does each earlier release."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+SETTINGS_MODULE = "litefs_settings"
+OFFLINE_SETTINGS = "litefs_django.deploy.on_machine.offline_settings"
+HOST_SUFFIX = ".litefs.internal"
+RELAY_PORT = 20204
+PROXY_PORT = 20205
+MAX_WAIT = 60  # seconds that a request may wait for a server
+
+CURRENT = Path("/srv/litefs-site/current")
+GENERATION = Path("/srv/litefs-site/generation")
+
+STATE = Path("/var/lib/litefs-site")
+NEWEST_GENERATION = STATE / "newest_generation"  # the highest one that another machine has reported
+
+RUN = Path("/run/litefs-site")
+SERVER_STATUS = RUN / "server"
+WORKERS_LOCK = RUN / "workers"
+
+HOLD_WORKERS = Path("/run/litefs-deploy/hold-workers")
+HOLD_REQUESTS = Path("/run/litefs-deploy/hold-requests")

@@ -1,0 +1,174 @@
+"""One machine, which the system's ssh reaches. It runs the functions of machine.sh as root."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import shutil
+import socket
+import subprocess
+import tempfile
+from collections.abc import Mapping
+from contextlib import ExitStack, suppress
+from functools import cached_property
+from pathlib import Path
+from typing import IO, Any
+
+from litefs_django._litefs.system.threads import Loop
+from litefs_django.deploy.errors import DeployError, Unreachable
+from litefs_django.deploy.site import read_result
+
+RELEASES = "/srv/litefs-site/releases"
+
+_SCRIPT = Path(__file__).with_name("machine.sh")
+_OPTIONS = ("BatchMode=yes", "ConnectTimeout=5", "ServerAliveInterval=3", "ServerAliveCountMax=5", "ControlPersist=no")
+_AS_ROOT = 'if [ "$(id -u)" = 0 ]; then exec "$@"; else exec sudo -n "$@"; fi'
+# The script and its arguments arrive on stdin, so no other user or log sees them. The rest of stdin is data.
+_READ_SCRIPT = 'IFS= read -r -d "" script && eval "$script"'
+_HEARTBEAT = 5.0  # seconds
+_SSH_FAILED = 255
+
+
+def resolve_destination(destination: str) -> str:
+    """Return the IP address to which ssh connects, if possible of version 4. Raise Unreachable."""
+    try:
+        configuration = subprocess.run(["ssh", "-G", "--", destination], capture_output=True, text=True, check=False)
+    except FileNotFoundError:
+        raise DeployError("litefs_deploy needs ssh, which is not on PATH. Install OpenSSH.") from None
+    if configuration.returncode:
+        raise DeployError(f"ssh does not accept {destination!r}: {configuration.stderr.strip()}")
+    host = dict(line.partition(" ")[::2] for line in configuration.stdout.splitlines())["hostname"]
+    try:
+        return str(min(socket.getaddrinfo(host, None, type=socket.SOCK_STREAM))[4][0])
+    except (OSError, UnicodeError) as error:
+        raise Unreachable(f"Cannot resolve {host} ({error}). Correct the host name.") from error
+
+
+class Machine:
+    """`facts` is the last result of `read_facts`. All methods raise DeployError, or Unreachable."""
+
+    def __init__(self, name: str, destination: str, *, is_witness: bool) -> None:
+        self.name = name
+        self.destination = destination
+        self.is_witness = is_witness
+        self.facts: Mapping[str, str] = {}
+        self._token = ""
+        self._control_path = "none"
+
+    def __str__(self) -> str:
+        return f"{self.name} ({self.destination})"
+
+    @cached_property
+    def address(self) -> str:
+        return resolve_destination(self.destination)
+
+    @property
+    def generation(self) -> int:
+        """Number of the last deploy in which this machine was switched; 0 before the first one."""
+        return int(self.facts.get("generation") or 0)
+
+    def command(self, *remote: str, options: tuple[str, ...] = ("-T",)) -> list[str]:
+        """Return the command line of ssh that runs a program as root."""
+        settings = [f"-o{option}" for option in (*_OPTIONS, f"ControlPath={self._control_path}")]
+        return ["ssh", *options, *settings, "--", self.destination, shlex.join(["sh", "-c", _AS_ROOT, "sh", *remote])]
+
+    def lock(self, token: str, owner: str, stack: ExitStack) -> None:
+        """Keep other deploys away until `stack` closes. Later calls use the same connection."""
+        # The path of a socket is limited to about 100 bytes, and TMPDIR is long on macOS.
+        self._control_path = f"{stack.enter_context(tempfile.TemporaryDirectory(dir='/tmp'))}/ssh"
+        errors = stack.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
+        command = self.command("bash", "-c", _READ_SCRIPT, options=("-T", "-oControlMaster=yes"))
+        # In its own session, so that Ctrl-C leaves the order of the end to this process.
+        process = subprocess.Popen(
+            command, 0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, start_new_session=True
+        )
+        stack.callback(_end, process)
+        assert process.stdout is not None
+        _send(process, _script("hold_lock", token, owner))
+        printed = b""  # for example by a login script
+        while not (line := process.stdout.readline()).startswith(b"lock taken"):
+            if line.startswith(b"locked by"):
+                holder = line.decode(errors="replace").strip()
+                raise DeployError(f"Another deploy is running: {self.name} is {holder}. Wait until it ends.")
+            if not line:
+                code = process.wait()
+                errors.seek(0)
+                raise self._as_error(code, printed + errors.read())
+            printed += line
+        self._token = token
+        stack.callback(Loop("deploy-lock", lambda: _send(process, b"\n"), _HEARTBEAT).start().stop)
+
+    def read_facts(self) -> None:
+        lines = (line.partition("=") for line in self.ask("facts").split("\n"))  # the site can write "\r"
+        self.facts = {name: value.strip() for name, _, value in lines}
+
+    def ask(self, function: str, *arguments: str) -> str:
+        """Call a function that changes nothing, and return its output."""
+        return self.call(function, *arguments).decode(errors="replace").strip()
+
+    def change(self, function: str, *arguments: str, data: bytes | Path = b"") -> str:
+        """Call a function while this deploy has the lock. `data` is its input."""
+        return self.call("locked", self._token, function, *arguments, data=data).decode(errors="replace").strip()
+
+    def task(self, release: str, name: str, /, **arguments: object) -> Any:
+        """Return the result of a function of on_machine/tasks.py in this release."""
+        command = ("python", "manage.py", "litefs_deploy", f"--task={name}")
+        return read_result(self.change("run", release, *command, data=json.dumps(arguments).encode()))
+
+    def call(self, function: str, *arguments: str, data: bytes | Path = b"", may_fail: bool = False) -> bytes:
+        with tempfile.TemporaryFile() as stdin:
+            stdin.write(_script(function, *arguments))
+            _append(stdin, data)
+            command = self.command("bash", "-c", _READ_SCRIPT, options=("-T", "-oControlMaster=no"))
+            ended = subprocess.run(command, stdin=stdin, capture_output=True, check=False)
+        if ended.returncode == _SSH_FAILED or (ended.returncode and not may_fail):
+            raise self._as_error(ended.returncode, ended.stderr or ended.stdout)
+        return ended.stdout
+
+    def _as_error(self, code: int, output: bytes) -> DeployError:
+        text = output.decode(errors="replace").strip()
+        if code == _SSH_FAILED and "REMOTE HOST IDENTIFICATION HAS CHANGED" in text:
+            return DeployError(
+                f"The host key of {self} has changed. If this is a new machine, remove the old key with "
+                f'"ssh-keygen -R {self.address}", and log in once with "ssh {self.destination}".'
+            )
+        if code == _SSH_FAILED and "Host key verification failed" in text:
+            return DeployError(f'The host key of {self} is unknown. Log in once with "ssh {self.destination}".')
+        if code == _SSH_FAILED and "Permission denied" in text:
+            return DeployError(
+                f"{self} does not accept your SSH key. Check the user, and add the key to ssh-agent: litefs_deploy "
+                "asks for no password."
+            )
+        if code == _SSH_FAILED:
+            return Unreachable(f"{self} is unreachable: {text or 'the connection was closed'}")
+        if text.startswith("sudo:") or "sudo: not found" in text:
+            return DeployError(f"{self}: {text}. Use root, or a user who may run sudo without a password.")
+        return DeployError(f"On {self.name}:\n{text.replace('CommandError: ', '') or f'exit code {code}'}")
+
+
+def _script(*call: str) -> bytes:
+    return f"{_SCRIPT.read_text('utf-8')}\n{shlex.join(call)}\n\0".encode(errors="surrogateescape")
+
+
+def _append(file: IO[bytes], data: bytes | Path) -> None:
+    if isinstance(data, bytes):
+        file.write(data)
+    else:
+        with data.open("rb") as source:
+            shutil.copyfileobj(source, file)
+    file.seek(0)
+
+
+def _send(process: subprocess.Popen[bytes], data: bytes) -> None:
+    assert process.stdin is not None
+    with suppress(OSError, ValueError):  # the next call finds that the connection is lost
+        process.stdin.write(data)
+
+
+def _end(process: subprocess.Popen[bytes]) -> None:
+    assert process.stdin is not None
+    with process:
+        process.stdin.close()
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(2)
+        process.terminate()

@@ -1,0 +1,318 @@
+# What litefs_deploy does on a machine, as root. machine.py sends this file to bash, followed by one call.
+# Each function can be interrupted, and can run again. Root runs no file that the site's user can change.
+set -euo pipefail
+export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin LC_ALL=C.UTF-8
+export DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1
+umask 022
+cd /
+
+SITE=/srv/litefs-site
+CONFIG=/etc/litefs-site
+STATE=/var/lib/litefs-site
+RUN=/run/litefs-site
+DEPLOY=/run/litefs-deploy
+UNITS=/etc/systemd/system
+SOCKET=/run/litefs-site.socket
+
+fail() { echo "$*" >&2; exit 1; }
+content() { cat "$1" 2> /dev/null || true; }
+link_name() { basename "$(readlink "$1" || true)"; }
+# Prints the output only after an error. So a lost connection does not end the command.
+quietly() { local output; output=$("$@" 2>&1 < /dev/null) || fail "$(tail -n 60 <<< "$output")"; }
+# write FILE [OPTIONS OF INSTALL]: replaces the file by stdin.
+write() { install -D -m 644 "${@:2}" /dev/null "$1.new"; cat > "$1.new"; sync "$1.new"; mv -T "$1.new" "$1"; }
+set_link() { if [ -n "$2" ]; then ln -sfn "releases/$2" "$SITE/$1.new"; mv -T "$SITE/$1.new" "$SITE/$1"; else rm -f "$SITE/$1"; fi; }
+node_name() { (. "$CONFIG/secrets"; echo "$NODE"); }
+
+# Locks
+
+# Holds the lock for as long as the deploy sends a line every few seconds. Then lets the server continue.
+hold_lock() {
+    mkdir -p "$DEPLOY"
+    umask 077
+    exec 9>> "$DEPLOY/lock"
+    flock --wait 3 9 || { echo "locked by $(content "$DEPLOY/owner")"; return; }
+    echo "$2" > "$DEPLOY/owner"
+    trap 'flock "$DEPLOY/step" rm -f "$DEPLOY"/token "$DEPLOY"/hold-*' EXIT
+    trap exit HUP PIPE TERM
+    flock "$DEPLOY/step" rm -f "$DEPLOY"/hold-*
+    echo "$1" > "$DEPLOY/token"
+    date +%s > "$DEPLOY/since"
+    echo "lock taken"
+    while read -r -t 30; do :; done
+}
+
+# locked TOKEN FUNCTION ...: calls a function that changes the machine, unless the deploy has lost its lock.
+locked() {
+    [ -d "$DEPLOY" ] && exec 8>> "$DEPLOY/step" && flock 8
+    [ "$(content "$DEPLOY/token")" = "$1" ] || { echo "The connection was lost for a while." >&2; exit 255; }
+    "${@:2}" 8>&-  # a process that stays behind must not keep the lock
+}
+
+# Questions
+
+facts() {
+    (. /etc/os-release; echo "os=${ID:-} ${VERSION_ID:-}"; echo "os_family=${ID:-} ${ID_LIKE:-}")
+    echo "architecture=$(uname -m)"
+    [ ! -d /run/systemd/system ] || echo "systemd=yes"
+    [ ! -c /dev/fuse ] || echo "fuse=yes"
+    [ ! -x /usr/bin/python3 ] || echo "python=$(/usr/bin/python3 --version | cut -d ' ' -f 2)"
+    echo "addresses=$(hostname -I 2> /dev/null)"
+    echo "listeners=$(ss -Hltnp 2> /dev/null | sed -nE 's/^(\S+\s+){3}\S*:([0-9]+)\s[^"]*("([^" ]*)[^"]*")?.*/\2:\4/p' | xargs -d '\n')"
+    [ ! -e "$STATE/litefs" ] || echo "data=yes"
+    content "$CONFIG/secrets" | sed 's/^export //'
+    echo "domains=$(content "$CONFIG/domains")"
+    echo "hosts=$(content "$CONFIG/hosts" | xargs)"
+    echo "litefs=$(cd "$SITE" 2> /dev/null && echo litefs-*/litefs)"
+    echo "releases=$(cd "$SITE/releases" 2> /dev/null && echo */installed | sed 's|/installed||g')"
+    echo "current=$(link_name "$SITE/current")"
+    echo "previous=$(link_name "$SITE/previous")"
+    echo "generation=$(content "$SITE/generation")"
+    echo "fingerprint=$(content "$SITE/releases/$(link_name "$RUN/started")/fingerprint")"
+    echo "service=$(systemctl is-active litefs-site 2> /dev/null)"
+    echo "server=$(from_site "$RUN/server")"
+}
+
+# Reads a file of the site's user with that user's rights: it may be a link.
+from_site() { setpriv --reuid=litefs-site --regid=litefs-site --clear-groups head -c 100 "$1" 2> /dev/null | tr -cd 'a-z0-9 ' || true; }
+
+# Prints those of the arguments, ADDRESS/PORT, that drop connections. A free port refuses them at once.
+blocked_ports() {
+    for target; do
+        (timeout 4 bash -c ': < "/dev/tcp/$0"' "$target" 2> /dev/null || [ $? != 124 ] || echo "$target") &
+    done
+    wait
+}
+
+release_file() { cat "$SITE/releases/$1/$2"; }
+run() { "$SITE/releases/$1/run" "${@:2}"; }
+recent_log() { journalctl --quiet --output=cat --unit="$1" --lines="$2" --since="@$(cat "$DEPLOY/since")"; }
+certificate_errors() { journalctl --quiet --output=cat --unit=caddy --grep='"error".*"tls' --lines=3 || true; }
+
+# await_server GENERATION: prints "serving", "failed" or "crashing", or nothing after 20 seconds. Without a generation,
+# any state of the server ends the wait.
+await_server() {
+    local restarts state release generation
+    restarts=$(systemctl show --property=NRestarts --value litefs-site)
+    while ((SECONDS < 20)); do
+        read -r state release generation <<< "$(from_site "$RUN/server")"
+        if [[ (-z $1 && -n $state) || ($generation = "$1" && $state =~ ^(serving|failed)$) ]]; then
+            echo "$state"
+            return
+        fi
+        sleep 0.2
+    done
+    (($(systemctl show --property=NRestarts --value litefs-site) < restarts + 2)) || echo crashing
+}
+
+# status_of DOMAIN PATH: prints the status of this machine's server's response.
+status_of() {
+    curl --silent --globoff --max-time 60 --output /dev/null --write-out '%{http_code}' --unix-socket "$SOCKET" \
+        --noproxy '*' --header 'X-Forwarded-Proto: https' "http://$1$2" || true
+}
+
+# Prints those of the domains for which Caddy has no certificate. It has no other certificates for them.
+without_certificate() {
+    for domain; do
+        curl --silent --insecure --max-time 5 --output /dev/null --noproxy '*' --resolve "$domain:443:127.0.0.1" \
+            "https://$domain/litefs/" || echo "$domain"
+    done
+}
+
+# Installing
+
+# claim DOMAINS HOSTS < SECRETS
+claim() {
+    id litefs-site &> /dev/null || useradd --system --user-group --home-dir "$STATE" --shell /usr/sbin/nologin litefs-site
+    write "$CONFIG/domains" <<< "$1"
+    write "$CONFIG/secrets" -m 640 -g litefs-site
+    write "$CONFIG/hosts" <<< "$2"
+    install -d -m 700 -o litefs-site -g litefs-site "$STATE"
+    mkdir -p "$SITE"/{releases,venvs,published/litefs}
+    [ ! -e "$SITE/current" ] || "$SITE/current/add-hosts"
+}
+
+install_packages() {
+    local states
+    if ! states=$(dpkg-query --show --showformat='${db:Status-Status}\n' "$@" 2> /dev/null) || grep -qvx installed <<< "$states"; then
+        dpkg --configure --pending &> /dev/null < /dev/null || true
+        # On a new machine, automatic updates hold the lock of the package lists.
+        for _ in {1..20}; do apt-get update 2>&1 < /dev/null | grep 'Could not get lock' > /dev/null || break; sleep 5; done
+        quietly apt-get install --yes --no-upgrade --no-install-recommends --option DPkg::Lock::Timeout=600 "$@"
+    fi
+}
+
+# install_litefs VERSION < PROGRAM. A program that has arrived only in part does not run.
+install_litefs() {
+    install -D /dev/stdin "$SITE/litefs-$1/part"
+    "$SITE/litefs-$1/part" version > /dev/null
+    sync "$SITE/litefs-$1/part"
+    mv "$SITE/litefs-$1/part" "$SITE/litefs-$1/litefs"
+}
+
+# install_release ID VENV < ARCHIVE
+install_release() {
+    local release=$SITE/releases/$1 venv=$SITE/venvs/$2
+    rm -rf "$release"
+    install -d -m 750 -g litefs-site "$release"
+    install -m 600 /dev/stdin "$release/archive.tar.gz"
+    tar --extract --touch --no-same-owner --file "$release/archive.tar.gz" --directory "$release"
+    mkdir "$release/static"
+    chgrp litefs-site "$release/environment"
+    chmod 750 "$release/site"
+    chown -R litefs-site: "$release/site" "$release/static"
+    chmod 755 "$release"
+    ln -s "$venv" "$release/venv"
+    if [ ! -e "$venv.installed" ]; then
+        rm -rf "$venv"
+        install -d -o litefs-site -g litefs-site "$venv"
+        quietly "$release/run" "$release/install" "$venv"
+        sync --file-system "$venv"
+        touch "$venv.installed"
+    fi
+    [ ! -e "$release/$(node_name)/Caddyfile" ] || quietly "$release/run" "$release/build"
+    sync --file-system "$release"
+    touch "$release/installed"
+}
+
+has_certificates() { [ ! -e /etc/caddy/litefs-authority.pem ] || echo yes; }
+install_certificates() {
+    write /etc/caddy/litefs-node.pem -m 640 -g caddy <<< "$1"
+    write /etc/caddy/litefs-authority.pem <<< "$2"
+}
+
+# Checks the files of a release that `configure` would install.
+check_configuration() {
+    local files
+    files=$SITE/releases/$1/$(node_name)
+    [ -e "$files/Caddyfile" ] || return 0
+    set_link next "$1"
+    if ! cmp -s "$files/Caddyfile" /etc/caddy/Caddyfile || ! cmp -s "$files/public.Caddyfile" /etc/caddy/public.Caddyfile; then
+        HOME=/var/lib/caddy quietly setpriv --reuid=caddy --regid=caddy --init-groups \
+            caddy validate --adapter caddyfile --config "$files/Caddyfile"
+    fi
+    find "$files" -name '*.timer' -exec sed -n 's/^OnCalendar=//p' {} + | while read -r when; do
+        systemd-analyze calendar -- "$when" &> /dev/null ||
+            fail "LITEFS_DEPLOY[\"SCHEDULE\"]: '$when' is no time of systemd.time(7), like 'daily' or '*-*-* 04:00'."
+    done
+}
+
+# Installs the units and Caddy's configuration. A marker makes the next call finish an interrupted one.
+configure() {
+    local files file
+    files=$SITE/releases/$1/$(node_name)
+    "$SITE/releases/$1/add-hosts"
+    for file in "$UNITS"/litefs-site-scheduled-*; do
+        if [[ -e $file && ! -e $files/${file##*/} ]]; then
+            [[ $file != *.timer ]] || systemctl --quiet disable --now "${file##*/}"
+            touch "$CONFIG/units_changed"
+            rm "$file"
+        fi
+    done
+    for file in "$files"/litefs-site*; do update "$file" "$UNITS/${file##*/}" units_changed; done
+    if [ -e "$files/Caddyfile" ]; then
+        update <(printf '[Service]\nRestart=always\nRestartSec=1\n') "$UNITS/caddy.service.d/litefs-site.conf" units_changed
+        [ -e /etc/caddy/Caddyfile.before-litefs ] || cp /etc/caddy/Caddyfile /etc/caddy/Caddyfile.before-litefs
+        update "$files/Caddyfile" /etc/caddy/Caddyfile caddy_changed
+    fi
+    if [ -e "$CONFIG/units_changed" ]; then
+        systemctl daemon-reload
+        for file in "$UNITS"/litefs-site-scheduled-*.timer; do
+            [ ! -e "$file" ] || { systemctl --quiet enable "${file##*/}"; systemctl restart "${file##*/}"; }
+        done
+        rm "$CONFIG/units_changed"
+    fi
+    [ ! -e "$files/Caddyfile" ] || reload_caddy
+}
+
+# Opens the site to visitors. Caddy then asks for certificates, which the other machines must be ready for.
+configure_public() {
+    update "$SITE/releases/$1/$(node_name)/public.Caddyfile" /etc/caddy/public.Caddyfile caddy_changed
+    reload_caddy
+}
+
+# update SOURCE TARGET MARKER
+update() {
+    local text
+    text=$(cat "$1")
+    [ "$text" = "$(content "$2")" ] || { touch "$CONFIG/$3"; write "$2" <<< "$text"; }
+}
+
+reload_caddy() {
+    if [ -e "$CONFIG/caddy_changed" ] || ! systemctl --quiet is-active caddy; then
+        systemctl --quiet enable caddy
+        # The package's own configuration has no socket through which it could be replaced.
+        { [ -S /var/lib/caddy/admin.socket ] && systemctl reload caddy 2> /dev/null; } || quietly systemctl restart caddy
+        rm -f "$CONFIG/caddy_changed"
+    fi
+}
+
+# Switching
+
+# switch ID PREVIOUS GENERATION. The server waits while there is no generation.
+switch() {
+    date +%s > "$DEPLOY/since"
+    set_link previous "$2"
+    set_link current "$1"
+    if [ -n "$3" ]; then write "$SITE/generation" <<< "$3"; fi
+    sync "$SITE"
+}
+
+# From now on, machines with a lower generation stop serving.
+publish() { write "$SITE/published/litefs/generation" <<< "$1"; }
+
+switch_and_publish() { switch "$@"; publish "$3"; }
+
+restart() {
+    date +%s > "$DEPLOY/since"
+    systemctl --quiet enable litefs-site
+    quietly systemctl restart litefs-site
+}
+
+hold_workers() {
+    touch "$DEPLOY/hold-workers"
+    setpriv --reuid=litefs-site --regid=litefs-site --clear-groups flock --wait 60 "$RUN/workers" true ||
+        fail "A scheduled command has been running for a minute. Deploy again when it has ended."
+}
+
+hold_requests() {
+    touch "$DEPLOY/hold-requests"
+    until [[ $(from_site "$RUN/server") = held* ]]; do
+        ((SECONDS < 40)) || fail "The server has not stopped within 40 seconds."
+        sleep 0.05
+    done
+}
+
+end_hold() { rm -f "$DEPLOY"/hold-*; }
+
+# Removes the releases that are not in use, and their virtual environments.
+clean() {
+    local path used
+    rm -f "$SITE/next"
+    used=" $(link_name "$SITE/current") $(link_name "$SITE/previous") $(link_name "$RUN/started") "
+    for path in "$SITE"/releases/*; do
+        # A server that is still stopping, or a long command, works in its release's directory.
+        [[ $used = *" ${path##*/} "* ]] ||
+            [ -n "$(find /proc/[0-9]*/cwd -maxdepth 0 -lname "$path/*" 2> /dev/null || true)" ] ||
+            { rm -f "$path/installed"; rm -rf "$path"; }
+    done
+    used=$(readlink "$SITE"/releases/*/venv || true)
+    for path in "$SITE"/venvs/*/; do
+        grep -qxF "${path%/}" <<< "$used" || rm -rf "${path%/}.installed" "$path"
+    done
+}
+
+# import_data ID ALIAS < DATABASE, or import_data ID < TAR OF UPLOADS
+import_data() {
+    local copy=$STATE/imported
+    run "$1" rm -rf "$copy"
+    if [ $# = 2 ]; then
+        run "$1" sh -c 'cat > "$0"' "$copy"
+        quietly run "$1" python manage.py litefs_import --noinput -- "$2" "$copy"
+    else
+        run "$1" sh -c 'mkdir "$0" && tar --extract --directory "$0"' "$copy"
+        quietly run "$1" python manage.py litefs_migrate
+        quietly run "$1" python manage.py litefs_files import "$copy"
+    fi
+    run "$1" rm -rf "$copy"
+}

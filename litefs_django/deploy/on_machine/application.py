@@ -1,0 +1,68 @@
+"""The site's application for gunicorn, which gets its requests from Caddy through a Unix socket."""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from django.conf import settings
+from django.core.wsgi import get_wsgi_application
+from django.urls import get_resolver
+from django.utils.module_loading import import_string
+
+from litefs_django.deploy.layout import MAX_WAIT
+
+_TOO_LATE = b"Nothing was saved because the server was unavailable. Please try again.\n"
+
+
+def post_worker_init(worker: object) -> None:
+    """gunicorn's hook for a worker that has loaded the application."""
+    if path := os.environ.get("LITEFS_READY_FILE"):
+        Path(path).touch()
+
+
+def wsgi(path: str) -> Callable[..., Any]:
+    site = _prepare(import_string(path) if path else get_wsgi_application())
+
+    def application(environ: dict[str, Any], start_response: Callable[..., object]) -> Any:
+        if _has_expired(environ.get("HTTP_X_REQUEST_START", "")):
+            start_response("503 Service Unavailable", [("Content-Type", "text/plain")])
+            return [_TOO_LATE]
+        environ["REMOTE_ADDR"] = environ.get("HTTP_X_FORWARDED_FOR") or "127.0.0.1"
+        return site(environ, start_response)
+
+    return application
+
+
+def asgi(path: str) -> Callable[..., Any]:
+    site = _prepare(import_string(path))
+
+    async def application(scope: dict[str, Any], receive: Any, send: Any) -> None:
+        headers = dict(scope.get("headers", ()))
+        if scope["type"] == "http" and _has_expired(headers.get(b"x-request-start", b"").decode("latin-1")):
+            await send({"type": "http.response.start", "status": 503, "headers": [(b"content-type", b"text/plain")]})
+            await send({"type": "http.response.body", "body": _TOO_LATE})
+        else:
+            client = headers.get(b"x-forwarded-for", b"").decode("latin-1") or "127.0.0.1"
+            await site({**scope, "client": (client, 0)}, receive, send)
+
+    return application
+
+
+def _prepare(site: Callable[..., Any]) -> Callable[..., Any]:
+    get_resolver().url_patterns  # noqa: B018  # a release whose views cannot be imported does not start
+    if not settings.LOGGING or "LITEFS_TRIAL" in os.environ:
+        # By default, Django sends errors only to ADMINS.
+        handler = logging.StreamHandler()
+        handler.setLevel(logging.ERROR)
+        logging.getLogger("django.request").addHandler(handler)
+    return site
+
+
+def _has_expired(start: str) -> bool:
+    """Return True for a request whose visitor has given up. It must not write when the server is back, hours later."""
+    return start.isdecimal() and time.time() > int(start) + MAX_WAIT + 1

@@ -1,0 +1,163 @@
+"""The parts of litefs_deploy that need the machines' settings: `litefs_deploy --task NAME`.
+
+Arguments and results are JSON. A later version of litefs_django calls the tasks of the release to which it goes back.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+from django.apps import apps
+from django.conf import settings
+from django.core.checks import CheckMessage, run_checks
+from django.core.management import call_command
+from django.db import OperationalError, connections
+
+from litefs_django import conf
+from litefs_django._litefs.config.changed_settings import as_text
+from litefs_django._litefs.config.parse import parse_settings
+from litefs_django.checks.base import is_litefs_mounted
+from litefs_django.checks.caches_sessions_uploads import cache_warnings, session_warnings, upload_warnings
+from litefs_django.checks.configuration import engine_warnings
+from litefs_django.deploy import layout
+from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.on_machine import migrations
+from litefs_django.deploy.on_machine.trial import try_server
+
+
+def describe() -> dict[str, Any]:
+    """Return the fields of `Site`. This task runs on the user's computer, with the offline settings."""
+    own: Any = settings
+    if not isinstance(getattr(own, "LITEFS_DEPLOY", None), Mapping) or not isinstance(own.ONLINE_LITEFS, Mapping):
+        raise DeployError("LITEFS or LITEFS_DEPLOY is missing. Remove the file, and let litefs_deploy write a new one.")
+    first = next(iter(own.ONLINE_LITEFS.get("NODES") or [""]))
+    litefs = parse_settings({**own.ONLINE_LITEFS, "NODE": first}, {it: own.ONLINE_NAMES[it] for it in conf.databases()})
+    if not litefs.enabled or not litefs.has_lease_process or not litefs.databases:
+        raise DeployError('LITEFS must be enabled, with "LEADER_ELECTION": "raft", and a database must use its ENGINE.')
+    errors = [message for message in run_checks() if message.is_serious()]
+    warnings = [message for message in run_checks(include_deployment_checks=True) if message not in errors]
+    if len(litefs.cluster.data_nodes) > 1:
+        warnings += [*engine_warnings(), *session_warnings(), *cache_warnings(), *upload_warnings()]
+    asgi = getattr(own, "ASGI_APPLICATION", None)
+    return {
+        "deploy": own.LITEFS_DEPLOY,
+        "nodes": {node.name: node.is_witness for node in litefs.cluster.nodes},
+        "node_settings": as_text(litefs),
+        "run_path": str(litefs.run_path),
+        "stop_timeout": math.ceil(litefs.stop_timeout),
+        "extras": ["raft", *(["backup"] if litefs.backup else []), *(["prometheus"] if litefs.metrics else [])],
+        "application": asgi or settings.WSGI_APPLICATION or "",
+        "is_asgi": bool(asgi),
+        # Caddy serves only a plain path: not another server's URL, and not the whole site.
+        "static_prefix": url if re.fullmatch(r"(/[\w.~-]+)+/", url := settings.STATIC_URL or "", re.ASCII) else "",
+        "stores_uploads": apps.is_installed("litefs_django.files"),
+        "errors": _texts(errors),
+        "warnings": _texts(warnings),
+    }
+
+
+def _texts(messages: Iterable[CheckMessage]) -> list[str]:
+    return sorted({str(message).removeprefix("?: ") for message in messages if not message.is_silenced()})
+
+
+def certificates() -> list[str]:
+    """Return the key and certificate of this machine's Caddy, and the certificates that it trusts."""
+    from litefs_django._litefs.peers.certificates import issue_for_https
+
+    litefs = conf.read()
+    this = litefs.cluster.this_node
+    identity = issue_for_https(this.name, litefs.secrets, this.address)
+    return [identity.key_and_certificate, identity.authorities]
+
+
+def trial(release: str, domain: str, path: str) -> dict[str, bool]:
+    """Check this machine, and start the server. Return how the databases here compare with the migrations."""
+    messages = [*run_checks(), *run_checks(tags=["litefs_machine", "litefs_binary"], include_deployment_checks=True)]
+    if errors := _texts(message for message in messages if message.is_serious()):
+        raise DeployError("\n".join(errors))
+    is_migrated = has_later = False
+    if is_litefs_mounted(conf.read()):
+        with suppress(OperationalError):
+            is_migrated = not any(map(migrations.pending_migrations, conf.databases()))
+            has_later = any(map(migrations.has_unknown_migrations, conf.databases()))
+        connections.close_all()
+    if not conf.read().cluster.this_node.is_witness:
+        try_server(Path(release), domain, path if is_migrated else None, {})
+    return {"is_migrated": is_migrated, "has_later_migrations": has_later}
+
+
+def rehearse(release: str, domain: str, path: str) -> dict[str, Any]:
+    """Migrate a copy of the databases, and request the page from it. Return what the user should know."""
+    pending = [each for alias in conf.databases() for each in migrations.pending_migrations(alias)]
+    seconds = 0.0
+    if pending:
+        directory = layout.STATE / "rehearsal"
+        shutil.rmtree(directory, ignore_errors=True)
+        variables = {
+            "DJANGO_SETTINGS_MODULE": layout.OFFLINE_SETTINGS,
+            "LITEFS_OFFLINE_PATH": str(directory),
+            "LITEFS_REHEARSAL": "1",
+        }
+        try:
+            _export(directory)
+            began = time.monotonic()
+            command = [sys.executable, "manage.py", "litefs_migrate", "--verbosity=0"]
+            if subprocess.call(command, env=os.environ | variables, stdout=sys.stderr):
+                raise DeployError("The migrations fail on a copy of the database.")
+            seconds = time.monotonic() - began
+            try_server(Path(release), domain, path, variables)
+        finally:
+            shutil.rmtree(directory, ignore_errors=True)
+    return {"names": sorted(set(map(str, pending))), "obstacles": migrations.obstacles(pending), "seconds": seconds}
+
+
+def _export(directory: Path) -> None:
+    directory.mkdir(mode=0o700, parents=True)
+    for database in conf.read().databases:
+        if connections[database.alias].introspection.table_names():
+            call_command("litefs_export", database.alias, directory / database.name, interactive=False, verbosity=0)
+
+
+def plan_way_back(known: list[str]) -> dict[str, Any]:
+    """Return the migrations to unapply for a release with the `known` ones, and the reasons why that is impossible."""
+    later = [each for alias in conf.databases() for each in migrations.later_migrations(alias, known)]
+    needed = [] if migrations.are_additions(later) else later
+    return {"names": list(dict.fromkeys(map(str, needed))), "obstacles": migrations.obstacles(needed, known)}
+
+
+def unapply(known: list[str]) -> str:
+    """Copy the databases, then unapply the migrations that are not `known`. Return the directory of the copies."""
+    directory = layout.STATE / "before_rollback" / f"{datetime.now(UTC):%Y-%m-%dT%H%M%S}"
+    _export(directory)
+    for alias in conf.databases():
+        if later := migrations.later_migrations(alias, known):
+            migrations.unapply(alias, later)
+    return str(directory)
+
+
+def databases_with_tables() -> list[str]:
+    return [alias for alias in conf.databases() if connections[alias].introspection.table_names()]
+
+
+_ALL: list[Callable[..., object]] = [
+    certificates,
+    databases_with_tables,
+    describe,
+    migrations.known_migrations,
+    plan_way_back,
+    rehearse,
+    trial,
+    unapply,
+]
+TASKS = {task.__name__: task for task in _ALL}

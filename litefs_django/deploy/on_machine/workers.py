@@ -1,0 +1,68 @@
+"""The --on-primary command of litefs_run: runs the WORKERS of the release that the server runs."""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import signal
+import subprocess
+import threading
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from litefs_django._litefs.system.paths import exists
+from litefs_django.deploy import layout
+
+_INTERVAL = 0.1  # seconds
+_RESTART_DELAY = 2.0
+_STOP_TIMEOUT = 30.0  # at a deploy; at a change of the primary, litefs_run has its own
+
+
+def served_release() -> Path | None:
+    """Return None while no worker may run."""
+    with suppress(FileNotFoundError):
+        state, release, *_ = layout.SERVER_STATUS.read_text().split()
+        if state == "serving" and not exists(layout.HOLD_WORKERS):
+            return layout.CURRENT.with_name("releases") / release
+    return None
+
+
+def run_workers(release: Path, stop: threading.Event) -> None:
+    """Keep the workers running until `stop` is set or the release changes. Return when they have ended."""
+    commands = json.loads((release / "release.json").read_text("utf-8"))["workers"]
+    processes: dict[int, subprocess.Popen[bytes]] = {}
+    next_start = dict.fromkeys(range(len(commands)), 0.0)
+    while not stop.is_set() and served_release() == release:
+        for number, command in enumerate(commands):
+            if number in processes and (code := processes[number].poll()) is not None:
+                print(f"{' '.join(command)} exited with {code}", flush=True)  # noqa: T201
+                del processes[number]
+                next_start[number] = time.monotonic() + _RESTART_DELAY
+            if number not in processes and time.monotonic() >= next_start[number]:
+                # They inherit the lock with which litefs_run keeps them from running on two nodes.
+                processes[number] = subprocess.Popen([release / "run", *command], close_fds=False)
+        time.sleep(_INTERVAL)
+    deadline = time.monotonic() + _STOP_TIMEOUT
+    for process in processes.values():
+        process.terminate()
+    for process in processes.values():
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(max(0.0, deadline - time.monotonic()))
+        process.kill()
+        process.wait()
+
+
+def main() -> None:
+    stop = threading.Event()
+    signal.signal(signal.SIGTERM, lambda number, frame: stop.set())
+    while not stop.is_set():
+        if (release := served_release()) is not None:
+            with layout.WORKERS_LOCK.open("a") as lock:
+                fcntl.flock(lock, fcntl.LOCK_SH)
+                run_workers(release, stop)
+        time.sleep(_INTERVAL)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,1 @@
+"""Collects what a release consists of, on the computer of the user."""

@@ -1,0 +1,65 @@
+"""litefs_django and LiteFS for the machines. They get this computer's version, wherever it was installed from."""
+
+from __future__ import annotations
+
+import io
+import os
+import platform
+import sys
+import zipfile
+from contextlib import suppress
+from importlib import metadata
+from pathlib import Path
+
+from litefs_django._litefs import __version__
+from litefs_django._litefs.errors import BinaryError
+from litefs_django._litefs.install import binary, build
+from litefs_django._litefs.system.paths import exists
+from litefs_django.deploy.errors import DeployError
+
+PACKAGE = Path(__file__).parents[2]
+WHEEL_NAME = f"litefs_django-{__version__}-py3-none-any.whl"
+
+
+def make_wheel() -> bytes:
+    """Return a wheel of the installed package, without LiteFS. The same files give the same bytes."""
+    package, version = PACKAGE, __version__
+    try:
+        requires = "".join(f"Requires-Dist: {each}\n" for each in metadata.requires("litefs-django") or ())
+        extras = "".join(f"Provides-Extra: {each}\n" for each in _extras())
+    except metadata.PackageNotFoundError:
+        raise DeployError("litefs_django is on the path, but not installed. Install it with pip.") from None
+    files = {
+        path.relative_to(package.parent).as_posix(): path.read_bytes()
+        for path in sorted(package.rglob("*"))
+        if path.is_file() and "__pycache__" not in path.parts and path.parent != binary.BUNDLED.parent
+    }
+    info = f"litefs_django-{version}.dist-info"
+    files[f"{info}/METADATA"] = (
+        f"Metadata-Version: 2.1\nName: litefs-django\nVersion: {version}\n{requires}{extras}".encode()
+    )
+    files[f"{info}/WHEEL"] = b"Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
+    files[f"{info}/RECORD"] = "".join(f"{name},,\n" for name in (*files, f"{info}/RECORD")).encode()
+    data = io.BytesIO()
+    with zipfile.ZipFile(data, "w") as wheel:
+        for name, content in files.items():
+            wheel.writestr(zipfile.ZipInfo(name), content)
+    return data.getvalue()
+
+
+def _extras() -> list[str]:
+    return metadata.metadata("litefs-django").get_all("Provides-Extra") or []
+
+
+def litefs_for(architecture: str) -> Path:
+    """Return LiteFS for Linux on this processor ("x86_64"). Build it once if this computer has none."""
+    if (sys.platform, platform.machine()) == ("linux", architecture):
+        with suppress(BinaryError):
+            binary.verify(found := binary.find(None))
+            return found
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "litefs_django"
+    target = cache / f"litefs-{binary.VERSION}-linux-{architecture}"
+    if not exists(target):
+        cache.mkdir(parents=True, exist_ok=True)
+        build.build(target, architecture=build.ARCHITECTURES[architecture])
+    return target

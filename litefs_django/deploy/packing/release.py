@@ -1,0 +1,162 @@
+"""A release: one archive with the site, its dependencies and secrets, and the files that run it."""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import io
+import json
+import shlex
+import tarfile
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from django.conf import settings
+
+from litefs_django._litefs.install import binary
+from litefs_django._litefs.system.json_fields import known_fields
+from litefs_django.deploy import layout
+from litefs_django.deploy.first_settings import local_databases
+from litefs_django.deploy.packing import own_package
+from litefs_django.deploy.packing.project_files import project_files
+from litefs_django.deploy.packing.requirements import Requirements
+from litefs_django.deploy.rendering import render
+from litefs_django.deploy.site import Site
+
+_MANIFEST = "release.json"
+_SCRIPTS = ("run", "start", "install", "build", "add-hosts")
+_SERVERS = {False: ["gunicorn>=25.1"], True: ["gunicorn>=25.1", "uvicorn[standard]>=0.36", "uvicorn-worker>=0.4"]}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Release:
+    """The content of release.json, which later versions of litefs_django read, too.
+
+    Releases with the same `venv` share their virtual environment. Only a release with another `fingerprint` needs a
+    restart of litefs_run.
+    """
+
+    id: str
+    venv: str
+    fingerprint: str
+    nodes: list[str]
+    packages: list[str]
+    workers: list[list[str]]
+    domain: str
+    check_path: str
+
+    @classmethod
+    def read(cls, archive: Path) -> Release:
+        with tarfile.open(archive) as tar:
+            manifest = tar.extractfile(_MANIFEST)
+            assert manifest is not None
+            return cls(**known_fields(cls, json.load(manifest)))
+
+
+class ReleaseBuilder:
+    """`rendered` has the files from templates, and `files` those of the project, by their names in the archive."""
+
+    def __init__(self, site: Site, requirements: Requirements) -> None:
+        self._site = site
+        self._requirements = requirements
+        self.rendered = dict(self._render())
+        self.files = {f"site/{name}": path for name, path in project_files(requirements.root, self._private()).items()}
+
+    def _private(self) -> list[Path]:
+        """Return the paths with data and secrets, and those that the machines create themselves."""
+        databases = [f"{path}{end}" for path in local_databases().values() for end in ("", "-wal", "-shm", "-journal")]
+        environment = self._site.project / Path(self._site.deploy.env_file).expanduser()
+        return [environment, *map(Path, databases), *([Path(settings.MEDIA_ROOT)] if settings.MEDIA_ROOT else [])]
+
+    def _render(self) -> Iterator[tuple[str, str]]:
+        site, deploy = self._site, self._site.deploy
+        wheel = f"{own_package.WHEEL_NAME}[{','.join(site.extras)}]"
+        values = {
+            "site": site,
+            "deploy": deploy,
+            "litefs_version": binary.VERSION,
+            "directory": shlex.quote(site.project.relative_to(self._requirements.root).as_posix()),
+            "run_path": shlex.quote(site.run_path),
+            "wheel": shlex.quote(wheel),
+            "static_releases": ("current", "next", "previous"),
+            "servers": shlex.join(_SERVERS[site.is_asgi]),
+            "build": [shlex.join(shlex.split(command)) for command in deploy.build],
+            "application": repr(f"{'asgi' if site.is_asgi else 'wsgi'}({site.application!r})"),
+        }
+        yield "requirements.txt", "".join(f"{line}\n" for line in self._requirements.lines)
+        for name in (*_SCRIPTS, "gunicorn.conf.py"):
+            yield name, render(site.project, name.replace(".py", ".py-tpl"), values)
+        for node in deploy.machines:
+            peers = [f"{name}{layout.HOST_SUFFIX}:{layout.PROXY_PORT}" for name in deploy.data_nodes if name != node]
+            own = values | {"node": node, "peers": peers, "is_witness": node in deploy.witnesses}
+            names = ["litefs-site.service"]
+            if node not in deploy.witnesses:
+                names += ["litefs-site.socket", "Caddyfile", "public.Caddyfile"]
+                yield from ((f"{node}/{name}", text) for name, text in self._render_schedule())
+            yield from ((f"{node}/{name}", render(site.project, name, own)) for name in names)
+
+    def _render_schedule(self) -> Iterator[tuple[str, str]]:
+        for command, when in self._site.deploy.schedule.items():
+            # systemd.service(5), "Command lines"
+            words = (json.dumps(word, ensure_ascii=False) for word in shlex.split(command))
+            values = {"command": " ".join(words).replace("%", "%%").replace("$", "$$"), "when": when}
+            for kind in ("service", "timer"):
+                text = render(self._site.project, f"scheduled.{kind}", values)
+                yield f"litefs-site-scheduled-{_digest(command)}.{kind}", text
+
+    def write(self, archive: Path, environment: str, secret: str) -> Release:
+        """Write the archive. `environment` is a shell script. The id depends on `secret`, so it reveals nothing."""
+        site, wheel = self._site, own_package.make_wheel()
+        contents = {name: text.encode() for name, text in self.rendered.items()}
+        contents |= {"environment": environment.encode(), own_package.WHEEL_NAME: wheel}
+        code = _digest(*((name, _is_executable(path), _file_digest(path)) for name, path in self.files.items()))
+        venv = _digest(
+            wheel,
+            self.rendered["install"],
+            self._requirements.lines,
+            code if self._requirements.uses_project_files else "",
+        )
+        units = [text for name, text in self.rendered.items() if name.endswith(("start", "/litefs-site.service"))]
+        salt = hmac.digest(secret.encode(), b"release", "sha256")
+        release = Release(
+            id=_digest(salt, code, contents, site.deploy),
+            venv=venv,
+            fingerprint=_digest(salt, venv, units, site.node_settings, environment),
+            nodes=sorted(site.deploy.machines),
+            packages=[*site.deploy.packages, *(["git"] if "git+" in self.rendered["requirements.txt"] else [])],
+            workers=[shlex.split(command) for command in site.deploy.workers],
+            domain=site.deploy.domains[0],
+            check_path=site.deploy.check_path,
+        )
+        contents = {
+            _MANIFEST: json.dumps(asdict(release)).encode(),
+            "fingerprint": release.fingerprint.encode(),
+        } | contents
+        with tarfile.open(archive, "w:gz", compresslevel=3) as tar:
+            for name, data in contents.items():
+                mode = 0o755 if name in _SCRIPTS else 0o640 if name == "environment" else 0o644
+                tar.addfile(_entry(name, len(data), mode), io.BytesIO(data))
+            for name, path in self.files.items():
+                with path.open("rb") as file:
+                    tar.addfile(_entry(name, path.stat().st_size, 0o755 if _is_executable(path) else 0o644), file)
+        return release
+
+
+def _digest(*values: object) -> str:
+    return hashlib.sha256(repr(values).encode()).hexdigest()[:12]
+
+
+def _file_digest(path: Path) -> bytes:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").digest()
+
+
+def _is_executable(path: Path) -> bool:
+    return bool(path.stat().st_mode & 0o100)
+
+
+def _entry(name: str, size: int, mode: int) -> tarfile.TarInfo:
+    entry = tarfile.TarInfo(name)
+    entry.size, entry.mode = size, mode
+    return entry

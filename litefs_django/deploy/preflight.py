@@ -1,0 +1,173 @@
+"""Checks of the machines and the domains, before anything changes. Each raises DeployError with the fix."""
+
+from __future__ import annotations
+
+import socket
+from ipaddress import ip_address
+
+from litefs_django._litefs.install.build import ARCHITECTURES
+from litefs_django.deploy import layout
+from litefs_django.deploy.cluster import Cluster
+from litefs_django.deploy.console import Console
+from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.machine import Machine
+from litefs_django.deploy.packing.requirements import Requirements
+
+# Minimal installations of Debian have no Python yet.
+_DEBIAN_PYTHONS = {"debian 10": "3.7", "debian 11": "3.9", "debian 12": "3.11", "debian 13": "3.13"}
+_SETTINGS = f"{layout.SETTINGS_MODULE}.py"
+
+
+def ports_of(machine: Machine) -> dict[int, str]:
+    """Return the ports on which a machine listens, each with the beginning of its program's name."""
+    proxy = {} if machine.is_witness else dict.fromkeys((80, 443, layout.PROXY_PORT), "caddy")
+    return proxy | {layout.RELAY_PORT: "python"}
+
+
+def check_machines(cluster: Cluster) -> None:
+    """Check all that does not depend on the release. Reads the cluster's status."""
+    if cluster.absent and (cluster.newest is None or 2 * len(cluster.machines) <= len(cluster.deploy.machines)):
+        needed = (
+            "The first deploy needs all machines"
+            if cluster.machines and not cluster.newest
+            else "A deploy needs a majority of the machines"
+        )
+        reasons = "\n".join(map(str, cluster.absent.values()))
+        raise DeployError(f"{reasons}\n{needed}. Start them, or correct their addresses.")
+    by_address: dict[str, Machine] = {}
+    for machine in cluster.machines:
+        if (other := by_address.setdefault(machine.address, machine)) is not machine:
+            raise DeployError(f"{other} and {machine} have the same address. Each node needs its own machine.")
+        _check_system(machine)
+        _check_owner(cluster, machine)
+        _check_ports(machine)
+    _check_firewalls(cluster)
+    cluster.read_status()
+    _check_absent(cluster)
+    for machine in cluster.running:
+        if not machine.facts["current"] or machine.facts["service"] == "inactive":
+            raise DeployError(f"{machine} replaces a machine whose node still runs. Turn the old machine off first.")
+    if removed := sorted(set(cluster.members) - set(cluster.deploy.machines)):
+        raise DeployError(
+            f'{removed[0]} is a member of the cluster, but not in LITEFS_DEPLOY["MACHINES"]. To remove it, first run '
+            f'"manage.py litefs_deploy --manage litefs_members --remove {removed[0]}", and turn its machine off.'
+        )
+
+
+def _check_system(machine: Machine) -> None:
+    facts = machine.facts
+    if "debian" not in facts["os_family"].split() or "systemd" not in facts:
+        raise DeployError(f"{machine} runs {facts['os']}. litefs_deploy needs Debian or Ubuntu, with systemd.")
+    if machine.is_witness:
+        return
+    if facts["architecture"] not in ARCHITECTURES:
+        raise DeployError(f"{machine} is {facts['architecture']}. LiteFS needs {' or '.join(ARCHITECTURES)}.")
+    if "fuse" not in facts:
+        raise DeployError(
+            f'{machine} has no /dev/fuse, which LiteFS needs. Run "modprobe fuse" there. If the machine is a '
+            "container (OpenVZ, LXC), ask its provider to enable FUSE, or use a virtual machine."
+        )
+
+
+def _check_owner(cluster: Cluster, machine: Machine) -> None:
+    facts, reference = (
+        machine.facts,
+        cluster.newest or next((it for it in cluster.machines if "NODE" in it.facts), None),
+    )
+    fix = "Correct its address, or reinstall the machine if you no longer need its data."
+    if "NODE" not in facts:
+        if "data" in facts:
+            raise DeployError(f"{machine} has data of another cluster in {layout.STATE}. {fix}")
+    elif not set(facts["domains"].split()) & set(cluster.deploy.domains):
+        raise DeployError(
+            f"{machine} belongs to the cluster of {facts['domains']}. {fix} To change the domain, deploy once with "
+            'both in LITEFS_DEPLOY["DOMAINS"].'
+        )
+    elif reference is not None and facts["LITEFS_SECRET"] != reference.facts["LITEFS_SECRET"]:
+        raise DeployError(f"{machine} belongs to another cluster than {reference}. {fix}")
+    elif facts["NODE"] != machine.name:
+        raise DeployError(f"{machine} is already the node {facts['NODE']}, and a node cannot be renamed. {fix}")
+
+
+def _check_ports(machine: Machine) -> None:
+    listeners = [each.partition(":")[::2] for each in machine.facts["listeners"].split()]
+    for port, own in ports_of(machine).items():
+        for found, program in listeners:
+            if found == str(port) and not ("NODE" in machine.facts and program.startswith(own)):
+                raise DeployError(
+                    f"On {machine}, {program or 'another program'} listens on port {port}, which the site needs. "
+                    "Stop and disable that program, or use another machine."
+                )
+
+
+def _check_firewalls(cluster: Cluster) -> None:
+    """Check the connections of the new machines."""
+
+    def check(machine: Machine) -> None:
+        targets = {
+            f"{other.address}/{port}": f"port {port} of {other.name}"
+            for other in cluster.machines
+            if other is not machine and not (other.generation and machine.generation)
+            for port in ports_of(other)
+            if port == layout.RELAY_PORT or (port == layout.PROXY_PORT and not machine.is_witness)
+        }
+        if targets and (blocked := machine.ask("blocked_ports", *targets).split()):
+            raise DeployError(
+                f"{machine} cannot reach {', '.join(targets[each] for each in sorted(blocked))}. Open the TCP ports "
+                f"{layout.RELAY_PORT} and {layout.PROXY_PORT} between the machines in your firewall."
+            )
+
+    cluster.each(check)
+
+
+def known_addresses(cluster: Cluster) -> dict[str, str]:
+    """Return the addresses of the last deploy, by name."""
+    words = cluster.newest.facts["hosts"].split() if cluster.newest else []
+    return {
+        host.removesuffix(layout.HOST_SUFFIX): address for address, host in zip(words[::2], words[1::2], strict=True)
+    }
+
+
+def _check_absent(cluster: Cluster) -> None:
+    known = known_addresses(cluster)
+    for machine, error in cluster.absent.items():
+        if machine.name not in known or vars(machine).get("address", known[machine.name]) != known[machine.name]:
+            raise DeployError(f"{error}\nStart this new machine, or correct its address in {_SETTINGS}.")
+        if cluster.answers(machine.name):
+            raise DeployError(f"{error}\nIts node is running, and would keep the old release. Repair its SSH access.")
+
+
+def check_python(cluster: Cluster, requirements: Requirements) -> None:
+    for machine in cluster.machines:
+        version = machine.facts.get("python") or _DEBIAN_PYTHONS.get(machine.facts["os"])
+        if version and tuple(int(part) for part in version.split(".")[:2]) < requirements.python:
+            raise DeployError(
+                f"{machine} has Python {version}, but {requirements.python_reason} needs "
+                f"{'.'.join(map(str, requirements.python))}. Use a newer release of Debian or Ubuntu on it"
+                f"{'' if requirements.python_reason == 'litefs_django' else ', or require an older version'}."
+            )
+
+
+def check_domains(cluster: Cluster, console: Console) -> None:
+    """A domain needs no record for each machine. But certificates and visitors fail at an address of another one."""
+    if cluster.deploy.balancer:
+        return
+    addresses = {machine.address for machine in cluster.data_nodes}
+    own = {*addresses, *(each for machine in cluster.data_nodes for each in machine.facts["addresses"].split())}
+    records = ", ".join(sorted(addresses))
+    for domain in cluster.deploy.domains:
+        try:
+            found = {str(answer[4][0]) for answer in socket.getaddrinfo(domain, None, type=socket.SOCK_STREAM)}
+        except OSError as error:
+            raise DeployError(
+                f"Cannot resolve {domain} ({error.strerror}). Add a DNS record for each of {records}."
+            ) from error
+        if not (others := sorted(each for each in found if ip_address(each) not in map(ip_address, own))):
+            continue
+        problem = f"{domain} points to {', '.join(others)}, where no machine of the site answers."
+        if cluster.newest is None or len(others) == len(found):
+            raise DeployError(
+                f"{problem} Its DNS records must be {records}. If this is a load balancer in front of the machines, "
+                'use --balancer, or later LITEFS_DEPLOY["BALANCER"].'
+            )
+        console.note(f"Warning: {problem} Visitors wait for that address until you remove its DNS record.")

@@ -1,0 +1,266 @@
+"""The order of a deploy and of a rollback, on machines that are locked and checked."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from litefs_django.deploy import installing, layout
+from litefs_django.deploy.cluster import Cluster
+from litefs_django.deploy.console import Console
+from litefs_django.deploy.errors import DeployError, NotServing
+from litefs_django.deploy.installing import names, page_arguments
+from litefs_django.deploy.local_data import LocalData
+from litefs_django.deploy.machine import Machine
+from litefs_django.deploy.packing.release import Release
+from litefs_django.deploy.switching import Switch
+
+_FIRST_ELECTION_TIMEOUT = 120.0  # seconds
+_CERTIFICATE_TIMEOUT = 180.0
+_SETTLE_TIME = 10.0
+
+
+class Rollout:
+    """`directory` is for temporary files."""
+
+    def __init__(self, cluster: Cluster, console: Console, directory: Path) -> None:
+        self._cluster = cluster
+        self._console = console
+        self._directory = directory
+        facts = cluster.newest.facts if cluster.newest else {}
+        self._current, self._previous = facts.get("current", ""), facts.get("previous", "")
+
+    def deploy(self, release: Release, archive: Path, data: LocalData | None, *, keeps_serving: bool) -> None:
+        cluster, is_new = self._cluster, release.id != self._current
+        # After an interrupted deploy, some machines still run the release before.
+        is_mixed = any(machine.facts["server"].startswith(f"serving {self._previous} ") for machine in cluster.running)
+        previous = self._current if is_new else self._previous
+        way_back = (self._current, self._previous) if is_new else (self._previous if is_mixed else "", "")
+        running = cluster.running
+        installing.install(cluster, self._console, release, archive)
+        is_migrated = self._try(release)
+        self._ensure_primary(release)
+        if data is not None:
+            with self._console.step(f"Copying {data}"):
+                data.copy_to(self._primary(), release.id, self._directory, self._console)
+        switch = Switch(cluster, self._console, release, previous)
+        has_migrations = (
+            bool(self._current) and switch.is_needed and not is_migrated and self._rehearse(release, keeps_serving)
+        )
+        try:
+            self._configure(release)
+            if not self._current:
+                switch.together("Migrating, and starting the servers")
+            elif has_migrations and not keeps_serving:
+                cluster.wait_until_healthy(cluster.running)
+                switch.together("Migrating and switching, while requests wait")
+            elif switch.is_needed:
+                switch.one_by_one(primary_first=has_migrations)
+            switch.complete(cluster.machines)
+        except NotServing as error:
+            raise self._recover(error, release, *way_back, running) from error
+        self._finish(release)
+
+    def _try(self, release: Release) -> bool:
+        """Start the release for a trial where it does not serve yet. Return True if it needs no migration."""
+        cluster = self._cluster
+        machines = [each for each in cluster.machines if not each.facts["server"].startswith(f"serving {release.id}")]
+        machines = [each for each in machines if not (each.is_witness and each.facts["current"] == release.id)]
+        if not machines:
+            return True
+        with self._console.step(f"Trying the release on {names(machines)}"):
+            try:
+                found = cluster.each(lambda each: each.task(release.id, "trial", **page_arguments(release)), machines)
+            except DeployError as error:
+                raise DeployError(f"{error}\n\nThe trial has failed. No machine was switched.") from error
+        if cluster.primary in found and found[cluster.primary]["has_later_migrations"]:
+            self._check_not_older(release)
+        return cluster.primary is not None and (cluster.primary not in found or found[cluster.primary]["is_migrated"])
+
+    def _check_not_older(self, release: Release) -> None:
+        """Stop an older checkout, such as another branch, that may not work with the tables."""
+        primary = self._primary()
+        known = primary.task(release.id, "known_migrations")
+        later = primary.task(primary.facts["current"], "plan_way_back", known=known)["names"]
+        apps = {name.partition(".")[0] for name in known}
+        if lacking := [name for name in later if name.partition(".")[0] in apps]:
+            problem = (
+                f"The database has migrations that this release lacks: {', '.join(lacking)}. Its queries may fail. "
+                "Merge the deployed version first, or use --rollback."
+            )
+            if not self._console.is_interactive:
+                raise DeployError(problem)
+            self._console.confirm(f"{problem}\nDeploy nevertheless")
+
+    def _configure(self, release: Release) -> None:
+        self._cluster.each(lambda machine: machine.change("configure", release.id))
+
+    def _ensure_primary(self, release: Release) -> None:
+        """Start the nodes of a new cluster, or of one without a primary."""
+        cluster = self._cluster
+
+        def start(machine: Machine) -> None:
+            if not machine.generation:  # its server waits for the switch
+                machine.change("switch", release.id, "", "")
+            machine.change("restart")
+            machine.read_facts()
+
+        if cluster.primary is None or not self._current:
+            stopped = [each for each in cluster.machines if each not in cluster.running or not each.generation]
+            with self._console.step("Starting the nodes, which elect a primary"):
+                self._configure(release)
+                cluster.each(start, [machine for machine in stopped if machine.name in cluster.members])
+                try:
+                    cluster.wait_until_healthy([] if self._current else cluster.machines, _FIRST_ELECTION_TIMEOUT)
+                    self._wait_for_restore()
+                except DeployError as error:
+                    log = cluster.machines[0].ask("recent_log", "litefs-site", "20")
+                    raise DeployError(f"Log of {cluster.machines[0].name}:\n{log}\n\n{error}") from error
+
+    def _wait_for_restore(self) -> None:
+        """Wait until litefs_run has restored the backup, if there is one, and has started its application."""
+
+        def wait(machine: Machine) -> None:
+            while not (state := machine.ask("await_server", "")):
+                self._console.note(f"  {machine.name}: {machine.ask('recent_log', 'litefs-site', '1')}")
+            if state == "crashing":
+                raise DeployError(f"litefs_run does not start on {machine.name}.")
+
+        self._cluster.each(wait, [machine for machine in self._cluster.running if not machine.is_witness])
+        self._cluster.wait_until_healthy([])
+
+    def _primary(self) -> Machine:
+        if self._cluster.primary is None:
+            self._cluster.wait_until_healthy([])
+        assert self._cluster.primary is not None
+        return self._cluster.primary
+
+    def _rehearse(self, release: Release, keeps_serving: bool) -> bool:
+        """Run the migrations on a copy, and tell the user what they mean. Return False if there are none."""
+        console = self._console
+        with console.step("Trying the migrations on a copy of the database"):
+            try:
+                found = self._primary().task(release.id, "rehearse", **page_arguments(release))
+            except DeployError as error:
+                raise DeployError(f"{error}\n\nThe trial has failed. The database is unchanged.") from error
+        if not found["names"]:
+            return False
+        console.note(f"Migrations: {', '.join(found['names'])} ({found['seconds']:.1f} s on the copy)")
+        # On LiteFS, they take longer.
+        is_long = not keeps_serving and found["seconds"] > layout.MAX_WAIT / 4
+        if is_long:
+            console.note(
+                f"Warning: all requests wait for the migrations, and fail after {layout.MAX_WAIT} s. If the old "
+                "release works with the new tables, use --keep-serving."
+            )
+        if found["obstacles"]:
+            console.note(f"Warning: a rollback will not be possible: {'; '.join(found['obstacles'])}.")
+        if is_long or found["obstacles"]:
+            console.confirm("Continue")
+        return True
+
+    def _recover(
+        self, error: NotServing, failed: Release, target: str, previous: str, machines: Sequence[Machine]
+    ) -> DeployError:
+        """Go back after a failed switch. Return the error to show."""
+        if not target:
+            return error
+        self._console.note(f"Release {failed.id} failed to serve requests. Rolling back to {target}.")
+        try:
+            self._cluster.each(Machine.read_facts, may_die=True)
+            self._cluster.read_status()
+            self._go_back(failed.id, target, previous, machines, asks=False)
+        except DeployError as second:
+            return DeployError(
+                f"{error}\nThe rollback has failed, too. Correct the release, and deploy again.\n{second}"
+            )
+        return DeployError(f"{error} All machines run release {target} again.")
+
+    def roll_back(self) -> None:
+        source, target = self._current, self._previous
+        if not target:  # an interrupted rollback has switched only some machines
+            others = (each.facts["current"] for each in self._cluster.running if each.facts["current"] != self._current)
+            source, target = next(others, ""), self._current
+        if not source:
+            raise DeployError(
+                "There is no release to roll back to: the machines keep only the one before the last deploy."
+            )
+        self._finish(self._go_back(source, target, "", self._cluster.machines, asks=True))
+
+    def _go_back(self, source: str, target: str, previous: str, machines: Sequence[Machine], *, asks: bool) -> Release:
+        cluster, console = self._cluster, self._console
+        release = self._install_stored(target)
+        self._ensure_primary(release)
+        self._install_stored(source)
+        with console.step("Comparing the migrations of both releases"):
+            primary = self._primary()
+            known = primary.task(target, "known_migrations")
+            plan = primary.task(source, "plan_way_back", known=known)
+        if plan["obstacles"]:
+            raise DeployError(f"A rollback to release {target} is not possible: {'; '.join(plan['obstacles'])}.")
+
+        def unapply() -> None:
+            directory = primary.task(source, "unapply", known=known)
+            console.note(f"The databases as they were before are in {directory} on {primary.name}.")
+            self._wait_for_replication()
+
+        if plan["names"]:
+            console.note(
+                f"Migrations to unapply: {', '.join(plan['names'])}. Data in the tables and columns that they added "
+                "will remain only in a copy of the database."
+            )
+            if asks:
+                console.confirm("Continue")
+        self._configure(release)
+        switch = Switch(cluster, console, release, previous)
+        if plan["names"]:
+            switch.together("Unapplying the migrations and switching, while requests wait", unapply)
+        else:
+            switch.one_by_one(needs_health=asks)
+        switch.complete(machines)
+        return release
+
+    def _wait_for_replication(self) -> None:
+        deadline = time.monotonic() + layout.MAX_WAIT
+        while time.monotonic() < deadline:
+            self._cluster.read_status()
+            nodes = [node for node in self._cluster.status.get("nodes", ()) if node["positions"]]
+            if all(node["positions"] == nodes[0]["positions"] for node in nodes):
+                return
+
+    def _install_stored(self, id: str) -> Release:
+        """Install a release that a machine has on the others."""
+        cluster, archive = self._cluster, self._directory / f"{id}.tar.gz"
+        source = next((machine for machine in cluster.machines if id in machine.facts["releases"].split()), None)
+        if source is None:
+            raise DeployError(f"No machine that answers has release {id}.")
+        archive.write_bytes(source.call("release_file", id, "archive.tar.gz"))
+        release = Release.read(archive)
+        if release.nodes != sorted(cluster.deploy.machines):
+            raise DeployError(f"A rollback is not possible: release {id} has other nodes ({', '.join(release.nodes)}).")
+        installing.install(cluster, self._console, release, archive)
+        return release
+
+    def _finish(self, release: Release) -> None:
+        cluster = self._cluster
+        with self._console.step("Checking HTTPS and the cluster"):
+            cluster.each(lambda machine: self._open_to_visitors(machine, release), cluster.data_nodes, may_die=True)
+            cluster.each(lambda machine: machine.change("clean"), may_die=True)
+            with suppress(DeployError):
+                cluster.wait_until_healthy(cluster.machines, _SETTLE_TIME)
+        self._console.note(f"https://{release.domain}/ runs release {release.id} on {names(cluster.data_nodes)}.")
+        self._console.note("Healthy." if cluster.status.get("healthy") else f"Not healthy:\n{cluster.problems}")
+
+    def _open_to_visitors(self, machine: Machine, release: Release) -> None:
+        machine.change("configure_public", release.id)
+        deadline = time.monotonic() + _CERTIFICATE_TIMEOUT
+        while machine.ask("without_certificate", release.domain):
+            if time.monotonic() > deadline:
+                raise DeployError(
+                    f"Log of Caddy:\n{machine.ask('certificate_errors')}\n\n{machine.name} runs the release, but has "
+                    f"no certificate for {release.domain} yet. Check the DNS records, and that port 80 is open. Caddy "
+                    "keeps trying."
+                )
+            time.sleep(0.5)

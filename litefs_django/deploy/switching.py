@@ -1,0 +1,165 @@
+"""Makes the machines serve a release that is installed on them (DESIGN.md, "Switching")."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+
+from litefs_django.deploy.cluster import Cluster
+from litefs_django.deploy.console import Console
+from litefs_django.deploy.errors import DeployError, NotServing, Unreachable
+from litefs_django.deploy.installing import names
+from litefs_django.deploy.machine import Machine
+from litefs_django.deploy.packing.release import Release
+
+_START_TIMEOUT = 3600.0  # seconds; a node may first have to copy or to migrate a large database
+_READY_TIMEOUT = 60.0
+_MEMBER_TIMEOUT = 120.0
+
+
+class Switch:
+    """`previous` is the id of the release to which a later rollback returns, "" if there is none."""
+
+    def __init__(self, cluster: Cluster, console: Console, release: Release, previous: str) -> None:
+        self._cluster = cluster
+        self._console = console
+        self._release = release
+        self._previous = previous
+        self._running = cluster.running
+        self._generation = cluster.newest.generation if cluster.newest else 0
+        self.is_needed = not self._generation or not all(map(self._is_serving, self._running))
+        if self.is_needed:
+            # Also higher than that of an interrupted deploy, which only an absent machine may know.
+            self._generation = max(self._generation + 1, int(time.time()))
+
+    def _is_serving(self, machine: Machine) -> bool:
+        is_switched = (machine.facts["current"], machine.generation) == (self._release.id, self._generation)
+        return is_switched and (machine.is_witness or machine.facts["server"].startswith("serving"))
+
+    def one_by_one(self, *, primary_first: bool = False, needs_health: bool = True) -> None:
+        """Switch without a pause. For some seconds, both releases serve."""
+        for machine in reversed(self._running) if primary_first else self._running:
+            with self._console.step(f"Switching {machine.name}"):
+                if needs_health:
+                    self._cluster.wait_until_healthy(self._running)
+                self._cluster.each(self._switch, [machine], may_die=True)
+                self._await([machine])
+
+    def together(self, title: str, while_held: Callable[[], None] = lambda: None) -> None:
+        """Stop the old release everywhere before the new one migrates. Requests wait meanwhile."""
+
+        with self._console.step(title):
+            with self._holding():
+                while_held()
+                self._cluster.each(partial(self._switch, function="switch_and_publish"), self._running, may_die=True)
+            self._await(self._running)
+
+    @contextmanager
+    def _holding(self) -> Iterator[None]:
+        cluster = self._cluster
+        servers = [machine for machine in self._running if not machine.is_witness]
+        primary = [machine for machine in servers if machine is cluster.primary]
+        cluster.each(lambda machine: machine.change("hold_workers"), servers, may_die=True)
+        # The primary serves until the replicas have finished the requests that they forward.
+        for group in ([machine for machine in servers if machine not in primary], primary):
+            cluster.each(lambda machine: machine.change("hold_requests"), group, may_die=True)
+        # After an error, the hold ends with the deploy's lock.
+        yield
+        cluster.each(lambda machine: machine.change("end_hold"), servers, may_die=True)
+
+    def _switch(self, machine: Machine, function: str = "switch") -> None:
+        machine.change(function, self._release.id, self._previous, str(self._generation))
+        machine.read_facts()
+
+    def complete(self, machines: Sequence[Machine]) -> None:
+        """Start those of these machines that are not running, and restart the nodes that need it."""
+        cluster = self._cluster
+        cluster.each(lambda machine: machine.change("publish", str(self._generation)), may_die=True)
+        stopped = [machine for machine in machines if machine not in self._running]
+        self._start([machine for machine in stopped if machine.name in cluster.members])
+        # A node accepts a new member only once it has started with that one in NODES.
+        self._restart_changed()
+        new = [machine for machine in machines if machine.name not in cluster.members]
+        self._start([machine for machine in new if machine in stopped])
+        for machine in new:
+            with self._console.step(f"Adding {machine.name} to the members"):
+                self._add_member(machine)
+                self._await_joining([machine])
+
+    def _start(self, machines: Sequence[Machine]) -> None:
+        def start(machine: Machine) -> None:
+            self._switch(machine)
+            machine.change("restart")
+
+        if machines:
+            with self._console.step(f"Starting {names(machines)}"):
+                self._cluster.each(start, machines, may_die=True)
+                self._await_joining(machines)
+                self._running += machines
+
+    def _restart_changed(self) -> None:
+        cluster = self._cluster
+        cluster.each(Machine.read_facts, self._running, may_die=True)
+        changed = [machine for machine in self._running if machine.facts["fingerprint"] != self._release.fingerprint]
+        while changed := [machine for machine in changed if machine not in cluster.absent]:
+            voters = [each for each in self._running if each.name in cluster.members and each not in cluster.absent]
+            if len(cluster.members) > 1 and 2 * (len(voters) - 1) <= len(cluster.members):
+                self._console.note(
+                    f"Warning: litefs_run was not restarted on {names(changed)}, because the cluster would lose its "
+                    "majority. It keeps its old settings and version. Deploy again when all machines are up."
+                )
+                return
+            machine = min(changed, key=lambda each: each is cluster.primary)
+            with self._console.step(f"Restarting {machine.name}"):
+                cluster.wait_until_healthy(self._running)
+                cluster.each(lambda each: each.change("restart"), [machine], may_die=True)
+                self._await([machine])
+            changed.remove(machine)
+
+    def _add_member(self, machine: Machine) -> None:
+        deadline = time.monotonic() + _MEMBER_TIMEOUT
+        while True:
+            try:
+                machine.change(
+                    "run", self._release.id, "python", "manage.py", "litefs_members", f"--add={machine.name}"
+                )
+                self._cluster.read_status()
+                return
+            except DeployError as error:  # the node may not be connected yet
+                if isinstance(error, Unreachable) or time.monotonic() > deadline:
+                    raise
+            time.sleep(1)
+
+    def _await(self, machines: Sequence[Machine]) -> None:
+        """Raise NotServing unless the machines serve the release."""
+        self._cluster.each(self._await_server, [each for each in machines if not each.is_witness], may_die=True)
+
+    def _await_joining(self, machines: Sequence[Machine]) -> None:
+        """The others serve the release, so the failure of a further machine is no reason to roll back."""
+        try:
+            self._await(machines)
+        except NotServing as error:
+            raise DeployError(f"{error} The other machines keep running it.") from error
+
+    def _await_server(self, machine: Machine) -> None:
+        release, deadline = self._release, time.monotonic() + _START_TIMEOUT
+        while not (state := machine.ask("await_server", str(self._generation))) and time.monotonic() < deadline:
+            self._console.note(f"  {machine.name}: {machine.ask('recent_log', 'litefs-site', '1')}")
+        if state != "serving":
+            raise self._as_failure(machine, "does not start")
+        if machine.name not in self._cluster.members:
+            return
+        deadline = time.monotonic() + _READY_TIMEOUT
+        while machine.ask("status_of", release.domain, "/litefs/readiness") != "200":
+            if time.monotonic() > deadline:
+                raise self._as_failure(machine, "does not become ready")
+            time.sleep(0.2)
+        status = machine.ask("status_of", release.domain, release.check_path)
+        if not "100" <= status < "500":
+            raise self._as_failure(machine, f"answers {release.check_path} with the status {status}")
+
+    def _as_failure(self, machine: Machine, problem: str) -> NotServing:
+        log = machine.ask("recent_log", "litefs-site", "80")
+        return NotServing(f"Log of {machine.name}:\n{log}\n\nRelease {self._release.id} {problem} on {machine.name}.")

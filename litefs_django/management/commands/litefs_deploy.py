@@ -1,0 +1,111 @@
+"""`manage.py litefs_deploy`: put the site on Debian or Ubuntu machines, and operate it from this computer."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from pathlib import Path
+from typing import Any
+
+from django.core.management.base import CommandError, CommandParser
+
+from litefs_django.deploy import daily
+from litefs_django.deploy.command import Deployment, FirstArguments
+from litefs_django.deploy.console import Console
+from litefs_django.deploy.on_machine.tasks import TASKS
+from litefs_django.deploy.site import RESULT
+from litefs_django.management.base import LiteFSCommand, add_noinput_argument
+
+
+class Command(LiteFSCommand):
+    help = "Deploys the site with ssh. The first time, name the domain and the machines."
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        first = parser.add_argument_group("the first time")
+        first.add_argument("domain", nargs="?", metavar="DOMAIN", help="Like www.example.com.")
+        first.add_argument("machines", nargs="*", metavar="MACHINE", help="As for ssh, like root@203.0.113.1.")
+        first.add_argument("--witness", metavar="MACHINE", help="A third machine, which votes but stores no data.")
+        first.add_argument("--backup", metavar="URL", help="Like s3://my-bucket/mysite.")
+        first.add_argument("--balancer", action="store_true", help="The domain points to a load balancer.")
+        first.add_argument(
+            "--copy-data",
+            action=argparse.BooleanOptionalAction,
+            help="Start with this computer's database and uploaded files. Default: ask.",
+        )
+        add_noinput_argument(parser, "Continue without asking.")
+        action = parser.add_mutually_exclusive_group()
+        action.add_argument("--dry-run", action="store_true", help="Print the files, and check the machines.")
+        action.add_argument(
+            "--keep-serving",
+            action="store_true",
+            help="Let the old release serve during the migrations. It must work with the new tables.",
+        )
+        action.add_argument("--rollback", action="store_true", help="Go back to the release before.")
+        action.add_argument("--status", action="store_true", help="Show the releases and the state of the nodes.")
+        action.add_argument(
+            "--logs", action="store_true", help="Show the logs of all nodes; in a terminal, until Ctrl-C."
+        )
+        action.add_argument(
+            "--manage",
+            nargs=argparse.REMAINDER,
+            help="Run this management command, with its arguments, on the primary.",
+        )
+        action.add_argument("--task", choices=TASKS, help=argparse.SUPPRESS)
+
+    def handle(self, *, task: str | None, interactive: bool, **options: Any) -> None:
+        if task is not None:
+            result = TASKS[task](**json.load(sys.stdin))
+            self.stdout.write(f"\n{RESULT}{json.dumps(result, default=str)}")
+            return
+        console = Console(self.stdout, is_interactive=interactive, verbosity=self.verbosity)
+        try:
+            code = _run(console, options)
+        except KeyboardInterrupt:
+            if not options["logs"]:
+                raise CommandError("Interrupted. Run the command again to continue.", returncode=130) from None
+        except OSError as error:
+            raise CommandError(f"{error.filename or 'This computer'}: {error.strerror or error}.") from error
+        else:
+            if code:
+                sys.exit(code)
+
+
+def _run(console: Console, options: dict[str, Any]) -> int:
+    """Return the exit code."""
+    manage, first = _find_manage_py(), _first_arguments(options)
+    if options["manage"] is not None:
+        return daily.manage(Deployment(manage, console, None).cluster, options["manage"])
+    if options["status"]:
+        return daily.show_status(Deployment(manage, console, None).cluster, console)
+    if options["logs"]:
+        daily.show_logs(Deployment(manage, console, None).cluster, console, follows=sys.stdout.isatty())
+        return 0
+    with console.step("Checking the site"):
+        deployment = Deployment(manage, console, first)
+    if options["rollback"]:
+        deployment.roll_back()
+    else:
+        deployment.deploy(
+            is_dry_run=options["dry_run"], copies_data=options["copy_data"], keeps_serving=options["keep_serving"]
+        )
+    return 0
+
+
+def _find_manage_py() -> Path:
+    script = Path(sys.argv[0])
+    path = (script if script.name == "manage.py" else Path("manage.py")).resolve()
+    if not path.is_file():
+        raise CommandError("litefs_deploy needs the project's manage.py. Run it in that file's directory.")
+    return path
+
+
+def _first_arguments(options: dict[str, Any]) -> FirstArguments | None:
+    values = {name: options[name] for name in ("domain", "machines", "witness", "backup", "balancer")}
+    if not any(values.values()):
+        return None
+    if options["rollback"] or options["status"] or options["logs"] or options["manage"] is not None:
+        raise CommandError("--rollback, --status, --logs and --manage take the machines from litefs_settings.py.")
+    if not options["machines"]:
+        raise CommandError("Name the domain, and then the machines. Later, change these values in litefs_settings.py.")
+    return FirstArguments(**values)

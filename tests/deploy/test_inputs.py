@@ -1,0 +1,149 @@
+"""LITEFS_DEPLOY, the environment file, the requirements and the files of the project."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import django
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from litefs_django.deploy.configuration import parse_deploy_settings
+from litefs_django.deploy.environment_file import as_shell, check_not_committed, read_environment_file
+from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.packing.project_files import project_files
+from litefs_django.deploy.packing.requirements import find_requirements
+
+VALID = {"DOMAINS": ["example.com"], "MACHINES": {"web1": "root@203.0.113.1"}}
+
+
+def create(root: Path, files: dict[str, str]) -> None:
+    for name, text in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ({"DOMAINS": ["example.com {\nrespond 200"]}, '["DOMAINS"]: '),
+        ({"DOMAINS": ["example.com\n"]}, '["DOMAINS"]: '),
+        ({"DOMAINS": ["root@203.0.113.1"]}, '["DOMAINS"]: '),
+        ({"DOMAINS": "example.com"}, '["DOMAINS"]: '),
+        ({"DOMAINS": []}, '["DOMAINS"] is missing'),
+        ({"MACHINES": {"web1": "-oProxyCommand=x"}}, '["MACHINES"]: '),
+        ({"MACHINES": {"../web1": "host"}}, '["MACHINES"]: '),
+        ({"MACHINES": {"a": "a", "b": "b"}}, "Two machines tolerate no failure"),
+        ({"WITNESSES": ["web1"]}, "some, but not all"),
+        ({"PACKAGES": ["--purge"]}, '["PACKAGES"]: '),
+        ({"PACKAGES": ["caddy-"]}, '["PACKAGES"]: '),
+        ({"WORKERS": ["python 'manage.py"]}, '["WORKERS"]: '),
+        ({"SCHEDULE": {"a": "daily\nUnit=other"}}, '["SCHEDULE"]: '),
+        ({"WORKER": []}, "Did you mean 'WORKERS'?"),
+    ],
+)
+def test_invalid_settings(change: dict[str, Any], message: str) -> None:
+    with pytest.raises(DeployError, match=re.escape(message)):
+        parse_deploy_settings(VALID | change)
+
+
+def test_environment_file(tmp_path: Path) -> None:
+    lines = ["# A comment", "", "A=a b #c ", "export B = '$x \"y\"' # why", 'C="one', 'two"', "D=", "E=a=b'c", "F=é"]
+    (tmp_path / "env").write_bytes("\r\n".join(lines).encode("utf-8-sig"))
+    expected = {"A": "a b #c", "B": '$x "y"', "C": "one\ntwo", "D": "", "E": "a=b'c", "F": "é"}
+    assert read_environment_file(tmp_path / "env") == expected
+    assert read_environment_file(tmp_path / "missing") is None
+
+
+@pytest.mark.parametrize("line", ["hunter2", "A='hunter2", "A-B=hunter2", "A='a'hunter2", "LITEFS_SECRET=hunter2"])
+def test_mistake_in_the_environment_file(tmp_path: Path, line: str) -> None:
+    (tmp_path / "env").write_text(f"FIRST=1\n{line}\n")
+    with pytest.raises(DeployError, match=r"line 2: write NAME=value|sets LITEFS_SECRET") as raised:
+        read_environment_file(tmp_path / "env")
+    assert "hunter2" not in str(raised.value)
+
+
+@given(
+    st.lists(st.text(st.characters(codec="utf-8", exclude_characters="\0") | st.sampled_from("'\"$`\\\n")), min_size=20)
+)
+def _values_stay_text(values: list[str]) -> None:
+    variables = {f"V{number}": value for number, value in enumerate(values)}
+    script = as_shell(variables) + "".join(f'printf "%s\\0" "${name}"\n' for name in variables)
+    printed = subprocess.run(["sh"], input=script.encode(), capture_output=True, check=True).stdout
+    assert printed.decode().split("\0")[:-1] == values
+
+
+def test_values_stay_text() -> None:
+    _values_stay_text()
+
+
+def test_environment_file_must_be_ignored(tmp_path: Path) -> None:
+    create(tmp_path, {"secrets": "A=1"})
+    check_not_committed(tmp_path / "secrets")
+    subprocess.run(["git", "init", "--quiet", tmp_path], check=True)
+    with pytest.raises(DeployError, match="git does not ignore it"):
+        check_not_committed(tmp_path / "secrets")
+    create(tmp_path, {".gitignore": "secrets"})
+    check_not_committed(tmp_path / "secrets")
+    subprocess.run(["git", "add", "--force", "secrets"], cwd=tmp_path, check=True)
+    with pytest.raises(DeployError, match="git rm --cached"):
+        check_not_committed(tmp_path / "secrets")
+
+
+def test_requirements_txt(tmp_path: Path) -> None:
+    own = "litefs-django[raft] @ file:///Users/me/checkout\n-e git+https://example.com/r#egg=litefs_django\ngo-bin==1.2"
+    files = {"requirements.txt": f"-r more/base.txt  # why\n{own}\nlitefs-django-addon\n-e ./lib", ".git/HEAD": ""}
+    files |= {"more/base.txt": "a==1 \\\n --hash=sha256:0\n-c limits.txt\n-r ../requirements.txt", "src/manage.py": ""}
+    create(tmp_path, files | {"src/pyproject.toml": "[tool.ruff]"})
+    found = find_requirements(tmp_path / "src")
+    assert found.lines == ["a==1   --hash=sha256:0", "-c site/more/limits.txt", "litefs-django-addon", "./lib"]
+    assert (found.root, found.uses_project_files) == (tmp_path, True)
+
+
+def test_requirements_of_powershell(tmp_path: Path) -> None:
+    (tmp_path / "requirements.txt").write_bytes("a==1\r\nb==2\r\n".encode("utf-16"))
+    assert find_requirements(tmp_path).lines == ["a==1", "b==2"]
+
+
+def test_pyproject(tmp_path: Path) -> None:
+    create(tmp_path, {"pyproject.toml": '[project]\nrequires-python = ">=3.99"\ndependencies = ["a", "litefs_django"]'})
+    found = find_requirements(tmp_path)
+    assert (found.lines, found.python, found.uses_project_files) == (["a"], (3, 99), False)
+
+
+def test_without_requirements(tmp_path: Path) -> None:
+    found = find_requirements(tmp_path)
+    assert found.lines == ["django~={}.{}.0".format(*django.VERSION)]
+    assert found.python == ((3, 12) if django.VERSION >= (6, 0) else (3, 11))
+
+
+def test_uv_lock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent))
+    monkeypatch.setenv("UV_CACHE_DIR", str(tmp_path / "cache"))
+    project = '[project]\nname = "{}"\nversion = "1"\ndependencies = {}\n'
+    own = project.format("site", json.dumps(["library"])) + '[tool.uv.sources]\nlibrary = {path = "library"}\n'
+    create(tmp_path, {"pyproject.toml": own, "library/pyproject.toml": project.format("library", [])})
+    subprocess.run(["uv", "lock", "--offline", f"--python={sys.executable}"], cwd=tmp_path, check=True)
+    found = find_requirements(tmp_path)
+    assert (found.source, found.lines, found.uses_project_files) == ("uv.lock", ["./library"], True)
+
+
+def test_project_files(tmp_path: Path, settings: Any) -> None:
+    wanted = ["manage.py", "new file é.py", "build/css/site.css", "app/locale/de/django.mo", "app/linked.txt"]
+    others = [".env", ".env.production", "env/pyvenv.cfg", "env/a.py", "db.sqlite3", "db.sqlite3-wal", "media/a.png"]
+    others += ["app/__pycache__/a.pyc", "node_modules/a.js", "local.py", "build/log", "data/own.db", "app/locale/a.po"]
+    create(tmp_path, dict.fromkeys([*wanted[:-1], *others], ""))
+    create(tmp_path, {".gitignore": "build/\n*.mo\nlocal.py\na.po\n"})
+    (tmp_path / "app/linked.txt").symlink_to(tmp_path / "manage.py")
+    (tmp_path / "app/circle").symlink_to(tmp_path)
+    (tmp_path / "app/broken").symlink_to("missing")
+    subprocess.run(["git", "init", "--quiet", tmp_path], check=True)
+    settings.STATICFILES_DIRS = [("prefix", tmp_path / "build/css")]
+    found = project_files(tmp_path, [tmp_path / "media", tmp_path / "data/own.db"])
+    assert sorted(found) == sorted([".gitignore", *wanted])

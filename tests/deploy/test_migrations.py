@@ -1,0 +1,39 @@
+from __future__ import annotations
+
+import pytest
+from django.db import migrations, models
+from django.db.migrations.operations.base import Operation
+
+from litefs_django.deploy.on_machine.migrations import are_additions, obstacles
+
+
+def migration(*operations: Operation) -> migrations.Migration:
+    made = migrations.Migration("0002", "shop")
+    made.operations = list(operations)
+    return made
+
+
+@pytest.mark.parametrize(
+    ("operation", "way_back"),
+    [
+        (migrations.CreateModel("a", []), "keep"),
+        (migrations.AddField("a", "b", models.TextField(null=True)), "keep"),
+        (migrations.AddField("a", "b", models.TextField(db_default="")), "keep"),
+        (migrations.SeparateDatabaseAndState(state_operations=[migrations.RemoveField("a", "b")]), "keep"),
+        (migrations.AddField("a", "b", models.TextField(default="")), "unapply"),
+        (migrations.RenameField("a", "b", "c"), "unapply"),
+        (migrations.RunSQL("a", "b"), "unapply"),
+        (migrations.RunSQL("a"), "none"),
+        (migrations.RemoveField("a", "b"), "none"),
+        (migrations.SeparateDatabaseAndState([migrations.DeleteModel("a")]), "none"),
+    ],
+)
+def test_way_back(operation: Operation, way_back: str) -> None:
+    later = [migration(operation)]
+    assert ("none" if obstacles(later) else "keep" if are_additions(later) else "unapply") == way_back
+
+
+def test_squashed_migration_of_both_releases() -> None:
+    squashed = migration(migrations.RenameField("a", "b", "c"))
+    squashed.replaces = [("shop", "0001"), ("shop", "0002")]
+    assert obstacles([squashed], ["shop.0001"]) == ["shop.0002 is squashed, and contains migrations of both releases"]
