@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import getpass
-import json
 import secrets
 import socket
 import time
@@ -107,14 +106,10 @@ class Cluster:
         """Ask the machines in turn, until one has a running node. Those with the newest settings come first."""
         self.status = {}
         for machine in sorted(self.machines, key=lambda each: (-each.generation, each is not self.primary)):
-            if machine.facts["current"]:
-                command = ("python", "manage.py", "litefs_status", "--format=json")
-                with suppress(Unreachable, ValueError, IndexError):
-                    output = machine.call("run", machine.facts["current"], *command, may_fail=True)
-                    status = json.loads(output.splitlines()[-1])
-                    if status["lease"]:
-                        self.status = status
-                        return
+            with suppress(Unreachable):
+                if (status := machine.read_status()).get("lease"):
+                    self.status = status
+                    return
 
     def wait_until_healthy(self, machines: Sequence[Machine], timeout: float = _HEALTH_TIMEOUT) -> None:
         """Wait until these machines are in sync with a primary. Other problems do not stop a deploy."""

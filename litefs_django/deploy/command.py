@@ -73,7 +73,12 @@ class Deployment:
     def deploy(self, *, is_dry_run: bool, copies_data: bool | None, keeps_serving: bool) -> None:
         site, cluster, console = self.site, self.cluster, self._console
         if site.errors:
-            raise DeployError("\n".join(["The site's checks have found errors:", *site.errors]))
+            raise DeployError(
+                "The site's checks have found errors in the settings for the machines:\n"
+                + "".join(f"{error}\n" for error in site.errors)
+                + f"These settings have DEBUG = False, and the domains in ALLOWED_HOSTS. Put environment variables for "
+                f"them into {site.deploy.env_file}, and add that file to .gitignore."
+            )
         if site.environment is not None:
             check_not_committed(site.project / Path(site.deploy.env_file).expanduser())
         requirements = find_requirements(site.project)

@@ -89,4 +89,4 @@ def _entry(machine: Machine, line: str) -> tuple[str, str, str] | None:
     time, message = datetime.fromtimestamp(int(fields["__REALTIME_TIMESTAMP"]) / 1e6, UTC), fields.get("MESSAGE") or ""
     # The journal gives a list of bytes for text with control characters, which must not reach the terminal.
     text = message if isinstance(message, str) else repr(bytes(message))[2:-1]
-    return time.isoformat(" ", "milliseconds"), machine.name, text
+    return time.isoformat(" ", "milliseconds"), machine.name, text.removeprefix(f"{machine.name} ")

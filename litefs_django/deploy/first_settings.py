@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -53,9 +53,16 @@ def settings_module(project: Path, deploy: DeploySettings, backup: str | None, *
         "has_uploads": _has_local_uploads(),
         "has_files_app": apps.is_installed("litefs_django.files"),
         "has_media_url": settings.MEDIA_URL not in ("", "/"),
-        "has_static_files": apps.is_installed("django.contrib.staticfiles"),
+        "build": json.dumps([f"python manage.py {command}" for command in _build_commands()]),
     }
     return render(project, "litefs_settings.py-tpl", values)
+
+
+def _build_commands() -> Iterator[str]:
+    if apps.is_installed("django.contrib.staticfiles"):
+        yield "collectstatic --noinput"
+    if apps.is_installed("compressor") and getattr(settings, "COMPRESS_OFFLINE", False):
+        yield "compress --force"
 
 
 def _as_python(texts: Mapping[str, str]) -> list[tuple[str, str]]:

@@ -102,6 +102,16 @@ class Machine:
         lines = (line.partition("=") for line in self.ask("facts").split("\n"))  # the site can write "\r"
         self.facts = {name: value.strip() for name, _, value in lines}
 
+    def read_status(self) -> Mapping[str, Any]:
+        """Return the JSON of litefs_status; nothing if it cannot run."""
+        if self.facts["current"]:
+            command = ("python", "manage.py", "litefs_status", "--format=json")
+            with suppress(ValueError, IndexError):
+                return dict(
+                    json.loads(self.call("run", self.facts["current"], *command, may_fail=True).splitlines()[-1])
+                )
+        return {}
+
     def ask(self, function: str, *arguments: str) -> str:
         """Call a function that changes nothing, and return its output."""
         return self.call(function, *arguments).decode(errors="replace").strip()

@@ -105,10 +105,10 @@ await_server() {
     (($(systemctl show --property=NRestarts --value litefs-site) < restarts + 2)) || echo crashing
 }
 
-# status_of DOMAIN PATH: prints the status of this machine's server's response.
+# status_of DOMAIN PATH: prints the status of this machine's server's response, and the target of a redirect.
 status_of() {
-    curl --silent --globoff --max-time 60 --output /dev/null --write-out '%{http_code}' --unix-socket "$SOCKET" \
-        --noproxy '*' --header 'X-Forwarded-Proto: https' "http://$1$2" || true
+    curl --silent --globoff --max-time 60 --output /dev/null --write-out '%{http_code} %{redirect_url}' \
+        --unix-socket "$SOCKET" --noproxy '*' --header 'X-Forwarded-Proto: https' "http://$1$2" || true
 }
 
 # Prints those of the domains for which Caddy has no certificate. It has no other certificates for them.
@@ -202,7 +202,7 @@ configure() {
     local files file
     files=$SITE/releases/$1/$(node_name)
     "$SITE/releases/$1/add-hosts"
-    for file in "$UNITS"/litefs-site-scheduled-*; do
+    for file in "$UNITS"/litefs-site-scheduled-*.{timer,service}; do
         if [[ -e $file && ! -e $files/${file##*/} ]]; then
             [[ $file != *.timer ]] || systemctl --quiet disable --now "${file##*/}"
             touch "$CONFIG/units_changed"

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 
+from litefs_django.deploy.check_page import page_problem
 from litefs_django.deploy.cluster import Cluster
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, NotServing, Unreachable
@@ -134,7 +135,17 @@ class Switch:
 
     def _await(self, machines: Sequence[Machine]) -> None:
         """Raise NotServing unless the machines serve the release."""
-        self._cluster.each(self._await_server, [each for each in machines if not each.is_witness], may_die=True)
+        self._cluster.each(
+            lambda it: self._await_vote(it) if it.is_witness else self._await_server(it), machines, may_die=True
+        )
+
+    def _await_vote(self, witness: Machine) -> None:
+        """A node votes only some seconds after its start. Until then, no other one may stop."""
+        deadline = time.monotonic() + _READY_TIMEOUT
+        while witness.name in self._cluster.members and not (witness.read_status().get("lease") or {}).get("votes"):
+            if time.monotonic() > deadline:
+                raise self._as_failure(witness, "does not vote")
+            time.sleep(0.2)
 
     def _await_joining(self, machines: Sequence[Machine]) -> None:
         """The others serve the release, so the failure of a further machine is no reason to roll back."""
@@ -144,6 +155,10 @@ class Switch:
             raise DeployError(f"{error} The other machines keep running it.") from error
 
     def _await_server(self, machine: Machine) -> None:
+        def get(path: str) -> tuple[int, str]:
+            status, _, location = machine.ask("status_of", release.domain, path).partition(" ")
+            return int(status or 0), location
+
         release, deadline = self._release, time.monotonic() + _START_TIMEOUT
         while not (state := machine.ask("await_server", str(self._generation))) and time.monotonic() < deadline:
             self._console.note(f"  {machine.name}: {machine.ask('recent_log', 'litefs-site', '1')}")
@@ -152,13 +167,12 @@ class Switch:
         if machine.name not in self._cluster.members:
             return
         deadline = time.monotonic() + _READY_TIMEOUT
-        while machine.ask("status_of", release.domain, "/litefs/readiness") != "200":
+        while get("/litefs/readiness")[0] != 200:
             if time.monotonic() > deadline:
                 raise self._as_failure(machine, "does not become ready")
             time.sleep(0.2)
-        status = machine.ask("status_of", release.domain, release.check_path)
-        if not "100" <= status < "500":
-            raise self._as_failure(machine, f"answers {release.check_path} with the status {status}")
+        if problem := page_problem(get, release.domain, release.check_path):
+            raise self._as_failure(machine, problem)
 
     def _as_failure(self, machine: Machine, problem: str) -> NotServing:
         log = machine.ask("recent_log", "litefs-site", "80")

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from typing import Any
 
@@ -13,8 +14,8 @@ pytestmark = pytest.mark.parametrize(("age", "runs"), [(MAX_WAIT - 10, True), (M
 
 
 @pytest.fixture(autouse=True)
-def _with_own_logging(settings: Any) -> None:
-    settings.LOGGING = {"version": 1, "disable_existing_loggers": False}
+def _keep_the_handlers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(logging.getLogger("django.request"), "handlers", [])
 
 
 def wsgi_site(environ: dict[str, Any], start_response: Any) -> list[bytes]:

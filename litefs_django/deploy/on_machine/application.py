@@ -9,7 +9,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from django.conf import settings
 from django.core.wsgi import get_wsgi_application
 from django.urls import get_resolver
 from django.utils.module_loading import import_string
@@ -55,12 +54,20 @@ def asgi(path: str) -> Callable[..., Any]:
 
 def _prepare(site: Callable[..., Any]) -> Callable[..., Any]:
     get_resolver().url_patterns  # noqa: B018  # a release whose views cannot be imported does not start
-    if not settings.LOGGING or "LITEFS_TRIAL" in os.environ:
-        # By default, Django sends errors only to ADMINS.
+    # By default, Django sends errors only to ADMINS.
+    if not _prints_errors(logging.getLogger("django.request")):
         handler = logging.StreamHandler()
         handler.setLevel(logging.ERROR)
         logging.getLogger("django.request").addHandler(handler)
     return site
+
+
+def _prints_errors(logger: logging.Logger) -> bool:
+    if any(
+        type(it) is logging.StreamHandler and not it.filters and it.level <= logging.ERROR for it in logger.handlers
+    ):
+        return True
+    return logger.propagate and logger.parent is not None and _prints_errors(logger.parent)
 
 
 def _has_expired(start: str) -> bool:

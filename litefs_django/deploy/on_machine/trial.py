@@ -8,22 +8,26 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Mapping
-from contextlib import closing
+from contextlib import closing, suppress
+from functools import partial
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
+from litefs_django._litefs.system import unix_socket
+from litefs_django.deploy.check_page import page_problem
 from litefs_django.deploy.errors import DeployError
 
 _TIMEOUT = 120.0  # seconds
+_MAX_PAGE = 1 << 20
 
 
 def try_server(release: Path, domain: str, path: str | None, variables: Mapping[str, str]) -> None:
     """Raise DeployError, after the server has printed its error. Without a `path`, no view runs."""
-    with tempfile.TemporaryDirectory() as directory, socket.socket(socket.AF_UNIX) as client:
+    with tempfile.TemporaryDirectory() as directory:
+        get = partial(_get, f"{directory}/socket", domain)
         with socket.socket(socket.AF_UNIX) as listener:
             listener.bind(f"{directory}/socket")
             listener.listen()
-            client.connect(f"{directory}/socket")
             options = ["--config", str(release / "gunicorn.conf.py"), "--workers=1", "--log-level=warning"]
             server = subprocess.Popen(
                 [sys.executable, "-m", "gunicorn", *options, f"--bind=fd://{listener.fileno()}"],
@@ -32,23 +36,22 @@ def try_server(release: Path, domain: str, path: str | None, variables: Mapping[
                 pass_fds=[listener.fileno()],
             )
         try:
-            status = _request(client, domain, path or "/litefs/liveness")
-        except (OSError, HTTPException) as error:
-            reason = f"does not answer within {_TIMEOUT:g} s" if isinstance(error, TimeoutError) else "does not start"
-            raise DeployError(f"The server {reason}.") from error
+            if not (status := get("/litefs/liveness")[0]):
+                raise DeployError("The server does not start.")
+            if "LITEFS_REHEARSAL" not in variables and status not in (200, 503):
+                raise DeployError("The server does not use LiteFSMiddleware. Does wsgi.py force other settings?")
+            if path and (problem := page_problem(get, domain, path)):
+                raise DeployError(f"The server {problem}.")
         finally:
             server.terminate()
             server.wait()
-    if path and status >= 500:
-        raise DeployError(f"The response to {path} has the status {status}.")
-    if not path and status not in (200, 503):
-        raise DeployError("The server does not use LiteFSMiddleware. Do wsgi.py or asgi.py force other settings?")
 
 
-def _request(client: socket.socket, domain: str, path: str) -> int:
-    client.settimeout(_TIMEOUT)
-    with closing(HTTPConnection(domain)) as connection:
-        connection.sock = client
+def _get(socket_path: str, domain: str, path: str) -> tuple[int, str]:
+    with suppress(OSError, HTTPException), closing(HTTPConnection(domain)) as connection:
+        connection.sock = unix_socket.connect(Path(socket_path), _TIMEOUT)
         connection.request("GET", path, headers={"X-Forwarded-Proto": "https", "Connection": "close"})
         with connection.getresponse() as response:
-            return response.status
+            response.read(_MAX_PAGE)
+            return response.status, response.getheader("Location", "")
+    return 0, ""

@@ -13,7 +13,9 @@ from tests.cluster.deploy.machines import PROGRAMS, Machines, debian_mirror, fil
 from tests.cluster.deploy.project import DOMAIN, Project, start_pebble
 from tests.requirements import require, require_program
 
-LOG = "journalctl --unit='litefs-site*' --unit=caddy --output=short-precise --lines=120 | cut -c 8-330"
+LOG = (
+    "journalctl -u 'litefs-site*' -u caddy -o short-precise | grep -v 'health\\|readiness' | tail -n 200 | cut -c 8-330"
+)
 
 
 @pytest.fixture(scope="session")
@@ -33,13 +35,12 @@ def wheels(debs: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def machines(debs: Path, request: pytest.FixtureRequest) -> Iterator[Machines]:
+def machines(debs: Path) -> Iterator[Machines]:
     """No machine is on yet. After a failure, their logs are printed."""
-    failures = request.session.testsfailed
     # /tmp may be an overlay, on which no other overlay can be written.
     with tempfile.TemporaryDirectory(dir="/var/tmp") as directory, Machines(Path(directory), debs) as machines:
         yield machines
-        for number in machines.running if request.session.testsfailed > failures else ():
+        for number in machines.running if hasattr(sys, "last_value") else ():  # pytest sets it
             print(f"Machine {number}:\n{machines.ssh(number, LOG).stdout}")
 
 

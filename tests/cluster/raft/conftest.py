@@ -24,12 +24,9 @@ def requires_network() -> None:
 
 
 @pytest.fixture
-def make_cluster(
-    request: pytest.FixtureRequest, tmp_path: Path, litefs_binary: Path, requires_network: None
-) -> Iterator[MakeCluster]:
+def make_cluster(tmp_path: Path, litefs_binary: Path, requires_network: None) -> Iterator[MakeCluster]:
     """Return a function that creates a cluster, not started, with RaftCluster's options."""
     clusters = []
-    failed = request.session.testsfailed
 
     def make(count: int = 3, **options: Any) -> RaftCluster:
         clusters.append(RaftCluster(count, tmp_path, litefs_binary, **options))
@@ -37,7 +34,7 @@ def make_cluster(
 
     yield make
     # pytest shows this output with the failure.
-    print(*(cluster.output() for cluster in clusters if request.session.testsfailed > failed))
+    print(*(cluster.output() for cluster in clusters))
 
 
 @pytest.fixture

@@ -1,0 +1,21 @@
+from __future__ import annotations
+
+import pytest
+
+from litefs_django.deploy.check_page import page_problem
+
+PAGES = {"/login/?next=/": (500, ""), "/gone": (404, ""), "/silent": (0, "")}
+
+
+@pytest.mark.parametrize(
+    ("location", "problem"),
+    [
+        ("login/?next=/", "answers /login/?next=/ with the status 500"),
+        ("https://example.com/silent", "does not answer /silent"),
+        ("https://other.example.com/silent", ""),
+        ("/gone", ""),
+        ("/", ""),
+    ],
+)
+def test_redirects(location: str, problem: str) -> None:
+    assert page_problem((PAGES | {"/": (302, location)}).__getitem__, "example.com", "/") == problem
