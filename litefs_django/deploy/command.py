@@ -1,4 +1,4 @@
-"""What litefs_deploy does from its arguments to the start of the rollout."""
+"""The steps of litefs_deploy from its arguments to the start of the rollout."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from litefs_django._litefs.system.atomic_file import write_atomically
 from litefs_django._litefs.system.paths import exists
 from litefs_django.checks.local_data_scan import local_data_warnings
 from litefs_django.deploy import first_settings, installing, layout, preflight
@@ -98,8 +97,7 @@ class Deployment:
                 return
             data = self._choose_data(copies_data)
             if self._new_module is not None:
-                write_atomically(self._path, self._new_module)
-                self._path.chmod(0o644)
+                self._path.write_text(self._new_module, "utf-8")
                 console.note(f"Wrote {self._path}. Commit it, and from now on run litefs_deploy without arguments.")
             directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
             secrets, archive = installing.cluster_secrets(cluster), directory / "release.tar.gz"
@@ -156,7 +154,7 @@ class Deployment:
         site = self.site
         advice = list(site.warnings)
         if len(site.deploy.data_nodes) > 1:
-            # Those with an id depend on settings that the machines do not use.
+            # Warnings with an id depend on settings that the machines do not use.
             advice += [f"{each.msg}\n\tHINT: {each.hint}" for each in local_data_warnings() if not each.id]
         advice += _own_advice(site, has_requirements=has_requirements)
         for text in advice:

@@ -12,4 +12,4 @@ class Unreachable(DeployError):
 
 
 class NotServing(DeployError):
-    """A node does not serve the release to which it was switched."""
+    """A node was switched, but does not serve the release."""

@@ -30,7 +30,7 @@ _SSH_FAILED = 255
 
 
 def resolve_destination(destination: str) -> str:
-    """Return the IP address to which ssh connects, if possible of version 4. Raise Unreachable."""
+    """Return the IP address that ssh connects to, preferably IPv4. Raise Unreachable."""
     try:
         configuration = subprocess.run(["ssh", "-G", "--", destination], capture_output=True, text=True, check=False)
     except FileNotFoundError:

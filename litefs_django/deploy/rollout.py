@@ -58,6 +58,8 @@ class Rollout:
                 switch.together("Migrating and switching, while requests wait")
             elif switch.is_needed:
                 switch.one_by_one(primary_first=has_migrations)
+            else:
+                switch.verify()
             switch.complete(cluster.machines)
         except NotServing as error:
             raise self._recover(error, release, *way_back, running) from error

@@ -39,6 +39,10 @@ class Switch:
         is_switched = (machine.facts["current"], machine.generation) == (self._release.id, self._generation)
         return is_switched and (machine.is_witness or machine.facts["server"].startswith("serving"))
 
+    def verify(self) -> None:
+        """Check a release that runs already. An earlier deploy may have ended because its page fails."""
+        self._await(self._running)
+
     def one_by_one(self, *, primary_first: bool = False, needs_health: bool = True) -> None:
         """Switch without a pause. For some seconds, both releases serve."""
         for machine in reversed(self._running) if primary_first else self._running:

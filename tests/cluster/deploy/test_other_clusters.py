@@ -76,7 +76,13 @@ def test_witness_and_the_loss_of_all_machines(project: Project, machines: Machin
     machines.boot(1, 2, 3, 4)
     machines.set_hosts({DOMAIN: [1]})
     machines.run(1, "install -d -m 777 /backup")
-    project.deploy(DOMAIN, "root@10.0.0.1", "--backup=file:///backup", "--no-copy-data")
+    project.replace("mysite/urls.py", "    last =", "    1 / 0\n    last =")
+    for _ in range(2):
+        output = project.deploy(DOMAIN, "root@10.0.0.1", "--backup=file:///backup", "--no-copy-data", code=1)
+        assert "ZeroDivisionError" in output
+        assert "answers / with the status 500 on web1" in output
+    project.replace("mysite/urls.py", "    1 / 0\n", "")
+    project.deploy()
     assert request(machines, 1, text="kept")[0] == 200
     machines.run(1, "systemctl stop litefs-site.socket litefs-site")
     backup = machines.run(1, "tar -c /backup 2> /dev/null | base64")
