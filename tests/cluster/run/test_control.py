@@ -64,6 +64,7 @@ def test_status(start_nodes: StartNodes) -> None:
         "positions": {},
         "written_at": None,
         "application": first.application_process().pid,
+        "migrating": False,
         "orphans_lock": "",
         "problems": [],
         "damaged": False,
