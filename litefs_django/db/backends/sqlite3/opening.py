@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from litefs_django._litefs.errors import MountError
+from litefs_django._litefs.system.mount_table import litefs_devices
 from litefs_django._litefs.system.node_file import ACCESS_HINT, is_litefs_up
 from litefs_django.db.backends.sqlite3.connection import GuardedConnection
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile, Role
@@ -103,7 +104,23 @@ def _open_shm(connection: GuardedConnection, database_file: DatabaseFile) -> Non
     if database_file.role(connection.device) is Role.GONE:
         if database_file.mount.device() is None:
             Path(f"{database_file.path}-shm").unlink(missing_ok=True)
+            _remove_plain_wal(database_file.path, connection.device)
         raise LiteFSUnavailable(f"LiteFS stopped while {database_file.path} was being opened.")
+
+
+def _remove_plain_wal(path: Path, device: int) -> None:
+    """Remove the empty WAL that SQLite has created where the mount was. litefs_run would refuse that directory.
+
+    The descriptor refers to the plain directory even if LiteFS is mounted again, so the real WAL is never removed.
+    """
+    with suppress(OSError):
+        directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            status = os.stat(f"{path.name}-wal", dir_fd=directory)
+            if not status.st_size and status.st_dev not in {device, *litefs_devices()}:
+                os.unlink(f"{path.name}-wal", dir_fd=directory)
+        finally:
+            os.close(directory)
 
 
 def _complete_shm(path: str) -> None:
