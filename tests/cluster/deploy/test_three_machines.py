@@ -29,14 +29,18 @@ def node_process(machines: Machines, number: int) -> str:
     return machines.run(number, "systemctl show --property=MainPID litefs-site")
 
 
-def test_life_of_a_site(project: Project, machines: Machines) -> None:
+@pytest.mark.ci_variants("short")
+@pytest.mark.parametrize("length", ["short", "long"])
+def test_life_of_a_site(project: Project, machines: Machines, length: str) -> None:
     machines.boot(1, 2, 3)
     deploy_first(project, machines)
     with visitors(machines, 1, 2, 3) as visits:
         deploy_code(project, machines)
         deploy_migrations(project, machines)
         deploy_broken_releases(project, machines)
-        deploy_with_interruption(project, machines)
+        if length == "long":
+            deploy_secret(project, machines)
+            deploy_with_interruption(project, machines)
     assert visits.failures == []
     lose_and_replace_the_primary(project, machines)
 
@@ -75,15 +79,18 @@ def deploy_code(project: Project, machines: Machines) -> None:
     assert [request(machines, 1, f"/static/{name}.css")[0] for name in ("first", "second", "third")] == [200, 200, 404]
     assert [node_process(machines, number) for number in (1, 2, 3)] == processes
 
-    project.write(".env.production", "API_KEY=second\n")
-    assert project.deploy().count("Restarting") == 3
-    assert page(machines, 1)["secret"] == "second"
     assert "Healthy." in project.deploy("--status")
     assert {f"web{number}" for number in (1, 2, 3)} <= set(project.deploy("--logs").split())
     shell = ("--manage", "shell", "--no-imports", "--interface=python")
     assert (
         project.deploy(*shell, answers="import litefs_django as l; print(l.is_primary()); exit(7)", code=7) == "True\n"
     )
+
+
+def deploy_secret(project: Project, machines: Machines) -> None:
+    project.write(".env.production", "API_KEY=second\n")
+    assert project.deploy().count("Restarting") == 3
+    assert page(machines, 1)["secret"] == "second"
 
 
 def deploy_migrations(project: Project, machines: Machines) -> None:

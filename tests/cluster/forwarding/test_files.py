@@ -25,7 +25,8 @@ def test_every_node_serves_the_file(site: Site) -> None:
 @pytest.mark.slow
 def test_slow_download_does_not_block_replication(site: Site) -> None:
     content = os.urandom(30_000_000)  # more than the socket's buffers
-    url = site.replica.fetch("POST", "/store/", content).json["url"]
+    # Not through a replica: a busy machine needs longer than FORWARDING_TIMEOUT.
+    url = site.primary.fetch("POST", "/store/", content).json["url"]
     site.wait_equal()
     with socket.create_connection(("127.0.0.1", site.replica.port), timeout=30) as connection:
         connection.sendall(f"GET {url} HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n".encode())

@@ -177,7 +177,11 @@ class SupervisedNode:
         """Return the supervisor's running descendants."""
         found = psutil.Process(self.pid).children(recursive=True)
         self._seen.update(found)
-        return [process for process in found if process.status() != psutil.STATUS_ZOMBIE]
+        running = []
+        for process in found:
+            with suppress(psutil.NoSuchProcess):
+                running += [process] if process.status() != psutil.STATUS_ZOMBIE else []
+        return running
 
     def litefs_process(self) -> psutil.Process:
         """Wait for the LiteFS process."""
