@@ -1,4 +1,4 @@
-"""Puts a release on the machines and tries it. The running site does not change."""
+"""Puts a release on the machines. The running site does not change."""
 
 from __future__ import annotations
 

@@ -229,8 +229,13 @@ class Rollout:
         while time.monotonic() < deadline:
             self._cluster.read_status()
             nodes = [node for node in self._cluster.status.get("nodes", ()) if node["positions"]]
-            if all(node["positions"] == nodes[0]["positions"] for node in nodes):
+            if nodes and all(node["positions"] == nodes[0]["positions"] for node in nodes):
                 return
+        # An error would start the later release again, which applies its migrations to the emptied tables.
+        self._console.note(
+            f"Warning: after {layout.MAX_WAIT} s, not all nodes have confirmed the old tables. Pages may fail on a "
+            f"node until it has them.\n{self._cluster.problems}"
+        )
 
     def _install_stored(self, id: str) -> Release:
         """Install a release that a machine has on the others."""
@@ -258,11 +263,11 @@ class Rollout:
     def _open_to_visitors(self, machine: Machine, release: Release) -> None:
         machine.change("configure_public", release.id)
         deadline = time.monotonic() + _CERTIFICATE_TIMEOUT
-        while machine.ask("without_certificate", release.domain):
+        while missing := machine.ask("without_certificate", release.domain, *release.other_domains).split():
             if time.monotonic() > deadline:
                 raise DeployError(
                     f"Log of Caddy:\n{machine.ask('certificate_errors')}\n\n{machine.name} runs the release, but has "
-                    f"no certificate for {release.domain} yet. Check the DNS records, and that port 80 is open. Caddy "
-                    "keeps trying."
+                    f"no certificate for {', '.join(missing)} yet. Check the DNS records, and that port 80 is open. "
+                    "Caddy keeps trying."
                 )
             time.sleep(0.5)

@@ -8,7 +8,7 @@ import io
 import json
 import shlex
 import tarfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
@@ -45,6 +45,7 @@ class Release:
     workers: list[list[str]]
     domain: str
     check_path: str
+    other_domains: Sequence[str] = ()
 
     @classmethod
     def read(cls, archive: Path) -> Release:
@@ -127,6 +128,7 @@ class ReleaseBuilder:
             packages=[*site.deploy.packages, *(["git"] if "git+" in self.rendered["requirements.txt"] else [])],
             workers=[shlex.split(command) for command in site.deploy.workers],
             domain=site.deploy.domains[0],
+            other_domains=site.deploy.domains[1:],
             check_path=site.deploy.check_path,
         )
         contents = {
