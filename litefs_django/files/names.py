@@ -8,11 +8,33 @@ from uuid import uuid4
 
 # Types that the browser may display. SVG is missing because it can contain scripts.
 _IMAGE_TYPES = {
+    ".apng": "image/apng",
+    ".avif": "image/avif",
+    ".bmp": "image/bmp",
     ".gif": "image/gif",
+    ".ico": "image/vnd.microsoft.icon",
     ".jpeg": "image/jpeg",
     ".jpg": "image/jpeg",
+    ".jxl": "image/jxl",
     ".png": "image/png",
     ".webp": "image/webp",
+}
+_MEDIA_TYPES = _IMAGE_TYPES | {
+    ".aac": "audio/aac",
+    ".flac": "audio/flac",
+    ".m4a": "audio/mp4",
+    ".mp3": "audio/mpeg",
+    ".oga": "audio/ogg",
+    ".ogg": "audio/ogg",
+    ".opus": "audio/ogg",
+    ".wav": "audio/wav",
+    ".weba": "audio/webm",
+    ".m4v": "video/mp4",
+    ".mov": "video/quicktime",
+    ".mp4": "video/mp4",
+    ".ogv": "video/ogg",
+    ".webm": "video/webm",
+    ".vtt": "text/vtt",
 }
 
 
@@ -22,5 +44,10 @@ def unique_name(instance: Any, name: str) -> str:
 
 
 def image_type(name: str) -> str | None:
-    """Return the content type of a picture, None for files that may only be downloaded."""
+    """Return the content type of a picture that the browser may display, otherwise None."""
     return _IMAGE_TYPES.get(PurePosixPath(name).suffix.lower())
+
+
+def media_type(name: str) -> str | None:
+    """Return the content type of a picture, a sound, a video or its subtitles; None for all other files."""
+    return _MEDIA_TYPES.get(PurePosixPath(name).suffix.lower())

@@ -5,23 +5,29 @@ from __future__ import annotations
 import io
 import os
 from collections.abc import Iterator
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from datetime import datetime
 from math import inf
 from pathlib import PurePosixPath
 from typing import Any, Self
+from urllib.parse import quote
 
 from django.core.exceptions import ImproperlyConfigured
 from django.core.files.base import File
 from django.core.files.storage import Storage
 from django.db import IntegrityError, router, transaction
+from django.db.models import QuerySet
 from django.urls import NoReverseMatch, reverse
 from django.utils.deconstruct import deconstructible
 from django.utils.encoding import force_bytes
 
-from litefs_django.files.models import MediaFile
+from litefs_django.files import direct_read
+from litefs_django.files.models import Chunk, MediaFile
 
 CHUNK_SIZE = 1 << 20  # bytes
+_SMALL = 1 << 18  # bytes; for less, a direct read saves less time than it takes
+_READ_AHEAD = 4  # chunks in one query
+_PLACEHOLDER = "litefs-name"
 
 
 @deconstructible
@@ -75,8 +81,11 @@ class DatabaseStorage(Storage):
     get_modified_time = get_created_time
 
     def url(self, name: str | None) -> str:
+        # <path:name> matches neither an empty name nor a line break. Django's own storage has a URL for both.
+        with suppress(NoReverseMatch):
+            return reverse("media-file", args=[name or ""])
         try:
-            return reverse("media-file", args=[name])
+            return reverse("media-file", args=[_PLACEHOLDER]).replace(_PLACEHOLDER, quote(name or ""))
         except NoReverseMatch:
             raise ImproperlyConfigured(
                 "No URL serves the files of DatabaseStorage. Add this to urlpatterns: "
@@ -128,6 +137,8 @@ class _RawReader(io.RawIOBase):
     def __init__(self, file: MediaFile) -> None:
         self._file = file
         self._position = 0
+        self._end: int | None = None  # of the last chunk that was read
+        self._ahead: list[tuple[int, bytes]] = []  # the chunks after that one
 
     def readable(self) -> bool:
         return True
@@ -143,11 +154,28 @@ class _RawReader(io.RawIOBase):
     def readinto(self, buffer: memoryview) -> int:  # type: ignore[override]
         if self._position >= self._file.size:
             return 0
-        chunk = self._file.chunks.filter(start__lte=self._position).order_by("-start").first()
-        # Chunks are deleted one by one, so the query can return one that ends before this position.
-        if chunk is None or chunk.start + len(chunk.content) <= self._position:
-            raise FileNotFoundError(f"{self._file} was deleted while it was read.")
-        data = memoryview(chunk.content)[self._position - chunk.start :][: len(buffer)]
+        start, content = self._next_chunk()
+        data = memoryview(content)[self._position - start :][: len(buffer)]
         buffer[: len(data)] = data
         self._position += len(data)
         return len(data)
+
+    def _next_chunk(self) -> tuple[int, bytes]:
+        """Return the start and the content of the chunk at the current position."""
+        if self._position == self._end and not self._ahead:
+            self._ahead = self._read(
+                self._file.chunks.filter(start__gte=self._position).order_by("start")[:_READ_AHEAD]
+            )
+        elif self._position != self._end:
+            self._ahead = self._read(self._file.chunks.filter(start__lte=self._position).order_by("-start")[:1])
+        start, content = self._ahead.pop(0) if self._ahead else (0, b"")
+        # Chunks are deleted one by one, so the queries can return those of other positions.
+        if not start <= self._position < start + len(content):
+            self._end = None
+            raise FileNotFoundError(f"{self._file} was deleted while it was read.")
+        self._end = start + len(content)
+        return start, content
+
+    def _read(self, chunks: QuerySet[Chunk]) -> list[tuple[int, bytes]]:
+        found = direct_read.read(chunks) if self._file.size > _SMALL else None
+        return found or [(start, bytes(content)) for start, content in chunks.values_list("start", "content")]

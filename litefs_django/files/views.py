@@ -19,8 +19,12 @@ from django.utils.http import content_disposition_header
 from django.views.decorators.http import conditional_page, require_safe
 
 from litefs_django.files.models import MediaFile
-from litefs_django.files.names import image_type
+from litefs_django.files.names import media_type
 from litefs_django.files.storage import CHUNK_SIZE, open_file
+
+_POLICY = "default-src 'none'; sandbox"
+# In a tab of its own, the browser's player loads the file again from the site. Scripts are still forbidden.
+_PLAYER_POLICY = "default-src 'none'; media-src 'self'; sandbox allow-same-origin"
 
 
 @require_safe
@@ -28,15 +32,17 @@ from litefs_django.files.storage import CHUNK_SIZE, open_file
 def serve(request: HttpRequest, name: str) -> HttpResponseBase:
     """Serve a file to everyone. For private files, call this from a view that checks the user's permission."""
     file = get_object_or_404(MediaFile, name=name)
-    picture = image_type(name)
+    content_type = media_type(name)
     headers = {
         "Accept-Ranges": "bytes",
         # The browser asks each time whether its copy is valid, so a permission can be revoked.
         "Cache-Control": "private, no-cache",
-        "Content-Disposition": content_disposition_header(picture is None, PurePosixPath(name).name) or "inline",
+        "Content-Disposition": content_disposition_header(content_type is None, PurePosixPath(name).name) or "inline",
         # Keep GZipMiddleware from compressing a range.
         "Content-Encoding": "identity",
-        "Content-Security-Policy": "default-src 'none'; sandbox",
+        "Content-Security-Policy": _PLAYER_POLICY
+        if content_type and content_type.startswith(("audio", "video"))
+        else _POLICY,
         "ETag": f'"{file.pk}-{file.created.timestamp()}"',
         # Prevent the browser from guessing another content type, such as HTML.
         "X-Content-Type-Options": "nosniff",
@@ -55,7 +61,7 @@ def serve(request: HttpRequest, name: str) -> HttpResponseBase:
     return StreamingHttpResponse(
         _read_async(blocks) if isinstance(request, ASGIRequest) else blocks,
         status=status,
-        content_type=picture or "application/octet-stream",
+        content_type=content_type or "application/octet-stream",
         headers=headers,
     )
 

@@ -48,7 +48,16 @@ def run() -> list[dict[str, Any]]:
 
 
 def table(figures: list[dict[str, Any]]) -> list[list[str]]:
-    names = ["upload s", "download s", "nginx s", "row p50 ms", "row max ms", "replica p50 ms", "replica max ms"]
+    names = [
+        "upload s",
+        "download s",
+        "nginx s",
+        "ratio",
+        "row p50 ms",
+        "row max ms",
+        "replica p50 ms",
+        "replica max ms",
+    ]
     return [["MB", *names], *([f"{row['MB']:g}", *(f"{row[name]:.3g}" for name in names)] for row in figures)]
 
 
@@ -88,6 +97,7 @@ def _measure(site: Site, nginx: str, plain: Path, megabytes: float, count: int) 
         "upload s": median(uploads),
         "download s": median(downloads),
         "nginx s": median(nginx_downloads),
+        "ratio": median(downloads) / median(nginx_downloads),
         "row p50 ms": median(rows) * 1000,
         "row max ms": max(rows) * 1000,
         "replica p50 ms": median(delays) * 1000,

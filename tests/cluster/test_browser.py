@@ -283,3 +283,20 @@ def test_cluster_page(nodes: list[Node], browser: Browser) -> None:
     wait_until(lambda: browser.primary() not in (None, replica.name), "the page shows the new primary")
     replica.start()
     browser.wait_for_text("All nodes are healthy.")
+
+
+STORE_SOUND = """
+import io, wave
+from django.core.files.storage import default_storage
+with wave.open(data := io.BytesIO(), "wb") as sound:
+    sound.setparams((1, 1, 8000, 0, "NONE", ""))
+    sound.writeframes(bytes(16000))
+default_storage.save("silence.wav", data)
+"""
+
+
+def test_a_sound_plays_in_its_own_tab(nodes: list[Node], browser: Browser) -> None:
+    """The browser makes a page for it, to which the Content-Security-Policy of the file applies."""
+    nodes[0].manage("shell", "--command", STORE_SOUND)
+    browser.open(nodes[0], "/uploads/silence.wav")
+    wait_until(lambda: browser.find("video").get_property("duration") == 2, "the sound is loaded", timeout=SECONDS)

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from datetime import timedelta
@@ -111,3 +112,42 @@ call_command("litefs_files", "unused")
 
 def test_rows_in_any_database_keep_their_files() -> None:
     assert subprocess.check_output([sys.executable, "-c", THREE_DATABASES], text=True) == "empty.pdf\n"
+
+
+def test_import_of_a_real_media_root(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    media, disk = tmp_path / "media", tmp_path / "disk"
+    for directory in (media, disk):
+        directory.mkdir()
+    copied = {
+        "videos/a.mp4": b"a",
+        "link": b"a",
+        "back\\slash.txt": b"b",
+        "..\\up": b"c",
+        "line\nbreak": b"",
+        "z": b"z",
+    }
+    links = {
+        "videos": disk,
+        "link": disk / "a.mp4",
+        "broken": "nowhere",
+        "loop": "loop",
+        "videos/up": media,
+        "root": "/",
+    }
+    for name, target in links.items():
+        (media / name).symlink_to(str(target))
+    for name, content in copied.items():
+        (media / name).write_bytes(content)
+    (media / os.fsdecode(b"latin-\xe4.txt")).touch()
+    os.mkfifo(media / "pipe")
+    (media / "unreadable").symlink_to("/proc/self/mem")  # even root gets an error
+    for result in ("Copied 6 files. 0 were", "Copied 0 files. 6 were"):
+        with pytest.raises(CommandError, match="7 of 13 files were not copied"):
+            call_command("litefs_files", "import", media)
+        output = capsys.readouterr()
+        assert result in output.out
+        named = [line.split("'")[1] for line in output.err.splitlines()]
+        assert named == ["broken", r"latin-\udce4.txt", "loop", "pipe", "root", "unreadable", "videos/up"]
+    assert {str(file): storage.open(str(file)).read() for file in MediaFile.objects.exclude(name=None)} == copied
+    run("export", str(tmp_path / "copy"))
+    assert {name: (tmp_path / "copy" / name).read_bytes() for name in copied} == copied

@@ -97,3 +97,16 @@ async def get_async(url: str, **headers: str) -> tuple[int, bytes]:
 def test_asgi(url: str) -> None:
     assert get_async(url) == (200, CONTENT)
     assert get_async(url, Range=f"bytes=5-{CHUNK_SIZE + 5}") == (206, CONTENT[5 : CHUNK_SIZE + 6])
+
+
+@pytest.mark.parametrize(
+    ("name", "kind"), [("a.avif", "image/avif"), ("a.MP4", "video/mp4"), ("a\\b.mp3", "audio/mpeg")]
+)
+def test_media_are_shown(name: str, kind: str, client: Client) -> None:
+    storage = DatabaseStorage()
+    response = client.get(storage.url(storage._save(name, ContentFile(b"a"))))
+    assert (response["Content-Type"], response["Content-Disposition"].split(";")[0]) == (kind, "inline")
+
+
+def test_urls_of_names_that_the_pattern_does_not_match() -> None:
+    assert [DatabaseStorage().url(name) for name in ("", None, "a\nb")] == ["/media/", "/media/", "/media/a%0Ab"]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import socket
+import subprocess
+import sys
 
 import pytest
 
@@ -37,3 +39,21 @@ def test_slow_download_does_not_block_replication(site: Site) -> None:
         while chunk := connection.recv(1 << 20):
             received += chunk
     assert received.partition(b"\r\n\r\n")[2] == content
+
+
+READ = """
+import sys, django
+django.setup()
+from litefs_django.files import direct_read
+from litefs_django.files.models import Chunk
+found = direct_read.read(Chunk.objects.filter(file__name=sys.argv[1]))
+print(found and found[0][1].decode())
+"""
+
+
+def test_only_replicas_read_the_copy_in_data_path(site: Site) -> None:
+    name = site.primary.fetch("POST", "/store/", b"content").json["url"].removeprefix("/media/")
+    site.wait_equal()
+    command = [sys.executable, "-c", READ, name]
+    found = [subprocess.check_output(command, env=node.environment()) for node in (site.primary, site.replica)]
+    assert found == [b"None\n", b"content\n"]

@@ -1,7 +1,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -9,12 +9,15 @@ from typing import Any
 
 from django.apps import apps
 from django.conf import settings
+from django.core.exceptions import SuspiciousFileOperation
 from django.core.files.storage import FileSystemStorage, Storage
 from django.core.management.base import BaseCommand, CommandError, CommandParser
-from django.db import connections, router
+from django.db import DataError, connections, router
 from django.db.models import FileField, Model
 from django.utils.timezone import now
 
+from litefs_django.files import thumbnails
+from litefs_django.files.directory_walk import walk
 from litefs_django.files.models import MediaFile
 from litefs_django.files.storage import DatabaseStorage
 from litefs_django.management.progress import InterruptibleProgress
@@ -34,14 +37,16 @@ class Command(BaseCommand):
         )
         exporting = actions.add_parser("export", help="Copy all files into a directory.")
         exporting.add_argument("directory", metavar="DIRECTORY")
-        unused = actions.add_parser("unused", help="List files that no FileField refers to.")
+        unused = actions.add_parser(
+            "unused", help="List files that no FileField and no known thumbnail package refers to."
+        )
         unused.add_argument("--delete", action="store_true", help="Delete them, and uploads that were interrupted.")
         unused.add_argument(
             "--keep",
             action="append",
             default=[],
             metavar="PATTERN",
-            help="Ignore names that match PATTERN, for example 'cache/*'. You can repeat the option.",
+            help="Ignore names that match PATTERN, for example 'editor/*'. You can repeat the option.",
         )
 
     def handle(self, *, action: str, verbosity: int, **options: Any) -> None:
@@ -51,44 +56,54 @@ class Command(BaseCommand):
             directory = options["directory"]
             if not directory or not Path(directory).is_dir():
                 raise CommandError(f"{str(directory)!r} is not a directory. Name the one that contains the files.")
-            files = sorted(path for path in Path(directory).rglob("*") if path.is_file())
-            names = [path.relative_to(directory).as_posix() for path in files]
-            self._copy(FileSystemStorage(directory), DatabaseStorage(), names, verbosity)
+            self._copy(FileSystemStorage(directory), DatabaseStorage(), dict(walk(Path(directory))), verbosity)
         else:
             stored = MediaFile.objects.exclude(name=None).order_by("name").values_list("name", flat=True)
             target = FileSystemStorage(options["directory"], allow_overwrite=True)
-            self._copy(DatabaseStorage(), target, [str(name) for name in stored], verbosity)
+            self._copy(DatabaseStorage(), target, dict.fromkeys(map(str, stored)), verbosity)
 
-    def _copy(self, source: Storage, target: Storage, names: Sequence[str], verbosity: int) -> None:
-        """Copy the files that the target does not have yet. One that fails does not stop the others."""
-        copied = failed = 0
+    def _copy(self, source: Storage, target: Storage, names: Mapping[str, str | None], verbosity: int) -> None:
+        """Copy the files that the target does not have yet. `names` has the reason if a file cannot be copied."""
+        copied, failed = 0, {}
         try:
             with InterruptibleProgress(self.stdout, verbosity) as progress:
-                for done, name in enumerate(names):
+                for done, (name, problem) in enumerate(names.items()):
                     progress.step("Copying", done, len(names))
                     try:
-                        copied += _copy_file(source, target, name)
-                    except OSError as error:
-                        failed += 1
-                        self.stderr.write(f"Cannot copy {name!r}: {error}")
+                        if problem is None:
+                            copied += _copy_file(source, target, name)
+                        else:
+                            failed[name] = problem
+                    except (OSError, DataError, SuspiciousFileOperation, UnicodeError) as error:
+                        failed[name] = str(error)
         except KeyboardInterrupt:
             raise CommandError(
                 f"Interrupted after {copied} files. Run the command again to continue.", returncode=130
             ) from None
+        finally:
+            for name, problem in failed.items():
+                self.stderr.write(f"Cannot copy {name!r}: {problem}")
         if verbosity > 0:
-            self.stdout.write(f"Copied {copied} files. {len(names) - copied - failed} were there before.")
+            self.stdout.write(f"Copied {copied} files. {len(names) - copied - len(failed)} were there before.")
         if failed:
-            raise CommandError(f"{failed} of {len(names)} files were not copied. Fix the errors above, and try again.")
+            raise CommandError(
+                f"{len(failed)} of {len(names)} files were not copied. Fix the errors above, and try again."
+            )
 
     def _find_unused(self, delete: bool, keep: Sequence[str], verbosity: int) -> None:
-        used = {
-            name
+        columns = [
+            (model, field.name)
             for model in apps.get_models(include_auto_created=True)
             for field in model._meta.concrete_fields
             if isinstance(field, FileField)
+        ]
+        used = {
+            name
+            for model, column in [*columns, *thumbnails.name_columns()]
             for alias in _databases_with(model)
-            for name in model._base_manager.using(alias).values_list(field.name, flat=True).iterator()
+            for name in model._base_manager.using(alias).values_list(column, flat=True).iterator()
         }
+        keep = [*keep, *thumbnails.patterns()]
         for file in MediaFile.objects.filter(created__lt=now() - _MIN_AGE).order_by("pk"):
             name = file.name
             if name and (name in used or any(fnmatchcase(name, pattern) for pattern in keep)):
@@ -104,8 +119,9 @@ def _copy_file(source: Storage, target: Storage, name: str) -> bool:
     if target.exists(name) and _digest(target, name) == _digest(source, name):
         return False
     with source.open(name) as file:
-        saved = target.save(name, file)
-    if saved != name:
+        # Not save(), which replaces backslashes: the rows refer to this name.
+        saved = target._save(name, file)  # type: ignore[attr-defined]
+    if isinstance(target, DatabaseStorage) and saved != name:
         target.delete(saved)
         raise FileExistsError("a different file has this name. Delete one of them.")
     return True

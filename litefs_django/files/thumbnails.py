@@ -1,0 +1,25 @@
+"""The files that thumbnail packages need, although no FileField refers to them."""
+
+from __future__ import annotations
+
+import sys
+from glob import escape
+
+from django.apps import apps
+from django.conf import settings
+from django.db.models import Model
+
+
+def patterns() -> list[str]:
+    """Return patterns for fnmatch. Both packages note in a cache that a file exists, and would not create it again."""
+    prefixes = {
+        "imagekit": getattr(settings, "IMAGEKIT_CACHEFILE_DIR", "CACHE/images"),
+        "sorl.thumbnail": getattr(settings, "THUMBNAIL_PREFIX", "cache/"),
+    }
+    # A model can use imagekit's fields without its app.
+    return [f"{escape(str(prefix))}*" for name, prefix in prefixes.items() if name in sys.modules]
+
+
+def name_columns() -> list[tuple[type[Model], str]]:
+    """Return the models that list files in a field other than a FileField, with the name of that field."""
+    return [(model, "name") for model in apps.get_models() if model._meta.label == "easy_thumbnails.Thumbnail"]
