@@ -14,10 +14,12 @@ from __future__ import annotations
 
 import fcntl
 import os
+import sys
 import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from importlib import import_module
 from pathlib import Path
 from weakref import WeakSet
 
@@ -202,7 +204,7 @@ class _Queue:
                 waiter = self._waiters[0]
             try:
                 if not waiter.has_given_up:
-                    fcntl.flock(waiter.file.descriptor, fcntl.LOCK_EX)
+                    _call_blocking(fcntl.flock, waiter.file.descriptor, fcntl.LOCK_EX)
             except OSError as error:
                 waiter.error = error
             with self._lock:
@@ -214,6 +216,17 @@ class _Queue:
                 if not waiter.has_given_up:
                     waiter.is_granted = waiter.error is None
                     waiter.wake.release()
+
+
+def _call_blocking(function: Callable[..., None], *args: int) -> None:
+    """Call `function`. With gevent or eventlet, a thread is a greenlet, which would block the holder of the lock."""
+    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
+    if gevent is not None and gevent.is_module_patched("threading"):
+        import_module("gevent").get_hub().threadpool.apply(function, args)
+    elif eventlet is not None and eventlet.is_monkey_patched("thread"):
+        import_module("eventlet.tpool").execute(function, *args)
+    else:
+        function(*args)
 
 
 def find_holder(path: Path) -> int | None:
