@@ -24,6 +24,7 @@ ENGINE = "litefs_django.db.backends.sqlite3"
 
 # Modules that only a process that runs tests has imported.
 _TEST_RUNNERS = ("pytest_django", "django.core.management.commands.testserver")
+_SESSIONS_ELSEWHERE = [f"django.contrib.sessions.backends.{kind}" for kind in ("cache", "file", "signed_cookies")]
 
 _names_at_setup: dict[str, object] = {}
 
@@ -130,6 +131,11 @@ def _is_in_memory_for_tests(alias: str, database: Mapping[str, Any]) -> bool:
     """
     has_changed = database.get("NAME") != _names_at_setup.get(alias, database.get("NAME"))
     return is_in_memory(database) and (has_changed or _is_in_test_environment())
+
+
+def writes_session_in_each_request() -> bool:
+    """Return True if Django saves the session to the database in each request that has one."""
+    return bool(settings.SESSION_SAVE_EVERY_REQUEST) and settings.SESSION_ENGINE not in _SESSIONS_ELSEWHERE
 
 
 def plain_file_path(name: str | Path) -> Path:

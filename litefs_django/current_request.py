@@ -55,6 +55,8 @@ class RequestState:
         self.may_write = read_only_request is None
         # By alias, the backend's `standby_wait.UnconfirmedReads` since the last commit of this request.
         self.reads: dict[str, Any] = {}
+        # For `forwarding.cache_changes`, by cache and key.
+        self.cache_changes: dict[tuple[int, str], Any] = {}
         self.on_end: Callable[[], None] = lambda: None
         # Called after the view, unless the request is forwarded or runs again.
         self.hooks: list[Callable[[], None]] = []

@@ -1,23 +1,26 @@
-"""View decorators that control how LiteFSMiddleware forwards requests.
+"""Decorators that control what is forwarded to the primary.
 
-They accept sync and async view functions and class-based views: `@writes`, or `writes(view)` in urls.py.
+Those for views accept sync and async functions and class-based views: `@writes`, or `writes(view)` in urls.py.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import wraps
 from inspect import iscoroutine
-from typing import Any, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction
 from django.utils.decorators import method_decorator
 
-from litefs_django import current_request
-from litefs_django.forwarding import read_or_write
+from litefs_django import conf, current_request
+from litefs_django.forwarding import function_calls, read_or_write
 
 View = TypeVar("View", bound=Callable[..., Any])
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
 def writes(view: View) -> View:
@@ -36,6 +39,39 @@ def handles_not_primary(view: View) -> View:
         decorated: Any = method_decorator(handles_not_primary, name="dispatch")(view)
         return decorated  # type: ignore[no-any-return]
     return _with_context(view, current_request.without_forwarding)  # type: ignore[no-any-return]
+
+
+def runs_on_primary(function: Callable[P, T]) -> Callable[P, T]:
+    """Run the function on the primary, also if a WebSocket consumer, a stream or a thread calls it on a replica.
+
+    The arguments and the result are converted to JSON and back, on every node and in tests. Raise NotPrimaryError if
+    there is no primary within FORWARDING_TIMEOUT, and CommitOutcomeUnknown if it fails during the call.
+    """
+    if iscoroutinefunction(function) or not function.__qualname__.isidentifier() or function.__module__ == "__main__":
+        raise TypeError(
+            f"@runs_on_primary needs a synchronous function at the top level of a module, not {function.__qualname__}. "
+            "In async code, call it with sync_to_async()."
+        )
+    name = function_calls.register(function)
+
+    @wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        args, kwargs = json.loads(json.dumps([args, kwargs]))
+        # In a view, a write forwards the whole request.
+        if current_request.get() is not None or not _can_forward():
+            return json.loads(json.dumps(function(*args, **kwargs)))
+        from litefs_django.forwarding import function_caller  # needs Linux
+
+        return function_caller.call(name, args, kwargs)
+
+    return call
+
+
+def _can_forward() -> bool:
+    if not conf.is_enabled() or conf.is_test_run():
+        return False
+    settings = conf.get_settings()
+    return settings.forwarding == "forward" and len(settings.cluster.data_nodes) > 1
 
 
 def _marked(view: View, mark: str) -> View:

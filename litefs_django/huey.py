@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import logging
+import os
+import signal
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from datetime import datetime
-from typing import Any
+from typing import Any, NoReturn
 
 import huey
 from django.core.exceptions import ImproperlyConfigured
@@ -16,12 +19,17 @@ from huey.consumer import Consumer
 from huey.storage import SqliteStorage
 
 from litefs_django.exceptions import CommitOutcomeUnknown
+from litefs_django.worker_crashes import MAX_CRASHES, WorkerCrashed, current_term
+
+logger = logging.getLogger("litefs_django.tasks")
 
 if not hasattr(SqliteStorage, "reserve"):
     raise ImproperlyConfigured(f"litefs_django.huey needs Huey 3.5.5 or later, not {huey.__version__}: upgrade huey.")
 
 # The timestamp of running tasks in the schedule: in the year 9999.
 _RUNNING = 253_370_764_800
+# The key of the last consumer's term, beside the ids of tasks.
+_TERM = ""
 
 
 class _Cursor:
@@ -117,11 +125,46 @@ class DatabaseStorage(SqliteStorage):
             self._postponed.statements.insert(0, (sql, parameters))
             raise
 
-    def repeat_interrupted(self) -> None:
-        """Schedule the tasks that an earlier consumer has not finished, and release their locks."""
-        locks = f"{self.name}.lock."
+    def repeat_interrupted(self) -> list[tuple[int, bytes, bool]]:
+        """Schedule the tasks that an earlier consumer has not finished, and release their locks.
+
+        Return the receipt and the data of each task that waits to be repeated, and True if it was running until now.
+        """
+        locks, running = f"{self.name}.lock.", [self.name, _RUNNING]
         self.sql("DELETE FROM kv WHERE queue = ? AND substr(key, 1, ?) = ?", [self.name, len(locks), locks], True)
-        self.sql("UPDATE schedule SET timestamp = 0 WHERE queue = ? AND timestamp = ?", [self.name, _RUNNING], True)
+        query = "SELECT id, data, timestamp > 0 FROM schedule WHERE queue = ? AND timestamp IN (0, ?) ORDER BY id"
+        found = self.sql(query, running, results=True)
+        self.sql("UPDATE schedule SET timestamp = 0 WHERE queue = ? AND timestamp = ?", running, True)
+        return list(found)
+
+    def mark_running(self, receipt: int) -> None:
+        self.sql("UPDATE schedule SET timestamp = ? WHERE id = ?", [_RUNNING, receipt], True)
+
+
+class _Consumer(Consumer):
+    """Runs the `suspects` one by one before its workers start, so that a further crash has only one possible cause."""
+
+    suspects: Sequence[Task] = ()
+
+    def start(self) -> None:
+        if self.suspects:
+            worker = self._create_worker()
+            worker.initialize()
+            for task in self.suspects:
+                try:
+                    self.huey.run_suspect(task)
+                except Exception:
+                    logger.exception("Unhandled error during execution of task %s.", task.id)
+            worker.shutdown()
+        super().start()
+
+    def check_worker_health(self) -> bool:
+        """Restart after a worker process was killed: only a new consumer can release the locks of its task."""
+        if self._signum is None and any(getattr(process, "exitcode", None) for _, process in self.worker_threads):
+            logger.warning("A worker has died. The consumer restarts when the other tasks have ended.")
+            os.kill(os.getpid(), signal.SIGHUP)
+            return False
+        return bool(super().check_worker_health())
 
 
 class DatabaseHuey(huey.Huey):
@@ -129,11 +172,56 @@ class DatabaseHuey(huey.Huey):
 
     storage_class = DatabaseStorage
 
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        # By the id of a task, how often a worker has died while it ran. `_stored_crashes` is for the next consumer.
+        self._crashes: dict[str, int] = {}
+        self._stored_crashes = DatabaseStorage(f"{self.name}:crashes")
+
     def create_consumer(self, **options: Any) -> Consumer:
+        consumer = _Consumer(self, **options)
         if not self.immediate:  # otherwise, the consumer explains that it cannot run
-            self.storage.repeat_interrupted()
+            with transaction.atomic():
+                interrupted = self._repeat_interrupted()
+            consumer.suspects = [task for task in interrupted if self._crashes.get(task.id, 0) >= MAX_CRASHES - 1]
             self.on_shutdown(__name__)(self.storage.write_postponed)  # --max-tasks replaces workers
-        return super().create_consumer(**options)
+        return consumer
+
+    def _repeat_interrupted(self) -> list[Task]:
+        """Schedule the interrupted tasks, and return them. Count a crash for each if the last consumer has died."""
+        stored, term = self._stored_crashes.result_items(), current_term().encode()
+        has_crashed = stored.pop(_TERM, None) == term
+        self._stored_crashes.put_data(_TERM, term)
+        self._crashes = {task_id: int(count) for task_id, count in stored.items()}
+        tasks = []
+        for receipt, data, was_running in self.storage.repeat_interrupted():
+            try:
+                task = self.deserialize_task(data)
+            except Exception:  # for example, the function no longer exists; Huey's scheduler reports that
+                continue
+            task.receipt = receipt
+            tasks.append(task)
+            if has_crashed and was_running:
+                self._crashes[task.id] = self._crashes.get(task.id, 0) + 1
+                self._stored_crashes.put_data(task.id, b"%d" % self._crashes[task.id])
+        return tasks
+
+    def run_suspect(self, task: Task) -> None:
+        """Run an interrupted task. After MAX_CRASHES, let it fail like any other task instead, without retries."""
+
+        def fail() -> NoReturn:
+            raise WorkerCrashed(f"{task.name} ({task.id})")
+
+        if self._crashes[task.id] >= MAX_CRASHES:
+            task.execute, task.retries = fail, 0
+        self.storage.mark_running(task.receipt)
+        self.execute(task)
+        self.ack(task)
+
+    def ack(self, task: Task) -> None:
+        super().ack(task)
+        if task.receipt is not None and self._crashes.pop(task.id, 0):
+            self._stored_crashes.delete_data(task.id)
 
     def execute(self, task: Task, timestamp: datetime | None = None) -> Any:
         try:

@@ -20,6 +20,7 @@ from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.diagnosis.results import NodeStatus
 from litefs_django._litefs.errors import MountError, SupervisorError
 from litefs_django._litefs.peers.control import CATCH_UP_TIMEOUT, PROMOTE_TIMEOUT, ask
+from litefs_django._litefs.system import node_file
 from litefs_django._litefs.system.node_file import name_digest
 from litefs_django._litefs.system.threads import run_in_thread
 
@@ -84,6 +85,15 @@ def history() -> int:
     its number is lower than that of the new primary. Does not read the mount.
     """
     return _database_file(conf.get_settings()).node_file.history() if conf.is_enabled() else 0
+
+
+def waiting_since() -> float | None:
+    """Return the time.monotonic() since which this replica has a transaction that it has not applied; None if none.
+
+    Does not read the mount.
+    """
+    since = _database_file(conf.get_settings()).node_file.waiting_since()
+    return time.monotonic() - (node_file.boottime_ns() - since) / 1e9 if since > node_file.NOT_WAITING else None
 
 
 def status() -> NodeStatus | None:

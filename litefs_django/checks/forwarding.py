@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from importlib.util import find_spec
 from urllib.parse import urlsplit
 
+from django.apps import apps
 from django.conf import settings
 from django.core.checks import CheckMessage, Error, Warning
 
@@ -16,7 +18,6 @@ from litefs_django.checks.base import as_error, check, cluster_settings, valid_s
 MIDDLEWARE = "litefs_django.middleware.LiteFSMiddleware"
 # Packages whose middleware only observes. Most of them insert it at the first position when they start.
 MONITORING = ("aws_xray_sdk", "django_prometheus", "elasticapm", "opentelemetry", "scout_apm")
-SESSIONS_ELSEWHERE = tuple(f"django.contrib.sessions.backends.{kind}" for kind in ("cache", "file", "signed_cookies"))
 
 
 def _middleware_settings() -> LiteFSSettings | None:
@@ -83,10 +84,29 @@ def check_encryption(configured: LiteFSSettings) -> Iterator[CheckMessage]:
             )
 
 
+@check("project", cluster_settings, deploy=True)
+def check_channels(configured: LiteFSSettings) -> Iterator[CheckMessage]:
+    return channels_warnings()
+
+
+def channels_warnings() -> Iterator[CheckMessage]:
+    """Warn about Channels, whose consumers no middleware can forward (W014)."""
+    layers = getattr(settings, "CHANNEL_LAYERS", {})
+    if layers or apps.is_installed("channels") or (apps.is_installed("daphne") and find_spec("channels")):
+        is_local = any("InMemoryChannelLayer" in str(layer.get("BACKEND")) for layer in layers.values())
+        yield Warning(
+            "Channels: a consumer that writes to the database fails on replicas with NotPrimaryError."
+            + (" InMemoryChannelLayer does not reach the consumers of other nodes." if is_local else ""),
+            hint="Write in functions with @runs_on_primary, and use a channel layer that all nodes share. Then silence "
+            '"litefs_django.W014".',
+            id="litefs_django.W014",
+        )
+
+
 @check("project", _middleware_settings)
 def check_saved_sessions(configured: LiteFSSettings) -> Iterator[CheckMessage]:
     """Warn about sessions that make every request a write (W030)."""
-    if settings.SESSION_SAVE_EVERY_REQUEST and settings.SESSION_ENGINE not in SESSIONS_ELSEWHERE:
+    if conf.writes_session_in_each_request():
         yield Warning(
             "SESSION_SAVE_EVERY_REQUEST: True forwards every request with a session to the primary.",
             hint="Set it to False.",

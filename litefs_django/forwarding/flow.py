@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 
 from django.db import connections
-from django.http import HttpRequest, HttpResponse
+from django.http import HttpRequest, HttpResponse, HttpResponseNotFound
 from django.http.response import HttpResponseBase
 from django.utils.encoding import escape_uri_path
 
@@ -16,7 +17,15 @@ from litefs_django.db.backends.sqlite3 import standby_wait
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.error_handling import DiskFull
 from litefs_django.exceptions import NotPrimaryError
-from litefs_django.forwarding import error_pages, read_or_write, receiving
+from litefs_django.forwarding import (
+    cache_changes,
+    error_pages,
+    function_calls,
+    read_or_write,
+    read_your_writes,
+    receiving,
+    writing_views,
+)
 from litefs_django.forwarding.blocking_steps import ReadMount, RunInThread, RunSync, RunView, Sleep, Steps
 from litefs_django.forwarding.error_pages import Abort
 from litefs_django.forwarding.headers import MalformedRequest
@@ -70,10 +79,14 @@ class _Flow:
     def respond(self) -> Steps[HttpResponseBase]:
         if self.is_from_node and (refusal := (yield from receiving.accept(self.original, self.settings))) is not None:
             return refusal
+        if self.request.path_info == function_calls.PATH and not (
+            self.is_from_node or function_calls.is_own(self.request)
+        ):
+            return HttpResponseNotFound()
         self.original.read_small_body()
         self.cookie = PositionCookie(self.request, self.settings)
         self.is_write = self.is_from_node or read_or_write.is_write(self.request, self.settings.writes)
-        response = yield from self._route_write() if self.is_write else self._read_your_writes()
+        response = yield from self._route_write() if self.is_write else self._route_read()
         return response if response is not None else (yield from self._run_here())
 
     def _route_write(self) -> Steps[HttpResponseBase | None]:
@@ -90,12 +103,20 @@ class _Flow:
         yield from self.cookie.catch_up()
         return None
 
-    def _read_your_writes(self) -> Steps[HttpResponseBase | None]:
-        """Return the primary's response if this node lacks what the browser wrote; None if this node can respond."""
-        if (yield from self.cookie.catch_up()):
+    def _route_read(self) -> Steps[HttpResponseBase | None]:
+        """Return the primary's response if the request probably writes, or this node lacks what the client wrote.
+
+        Return None if this node is to respond. Reads must also work without a primary.
+        """
+        writing_view = writing_views.find(self.request)
+        may_write = writing_view is not None or read_or_write.may_be_callback(self.request)
+        is_current = (yield from self.cookie.catch_up()) and (yield from self.cookie.apply_received())
+        if is_current and not (may_write and (yield ReadMount(node.primary))):
             return None
         if (response := (yield from self.forwarder.try_once())) is None:
             self._restart()
+        elif writing_view is not None:
+            writing_views.record(self.request, writing_view, has_written=read_your_writes.HEADER in response.headers)
         return response
 
     def _run_here(self) -> Steps[HttpResponseBase]:
@@ -104,6 +125,7 @@ class _Flow:
             response, state = yield from _run_view(
                 self.request, self.wait, is_write=self.is_write, skips_cache_writes=self.skips_cache_writes
             )
+            self._remember_view(state)
             if response is not None:
                 yield from self.cookie.update(response, state.written)
                 return response
@@ -131,6 +153,15 @@ class _Flow:
     def _restart(self) -> None:
         """Replace the request by a copy of the original, to run it on this node."""
         self.request = self.original.copy()
+
+    def _remember_view(self, state: RequestState) -> None:
+        request, match = self.request, self.request.resolver_match
+        if match is None or self.is_write or request.method not in read_or_write.SAFE_METHODS:
+            return
+        if isinstance(state.stopped_by, NotPrimaryError) and state.reason is StopReason.NODE:
+            writing_views.record(request, match, has_written=True)
+        elif state.stopped_by is None:
+            writing_views.record(request, match, has_written=False)
 
     def _check_can_restart(self, state: RequestState) -> None:
         """Raise Abort if running the request again, here or on the primary, could write the same data twice."""
@@ -183,13 +214,18 @@ def _run_view(
     if state.stopped_by is None:
         return response, state
     yield RunSync(_discard_connections)
+    if state.cache_changes:
+        yield RunSync(partial(cache_changes.undo, state))
     return None, state
 
 
 def _run(request: HttpRequest, wait: Wait, state: RequestState) -> Steps[HttpResponseBase]:
     began = time.monotonic()
     try:
-        response: HttpResponseBase = yield RunView(request)
+        is_call = request.path_info == function_calls.PATH
+        response: HttpResponseBase = (
+            yield RunSync(partial(function_calls.respond, request)) if is_call else RunView(request)
+        )
         if state.stopped_by is None and state.hooks:
             yield RunSync(state.run_hooks)
     except BaseException as error:

@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVar
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_async
 from django.core.exceptions import ImproperlyConfigured
@@ -20,7 +20,7 @@ from litefs_django._litefs.system import host_names
 from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.db.backends.sqlite3.error_handling import raise_for_request
 from litefs_django.exceptions import NotPrimaryError
-from litefs_django.forwarding import http_client, other_databases
+from litefs_django.forwarding import cache_changes, http_client, other_databases
 from litefs_django.forwarding.blocking_steps import (
     Forward,
     ReadBody,
@@ -30,9 +30,12 @@ from litefs_django.forwarding.blocking_steps import (
     RunView,
     Sleep,
     Step,
+    Steps,
 )
 from litefs_django.forwarding.flow import handle
 from litefs_django.monitoring import signal_sender
+
+T = TypeVar("T")
 
 
 class ForwardingMiddleware:
@@ -55,25 +58,14 @@ class ForwardingMiddleware:
             self._send = aiohttp_client.send
         host_names.resolve_in_advance(endpoint(node.url)[0] or "" for node in settings.cluster.others if node.url)
         other_databases.track_commits()
+        cache_changes.track()
         metrics.create_series(database.alias for database in settings.databases)
         signal_sender.start()
 
     def __call__(self, request: HttpRequest) -> HttpResponseBase | Awaitable[HttpResponseBase]:
         if self.is_async:
             return self.__acall__(request)
-        steps = handle(request, holds_thread=True)
-        try:
-            step = next(steps)
-            while True:
-                try:
-                    result = self._execute(step)
-                except BaseException as error:
-                    step = steps.throw(error)
-                else:
-                    step = steps.send(result)
-        except StopIteration as end:
-            response: HttpResponseBase = end.value
-            return response
+        return run_steps(handle(request, holds_thread=True), self.get_response)
 
     async def __acall__(self, request: HttpRequest) -> HttpResponseBase:
         steps = handle(request, holds_thread=False)
@@ -96,19 +88,6 @@ class ForwardingMiddleware:
             with suppress(NotPrimaryError):  # Django handles it
                 raise_for_request(exception, exception.alias)
 
-    def _execute(self, step: Step) -> Any:
-        match step:
-            case RunView(request):
-                return self.get_response(request)
-            case RunSync(function) | ReadMount(function) | RunInThread(function):
-                return function()
-            case ReadBody(original):
-                return original.body()
-            case Sleep(seconds):
-                return time.sleep(seconds)
-            case Forward(outgoing):
-                return http_client.send(outgoing)
-
     async def _aexecute(self, step: Step) -> Any:
         match step:
             case RunView(request):
@@ -128,3 +107,33 @@ class ForwardingMiddleware:
                 return await asyncio.sleep(seconds)
             case Forward(outgoing):
                 return await self._send(outgoing)
+
+
+def run_steps(steps: Steps[T], get_response: Callable[[HttpRequest], Any]) -> T:
+    """Execute the steps in this thread, and return their result."""
+    try:
+        step = next(steps)
+        while True:
+            try:
+                result = _execute(step, get_response)
+            except BaseException as error:
+                step = steps.throw(error)
+            else:
+                step = steps.send(result)
+    except StopIteration as end:
+        value: T = end.value
+        return value
+
+
+def _execute(step: Step, get_response: Callable[[HttpRequest], Any]) -> Any:
+    match step:
+        case RunView(request):
+            return get_response(request)
+        case RunSync(function) | ReadMount(function) | RunInThread(function):
+            return function()
+        case ReadBody(original):
+            return original.body()
+        case Sleep(seconds):
+            return time.sleep(seconds)
+        case Forward(outgoing):
+            return http_client.send(outgoing)

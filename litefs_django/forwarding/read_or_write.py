@@ -1,13 +1,19 @@
-"""Decides before the view runs if a request writes: by its method, LITEFS["WRITES"], @writes and @reads."""
+"""Decides before the view runs if a request writes: by its method, its parameters, the settings and the view."""
 
 from __future__ import annotations
 
 import re
+from contextlib import nullcontext
 from functools import lru_cache
 from typing import Any
 
+from django.conf import settings
 from django.http import HttpRequest
-from django.urls import Resolver404, get_resolver, resolve
+from django.urls import Resolver404, ResolverMatch, get_resolver, resolve
+from django.utils import translation
+
+from litefs_django import conf
+from litefs_django.forwarding import graphql_queries, login_callbacks
 
 SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
 WRITES, READS = "litefs_writes", "litefs_reads"
@@ -22,13 +28,28 @@ def mark_view(view: Any, mark: str) -> None:
 
 
 def is_write(request: HttpRequest, patterns: tuple[str, ...]) -> bool:
-    """Return True if the request must go to the primary before its view runs. `patterns` are LITEFS["WRITES"].
+    """Return True if the request must go to the primary before its view runs. `patterns` are LITEFS["WRITES"]."""
+    # Importing the views sets their marks.
+    _ = get_resolver().url_patterns
+    if request.method not in SAFE_METHODS:
+        return not _has(request, READS) and not _is_graphql_query(request)
+    if (patterns and _compile(patterns).fullmatch(request.path_info)) or _has(request, WRITES):
+        return True
+    return _saves_session(request) or (login_callbacks.is_callback(request) and not _has(request, READS))
 
-    The view is looked up in ROOT_URLCONF, because no middleware has set `request.urlconf` yet.
-    """
-    if request.method in SAFE_METHODS:
-        return bool(patterns and _compile(patterns).fullmatch(request.path_info)) or _has(request, WRITES)
-    return not _has(request, READS)
+
+def may_be_callback(request: HttpRequest) -> bool:
+    return login_callbacks.may_be_callback(request) and not _has(request, READS)
+
+
+def find_view(request: HttpRequest) -> ResolverMatch | None:
+    """Look up the view in ROOT_URLCONF. No middleware has set `request.urlconf` or the language yet."""
+    language = translation.get_language_from_path(request.path_info) if settings.USE_I18N else None
+    try:
+        with translation.override(language) if language else nullcontext():
+            return resolve(request.path_info)
+    except Resolver404:
+        return None
 
 
 @lru_cache(maxsize=1)
@@ -36,15 +57,25 @@ def _compile(patterns: tuple[str, ...]) -> re.Pattern[str]:
     return re.compile("|".join(".*".join(map(re.escape, pattern.split("*"))) for pattern in patterns), re.DOTALL)
 
 
+def _saves_session(request: HttpRequest) -> bool:
+    if not conf.writes_session_in_each_request() or settings.SESSION_COOKIE_NAME not in request.COOKIES:
+        return False
+    # WhiteNoise responds before the session is loaded.
+    return not (settings.STATIC_URL and request.path.startswith(settings.STATIC_URL))
+
+
+def _is_graphql_query(request: HttpRequest) -> bool:
+    if not graphql_queries.is_query(request) or _has(request, WRITES):
+        return False
+    return any(isinstance(each, type) and graphql_queries.is_graphql_view(each) for each in _view_and_classes(request))
+
+
 def _has(request: HttpRequest, mark: str) -> bool:
-    # Importing the views sets their marks.
-    _ = get_resolver().url_patterns
-    if mark not in _in_use:
-        return False
-    try:
-        view = resolve(request.path_info).func
-    except Resolver404:
-        return False
+    return mark in _in_use and any(getattr(each, mark, False) for each in _view_and_classes(request))
+
+
+def _view_and_classes(request: HttpRequest) -> list[object]:
+    if (match := find_view(request)) is None:
+        return []
     # Attributes of Django's class-based views and of REST framework's.
-    classes = (getattr(view, name, None) for name in ("view_class", "cls"))
-    return any(getattr(each, mark, False) for each in (view, *classes))
+    return [match.func, *(getattr(match.func, name, None) for name in ("view_class", "cls"))]

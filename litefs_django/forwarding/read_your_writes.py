@@ -2,10 +2,14 @@
 
 Another node waits until it has reached these positions before it responds to the browser. The cookie is signed with
 SECRET_KEY, which all nodes share, so that clients cannot make a node wait for arbitrary positions.
+
+API clients keep no cookies. They can send the same value in a header. If they only send their credentials, a replica
+first applies the transactions that it has received.
 """
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Collection
 
@@ -19,12 +23,15 @@ from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django.forwarding.blocking_steps import ReadMount, Sleep, Steps
 
 NAME = "litefs_position"
+HEADER, META_KEY = "Litefs-Position", "HTTP_LITEFS_POSITION"
 # Seconds. A replica with a longer delay is unhealthy.
 MAX_AGE = 300
 
 _SALT = "litefs_django.forwarding.read_your_writes"
 # Key for node.history(). Older releases ignore it, since no database has this alias.
 _HISTORY = ""
+# Keys in request.META, such as HTTP_AUTHORIZATION, HTTP_X_API_KEY and allauth's HTTP_X_SESSION_TOKEN.
+_CREDENTIALS = re.compile(r"HTTP_(?!X_(?:CSRF|XSRF)).*(?:AUTH|TOKEN|KEY|JWT|SESSION|SECRET)")
 
 
 class PositionCookie:
@@ -48,6 +55,23 @@ class PositionCookie:
         finally:
             metrics.observe_duration(metrics.read_your_writes_wait, began)
 
+    def apply_received(self) -> Steps[bool]:
+        """Let a request with credentials in a header wait until this replica has applied what it has received.
+
+        Return False once a transaction has been waiting for READ_YOUR_WRITES_TIMEOUT.
+        """
+        if (since := node.waiting_since()) is None or not any(map(_CREDENTIALS.match, self._request.META)):
+            return True
+        began = time.monotonic()
+        try:
+            while node.waiting_since() is not None:
+                if time.monotonic() >= since + self._settings.read_your_writes_timeout:
+                    return False
+                yield Sleep(node.PAUSE)
+            return True
+        finally:
+            metrics.observe_duration(metrics.read_your_writes_wait, began)
+
     def _wait(self, deadline: float) -> Steps[bool]:
         while True:
             if (yield ReadMount(node.is_primary)):
@@ -60,7 +84,7 @@ class PositionCookie:
                 return True
 
     def update(self, response: HttpResponseBase, written: Collection[str]) -> Steps[None]:
-        """Set the cookie if the request wrote to the databases with these aliases, or if the cookie is stale."""
+        """Set the cookie and the header if the request wrote to the databases with these aliases, or they are stale."""
         if not written and not self._is_stale:
             return
         positions = {}
@@ -76,9 +100,10 @@ class PositionCookie:
         if history := node.history():
             positions[_HISTORY] = history
         same_site = django_settings.SESSION_COOKIE_SAMESITE
+        response[HEADER] = value = signing.dumps(positions, salt=_SALT)
         response.set_cookie(
             NAME,
-            signing.dumps(positions, salt=_SALT),
+            value,
             max_age=MAX_AGE,
             # A redirect may lead to a node with another host name.
             domain=django_settings.SESSION_COOKIE_DOMAIN,
@@ -107,8 +132,13 @@ class PositionCookie:
 
 
 def _read(request: HttpRequest) -> dict[str, int]:
-    """Return the TXID of each alias; {} if the cookie is missing, expired or invalid."""
-    value = request.COOKIES.get(NAME)
+    """Return the TXID of each alias, from the cookie or the header: a client may have both, of different ages."""
+    cookie, header = _parse(request.COOKIES.get(NAME)), _parse(request.META.get(META_KEY))
+    return cookie | {alias: max(txid, cookie.get(alias, 0)) for alias, txid in header.items()} if header else cookie
+
+
+def _parse(value: str | None) -> dict[str, int]:
+    """Return {} if the value is missing, expired or invalid."""
     if value is None:
         return {}
     try:

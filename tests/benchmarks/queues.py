@@ -40,7 +40,7 @@ PATIENCE = 75  # seconds without a finished task after which the others count as
 SITE = "tests.benchmarks.queues_site"
 MANAGE = [sys.executable, "-m", "django"]
 WORKERS = {
-    "django-tasks-db": [*MANAGE, "worker", "--no-reload"],
+    "django-tasks-db": [*MANAGE, "litefs_worker"],
     "django-tasks-db, defaults": [*MANAGE, "db_worker"],
     "django-q2": [*MANAGE, "qcluster"],
     "Huey": [*MANAGE, "run_huey", "--workers", "4", "--graceful-signal", "TERM"],

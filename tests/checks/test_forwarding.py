@@ -13,6 +13,7 @@ from django.test import override_settings
 
 from litefs_django.checks.forwarding import (
     MIDDLEWARE,
+    check_channels,
     check_encryption,
     check_forwarding,
     check_middleware_order,
@@ -157,3 +158,11 @@ def test_app_is_missing() -> None:
         pytest.raises(ImproperlyConfigured, match="missing in INSTALLED_APPS"),
     ):
         LiteFSMiddleware(HttpResponse)
+
+
+@pytest.mark.parametrize("backend", ["channels.layers.InMemoryChannelLayer", "channels_redis.core.RedisChannelLayer"])
+def test_channels(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert check_channels(None) == []
+    monkeypatch.setattr(settings, "CHANNEL_LAYERS", {"default": {"BACKEND": backend}}, raising=False)
+    (message,) = check_channels(None)
+    assert (message.id, "InMemory" in message.msg) == ("litefs_django.W014", "InMemory" in backend)

@@ -233,8 +233,8 @@ class Supervisor:
             return
         self._application_watch.allow_reload()
         server.send_signal(number)
-        for command in self._primary_commands.children if number == signal.SIGHUP else ():
-            command.stop(self._config.command_timeout)  # it starts again
+        if number == signal.SIGHUP:
+            self._primary_commands.restart()
 
     def _tick(self) -> Exception | None:
         """Wait up to HEARTBEAT for an event, then restart what has exited. Return an exception to end `_run_node`."""

@@ -30,6 +30,7 @@ from litefs_django._litefs.config.parse import parse_settings
 from litefs_django.checks.base import is_litefs_mounted
 from litefs_django.checks.caches_sessions_uploads import cache_warnings, session_warnings, upload_warnings
 from litefs_django.checks.configuration import engine_warnings
+from litefs_django.checks.forwarding import channels_warnings
 from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.on_machine import migrations
@@ -48,7 +49,13 @@ def describe() -> dict[str, Any]:
     errors = [message for message in run_checks() if message.is_serious()]
     warnings = [message for message in run_checks(include_deployment_checks=True) if message not in errors]
     if len(litefs.cluster.data_nodes) > 1:
-        warnings += [*engine_warnings(), *session_warnings(), *cache_warnings(), *upload_warnings()]
+        warnings += [
+            *engine_warnings(),
+            *session_warnings(),
+            *cache_warnings(),
+            *upload_warnings(),
+            *channels_warnings(),
+        ]
     asgi = getattr(own, "ASGI_APPLICATION", None)
     return {
         "deploy": own.LITEFS_DEPLOY,

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import fcntl
 import json
+import os
+import secrets
 import signal
 import subprocess
 import threading
@@ -11,6 +13,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from litefs_django._litefs.system.node_file import TERM_VARIABLE
 from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy import layout
 
@@ -33,6 +36,8 @@ def run_workers(release: Path, stop: threading.Event) -> None:
     commands = json.loads((release / "release.json").read_text("utf-8"))["workers"]
     processes: dict[int, subprocess.Popen[bytes]] = {}
     next_start = dict.fromkeys(range(len(commands)), 0.0)
+    # Tasks that the last stop has interrupted must not count as crashes.
+    environment = os.environ | {TERM_VARIABLE: secrets.token_hex(8)}
     while not stop.is_set() and served_release() == release:
         for number, command in enumerate(commands):
             if number in processes and (code := processes[number].poll()) is not None:
@@ -41,7 +46,7 @@ def run_workers(release: Path, stop: threading.Event) -> None:
                 next_start[number] = time.monotonic() + _RESTART_DELAY
             if number not in processes and time.monotonic() >= next_start[number]:
                 # They inherit the lock with which litefs_run keeps them from running on two nodes.
-                processes[number] = subprocess.Popen([release / "run", *command], close_fds=False)
+                processes[number] = subprocess.Popen([release / "run", *command], close_fds=False, env=environment)
         time.sleep(_INTERVAL)
     deadline = time.monotonic() + _STOP_TIMEOUT
     for process in processes.values():

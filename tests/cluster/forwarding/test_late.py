@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.cluster.forwarding import views
+from tests.cluster.forwarding.conftest import StartSite
 from tests.cluster.forwarding.site import Browser, Site
 from tests.machine import wait_until
 
@@ -40,6 +41,23 @@ def test_other_middleware_sees_a_response(site: Site, path: str) -> None:
     assert site.replica.fetch("GET", f"{path}?name={name}&after={after}").json["node"] == site.primary.name
     assert f"after {after}\n" in site.replica.output()
     assert names(site).count(after) == 1
+
+
+def test_a_view_that_always_writes_is_remembered(site: Site) -> None:
+    for number in range(10):
+        assert site.replica.fetch("GET", f"/mail/?to=writer&name=mail{number}").json["node"] == site.primary.name
+    assert site.primary.output().count("mail to writer") == 10
+    assert 1 <= site.replica.output().count("mail to writer") <= site.replica.workers
+    nodes = [site.replica.fetch("GET", "/mail/?to=reader").json["node"] for _ in range(10)]
+    assert 1 <= nodes.count(site.primary.name) <= site.replica.workers
+
+
+@pytest.mark.slow
+def test_a_view_runs_once_if_each_request_saves_the_session(start_site: StartSite) -> None:
+    site, browser = start_site("gunicorn", {"SESSION_SAVE_EVERY_REQUEST": True}), Browser()
+    browser.get(site.replica, "/session/")
+    assert browser.get(site.replica, "/mail/?to=ada").status == 200
+    assert [node.output().count("mail to ada") for node in (site.primary, site.replica)] == [1, 0]
 
 
 def test_paths_in_writes_setting(site: Site) -> None:

@@ -1,14 +1,29 @@
 from __future__ import annotations
 
+from typing import Any
+
 from django.contrib import admin
-from django.urls import URLResolver, path
+from django.http import HttpRequest
+from django.urls import ResolverMatch, URLResolver, path
 from django.urls.resolvers import RoutePattern
 
 from litefs_django.files.views import serve
+from litefs_django.forwarding import writing_views
 from tests.cluster.forwarding import cache_views, views
 from tests.cluster.models import Tag
 
 admin.site.register(Tag)
+
+
+def _record(
+    request: HttpRequest, match: ResolverMatch, *, has_written: bool, record: Any = writing_views.record
+) -> None:
+    """Remember only one view. Tests of the others share their servers, and each expects its view to begin there."""
+    if match.route == "mail/":
+        record(request, match, has_written=has_written)
+
+
+writing_views.record = _record
 
 urlpatterns = [
     path("ping/", views.ping),
@@ -29,6 +44,7 @@ urlpatterns = [
     path("write/<str:how>/", views.write),
     path("awrite/<str:how>/", views.awrite),
     path("template/", views.template_response),
+    path("mail/", views.mail),
     path("session/", views.session),
     path("begun/<str:how>/", views.begun),
     path("counts/", views.counts),

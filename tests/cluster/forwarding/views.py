@@ -447,6 +447,14 @@ def session(request: HttpRequest) -> JsonResponse:
     return respond(count=request.session["count"])
 
 
+def mail(request: HttpRequest) -> JsonResponse:
+    """Have a side effect, then write if the query string has a name."""
+    print(f"mail to {request.GET['to']}", flush=True)
+    if "name" in request.GET:
+        add(request.GET["name"])
+    return respond()
+
+
 def begun(request: HttpRequest, how: str) -> JsonResponse:
     """Read, wait for a file, then write."""
     name = request.GET["name"]

@@ -9,6 +9,7 @@ import fcntl
 import logging
 import math
 import os
+import secrets
 import signal
 import time
 from concurrent.futures import Future
@@ -20,6 +21,7 @@ from litefs_django._litefs.peers.control import ask_node
 from litefs_django._litefs.supervisor.processes.children import Backoff, ChildProcess, ProcessManager
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.supervisor_config import Command, SupervisorConfig
+from litefs_django._litefs.system.node_file import TERM_VARIABLE
 from litefs_django._litefs.system.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
@@ -40,6 +42,7 @@ class CommandRunner:
         self._stop_timeout = stop_timeout
         self._backoff = Backoff()
         self._is_wanted = False
+        self._term = ""
         self._is_stop_failure_logged = False
         self.child: ChildProcess | None = None
 
@@ -51,6 +54,7 @@ class CommandRunner:
         if self._is_wanted != (lock is not None):
             self._is_wanted = lock is not None
             self._backoff = Backoff()
+            self._term = secrets.token_hex(8)
         if self.child is not None and not (self._is_wanted and self.child.is_running and not self.child.is_stopping):
             if self.child.is_gone and self.child.is_running and not self._is_stop_failure_logged:
                 self._is_stop_failure_logged = True
@@ -63,10 +67,19 @@ class CommandRunner:
         if self.child is None and lock is not None and self._backoff.may_start:
             self._start(lock)
 
+    def restart(self) -> None:
+        self._term = secrets.token_hex(8)
+        if self.child is not None:
+            self.child.stop(self._stop_timeout)  # `update` starts it again
+
     def _start(self, lock: int) -> None:
         try:
             self.child = self._children.start(
-                self._name, self._argv, parent_death_signal=signal.SIGKILL, descriptors=(lock,)
+                self._name,
+                self._argv,
+                parent_death_signal=signal.SIGKILL,
+                environment={TERM_VARIABLE: self._term},
+                descriptors=(lock,),
             )
         except OSError as error:
             logger.error("cannot start %s: %s", self._name, error)
@@ -112,6 +125,11 @@ class OnPrimaryCommands:
     def orphans_lock(self) -> Path | None:
         """The lock file while processes of an earlier litefs_run hold it, which keeps new commands from starting."""
         return self._config.run_path / _LOCK if self._has_orphans else None
+
+    def restart(self) -> None:
+        """Stop the commands, which then start again. Returns at once."""
+        for command in self._commands:
+            command.restart()
 
     def pause(self) -> None:
         """Stop the commands until `resume`. Returns at once."""

@@ -1,0 +1,68 @@
+"""Calls a function on the primary, for code that has no request to forward (function_calls.py)."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from http.client import HTTPException
+from typing import Any
+
+from django.core.exceptions import ImproperlyConfigured
+from django.db import DEFAULT_DB_ALIAS, connections
+from django.db.transaction import TransactionManagementError
+from django.db.utils import OperationalError
+from django.http.response import HttpResponseBase
+
+from litefs_django import conf, node
+from litefs_django._litefs.config.conflicts import forwarding_problems
+from litefs_django.exceptions import CommitOutcomeUnknown, NotPrimaryError
+from litefs_django.forwarding import function_calls, other_databases, read_your_writes
+from litefs_django.forwarding.flow import handle
+from litefs_django.forwarding.flow_runner import run_steps
+from litefs_django.forwarding.transport import ConnectionLost, PrimaryResponse, close_resources
+
+
+def call(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    """Return the result of the function, or raise its exception. Raise OperationalError if there is neither."""
+    settings = conf.get_settings()
+    if problems := forwarding_problems(settings):
+        raise ImproperlyConfigured("\n".join(map(str, problems)))
+    if any(connection.in_atomic_block for connection in connections.all(initialized_only=True)):
+        raise TransactionManagementError(
+            f"{name} may run on another node, outside of this transaction. Move atomic() into the function."
+        )
+    other_databases.track_commits()
+    request = function_calls.as_request(name, args, kwargs)
+    response = run_steps(handle(request, holds_thread=False), function_calls.respond)
+    try:
+        body = _read(name, response)
+    finally:
+        close_resources(response)
+    # Like a browser, the caller then reads what it has written.
+    request.META[read_your_writes.META_KEY] = response.get(read_your_writes.HEADER)
+    run_steps(read_your_writes.PositionCookie(request, settings).catch_up(), function_calls.respond)
+    if (error := getattr(response, "error", None)) is not None:
+        raise error
+    return function_calls.result_of(body)
+
+
+def _read(name: str, response: HttpResponseBase) -> bytes:
+    """Return the body of the function's response. Raise OperationalError for any other response."""
+    status, body = response.status_code, None
+    with suppress(OSError, HTTPException, ConnectionLost):
+        body = b"".join(response)
+    if body is not None and response.get("Content-Type") == function_calls.CONTENT_TYPE:
+        return body
+    if status == 503 and body and not isinstance(response, PrimaryResponse):
+        message = f"{name} was not called on a primary. {json.loads(body)['message']}"
+        raise NotPrimaryError(message, DEFAULT_DB_ALIAS, conf.get_settings().cluster.this_node, node.primary())
+    if 300 <= status < 500:
+        raise OperationalError(
+            f"{name} was not called: the response has the status {status}. The primary must run the same release, with "
+            f"LiteFSMiddleware, and its URL must accept {function_calls.PATH}."
+        )
+    raise CommitOutcomeUnknown(
+        f"{name} has not returned on the primary (status {status}). It may or may not have saved its changes.",
+        DEFAULT_DB_ALIAS,
+    )

@@ -1,0 +1,122 @@
+"""Calls of functions with @runs_on_primary, in the form of requests and responses. function_caller.py sends them.
+
+A call is a POST request, so it is forwarded, repeated and confirmed like any other. Its body has a signature of its
+own, because nodes of older releases forward whatever a visitor sends to this path.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from importlib import import_module
+from operator import attrgetter
+from traceback import format_exception
+from typing import Any
+
+from django.conf import settings
+from django.core import signing
+from django.core.exceptions import ImproperlyConfigured
+from django.core.handlers.wsgi import WSGIRequest
+from django.http import HttpRequest, HttpResponse, HttpResponseForbidden
+
+from litefs_django import conf
+
+PATH = "/litefs/call"
+CONTENT_TYPE = "application/x-litefs-call+json"
+
+# In the environ of calls that this process makes. Visitors cannot set it.
+_IS_OWN = "litefs_django.call"
+
+_functions: dict[str, Callable[..., Any]] = {}
+
+
+def register(function: Callable[..., Any]) -> str:
+    """Allow other nodes to call this function. Return its name."""
+    name = f"{function.__module__}:{function.__qualname__}"
+    _functions[name] = function
+    return name
+
+
+def as_request(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> HttpRequest:
+    body = _signer().sign_object([name, args, kwargs]).encode()
+    # A proxy in front of the primary may serve several sites.
+    host = next((host.lstrip(".") for host in settings.ALLOWED_HOSTS if host != "*"), "localhost")
+    environ = {
+        _IS_OWN: True,
+        "REQUEST_METHOD": "POST",
+        "SCRIPT_NAME": os.environ.get("SCRIPT_NAME", ""),  # gunicorn's prefix
+        "PATH_INFO": PATH,
+        "SERVER_NAME": host,
+        "SERVER_PORT": "80",
+        "HTTP_HOST": host,
+        "HTTP_ACCEPT": "application/json",
+        "CONTENT_LENGTH": str(len(body)),
+        "wsgi.input": io.BytesIO(body),
+        "wsgi.url_scheme": "http",
+    }
+    return WSGIRequest(environ)
+
+
+def is_own(request: HttpRequest) -> bool:
+    return _IS_OWN in request.META
+
+
+def respond(request: HttpRequest) -> HttpResponse:
+    """Call the function. The response contains its result or its exception."""
+    try:
+        name, args, kwargs = _signer().unsign_object(request.read().decode())
+    except (signing.BadSignature, ValueError):
+        return HttpResponseForbidden()
+    try:
+        return HttpResponse(json.dumps({"result": _find(name)(*args, **kwargs)}), content_type=CONTENT_TYPE)
+    except Exception as error:
+        response = HttpResponse(json.dumps({"error": _describe(error)}), content_type=CONTENT_TYPE)
+        response.error = error  # type: ignore[attr-defined]  # for a caller in this process
+        return response
+
+
+def result_of(body: bytes) -> Any:
+    """Return the result in a response of `respond`, or raise its exception."""
+    answer = json.loads(body)
+    if "result" in answer:
+        return answer["result"]
+    described = answer["error"]
+    error = next(_as_errors(described["classes"], described["args"]))
+    error.add_note(f"On the primary:\n{described['traceback']}")
+    raise error
+
+
+def _signer() -> signing.Signer:
+    key, *fallback_keys = conf.get_settings().secrets
+    return signing.Signer(key=key, fallback_keys=[*fallback_keys], salt=__name__)
+
+
+def _find(name: str) -> Callable[..., Any]:
+    if name not in _functions:
+        import_module(name.partition(":")[0])
+    if name not in _functions:
+        raise ImproperlyConfigured(f"The primary has no function {name} with @runs_on_primary. Deploy it to all nodes.")
+    return _functions[name]
+
+
+def _describe(error: Exception) -> dict[str, Any]:
+    try:
+        args = json.loads(json.dumps(error.args))
+    except (TypeError, ValueError):
+        # ValidationError has lazy texts and nested errors.
+        args = [getattr(error, "message_dict", None) or getattr(error, "messages", None) or str(error)]
+    classes = [(each.__module__, each.__qualname__) for each in type(error).__mro__]
+    return {"classes": classes, "args": args, "traceback": "".join(format_exception(error))}
+
+
+def _as_errors(classes: Sequence[Sequence[str]], args: Sequence[Any]) -> Iterator[Exception]:
+    """Yield an exception of each class that this process has imported, and that accepts these arguments."""
+    for module, name in classes:
+        with suppress(Exception):
+            found = attrgetter(name)(sys.modules[module])
+            if issubclass(found, Exception):
+                yield found(*args)

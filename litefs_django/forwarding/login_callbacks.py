@@ -1,0 +1,53 @@
+"""Recognises the GET requests with which a login provider sends a visitor back.
+
+Their code is valid only once, and many views redeem it before their first write. So they must not run twice.
+"""
+
+from __future__ import annotations
+
+import re
+from urllib.parse import parse_qsl
+
+from django.http import HttpRequest
+
+# OAuth 1, OpenID 2, OpenID Connect, SAML, and CAS's proxy callback.
+_OWN_NAMES = frozenset(
+    {"oauth_token", "oauth_verifier", "openid.sig", "id_token", "SAMLart", "SAMLRequest", "SAMLResponse", "pgtIou"}
+)
+# OAuth 2 sends one of these with "code", except to clients that rely on PKCE alone.
+_BESIDE_CODE = frozenset({"state", "session_state", "iss", "scope"})
+# Much faster than parsing, which most requests do not need.
+_CANDIDATE = re.compile(rf"(?:^|&)(?:{'|'.join(map(re.escape, [*_OWN_NAMES, 'code', 'ticket']))})=")
+# Characters. Providers make longer random values; "?code=10115&state=NY" is an address.
+_RANDOM_LENGTH = 16
+
+
+def is_callback(request: HttpRequest) -> bool:
+    """Return True if the parameters leave no doubt."""
+    parameters = _parameters(request)
+    if not parameters:
+        return False
+    if parameters.keys() & _OWN_NAMES or parameters.get("ticket", "").startswith(("ST-", "PT-")):
+        return True
+    return _has_code_and_more(parameters) and any(_is_random(parameters.get(name)) for name in ("code", "state"))
+
+
+def may_be_callback(request: HttpRequest) -> bool:
+    """Return True for a code that can also be part of a page that only reads."""
+    parameters = _parameters(request)
+    if "code" not in parameters:
+        return False
+    return _has_code_and_more(parameters) or _is_random(parameters["code"]) or "callback" in request.path_info
+
+
+def _parameters(request: HttpRequest) -> dict[str, str]:
+    query = request.META.get("QUERY_STRING")
+    return dict(parse_qsl(query)) if query and _CANDIDATE.search(query) else {}
+
+
+def _has_code_and_more(parameters: dict[str, str]) -> bool:
+    return "code" in parameters and bool(parameters.keys() & _BESIDE_CODE)
+
+
+def _is_random(value: str | None) -> bool:
+    return len(value or "") >= _RANDOM_LENGTH

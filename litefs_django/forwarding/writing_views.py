@@ -1,0 +1,39 @@
+"""The views that this process has seen writing in each GET request. They are forwarded before they run."""
+
+from __future__ import annotations
+
+import re
+
+from django.http import HttpRequest
+from django.urls import ResolverMatch
+
+from litefs_django.forwarding.read_or_write import find_view
+
+# A view that has only read at some time counts as writing after this many writes in a row.
+WRITES_IN_A_ROW = 3
+
+# The method, and the route of the view in the URLconf.
+Key = tuple[str | None, str]
+
+# The number of writes until a view counts as writing.
+_missing_writes: dict[Key, int] = {}
+# The views that count as writing, with the text at the beginning of their paths.
+_prefixes: dict[Key, str] = {}
+
+
+def find(request: HttpRequest) -> ResolverMatch | None:
+    """Return the request's view if it counts as writing."""
+    # Resolving each URL twice would slow down pages that only read.
+    if not _prefixes or not request.path_info.startswith(tuple(_prefixes.copy().values())):
+        return None
+    match = find_view(request)
+    return match if match is not None and (request.method, match.route) in _prefixes else None
+
+
+def record(request: HttpRequest, match: ResolverMatch, *, has_written: bool) -> None:
+    key = request.method, match.route
+    _missing_writes[key] = missing = _missing_writes.get(key, 1) - 1 if has_written else WRITES_IN_A_ROW
+    if missing > 0:
+        _prefixes.pop(key, None)
+    else:
+        _prefixes[key] = "/" + re.split(r"[^\w/-]|.[?*{]", match.route.removeprefix("^"), maxsplit=1)[0]

@@ -1,0 +1,109 @@
+"""A view that is stopped leaves the caches as it found them."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import Context
+from pathlib import Path
+from typing import Any
+
+import pytest
+from asgiref.sync import async_to_sync
+from django.core.cache import BaseCache, caches
+from django.test import override_settings
+from hypothesis import HealthCheck, given, settings, strategies
+
+from litefs_django import current_request
+from litefs_django.current_request import RequestState
+from litefs_django.forwarding import cache_changes
+
+KEYS = ["a", "b"]
+CHANGES: list[Callable[[BaseCache, str], object]] = [
+    lambda cache, key: cache.set(key, 7, None),
+    lambda cache, key: cache.set(key=key, value=8, timeout=0),
+    lambda cache, key: cache.set_many({key: 9, "b": 10}),
+    lambda cache, key: cache.add(key, 11),
+    lambda cache, key: cache.get_or_set(key, 12),
+    lambda cache, key: cache.delete(key),
+    lambda cache, key: cache.delete_many(KEYS),
+    lambda cache, key: cache.incr(key, 2),
+    lambda cache, key: cache.decr(key),
+    lambda cache, key: cache.incr_version(key),
+    lambda cache, key: async_to_sync(cache.aset)(key, 13),
+]
+
+
+@pytest.fixture(params=["locmem.LocMemCache", "filebased.FileBasedCache"])
+def cache(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[BaseCache]:
+    backend = {"BACKEND": f"django.core.cache.backends.{request.param}", "LOCATION": str(tmp_path)}
+    with override_settings(CACHES={"default": backend}):
+        for _ in range(2):
+            cache_changes.track()
+        yield caches["default"]
+
+
+@contextmanager
+def stopped_view() -> Iterator[RequestState]:
+    with current_request.track_request(None, skips_cache_writes=False) as state:
+        yield state
+    cache_changes.undo(state)
+
+
+def elsewhere(function: Callable[..., object], *args: Any) -> None:
+    Context().run(function, *args)
+
+
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
+@given(strategies.lists(strategies.tuples(strategies.sampled_from(CHANGES), strategies.sampled_from(KEYS)), max_size=6))
+def test_any_changes(cache: BaseCache, changes: list[tuple[Callable[[BaseCache, str], object], str]]) -> None:
+    cache.clear()
+    cache.set("a", 1)
+    with stopped_view():
+        for change, key in changes:
+            with suppress(ValueError):  # the key is missing
+                change(cache, key)
+    assert (cache.get_many(KEYS), cache.get_many(KEYS, version=2)) == ({"a": 1}, {})
+
+
+def test_a_list_that_is_changed_in_place(cache: BaseCache) -> None:
+    """REST framework's throttles do that. Deleting the entry would reset the limit."""
+    cache.set("history", [1])
+    with stopped_view():
+        history = cache.get("history")
+        history.append(2)
+        cache.set("history", history)
+    assert cache.get("history") == [1]
+
+
+def test_changes_of_other_requests_stay(cache: BaseCache) -> None:
+    cache.set("count", 1)
+    with stopped_view():
+        cache.set("state", "generating")
+        cache.incr("count")
+        cache.add("lock", 1)
+        cache.delete("lock")
+        elsewhere(cache.set, "state", "exists")
+        elsewhere(cache.incr, "count")
+        elsewhere(cache.add, "lock", 1)
+    assert cache.get_many(["state", "count", "lock"]) == {"state": "exists", "count": 2, "lock": 1}
+
+
+def test_a_restored_entry_expires(cache: BaseCache, monkeypatch: pytest.MonkeyPatch) -> None:
+    cache.set("state", "missing", 5)
+    with stopped_view():
+        cache.set("state", "generating", None)
+    assert cache.get("state") == "missing"
+    later = time.time() + 301
+    monkeypatch.setattr(time, "time", lambda: later)
+    assert cache.get("state") is None
+
+
+def test_outdated_entries_do_not_return_after_a_commit(cache: BaseCache) -> None:
+    cache.set_many({"a": "old", "b": "old"})
+    with stopped_view() as state:
+        cache.delete("a")
+        cache.set("b", "new")
+        state.has_written = True
+    assert cache.get_many(KEYS) == {}
