@@ -1,11 +1,10 @@
 """Decorators that control what is forwarded to the primary.
 
-Those for views accept sync and async functions and class-based views: `@writes`, or `writes(view)` in urls.py.
+The view decorators accept sync and async functions and class-based views: `@writes`, or `writes(view)` in urls.py.
 """
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import wraps
@@ -13,6 +12,7 @@ from inspect import iscoroutine
 from typing import Any, ParamSpec, TypeVar
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction
+from django.utils.asyncio import async_unsafe
 from django.utils.decorators import method_decorator
 
 from litefs_django import conf, current_request
@@ -45,7 +45,7 @@ def runs_on_primary(function: Callable[P, T]) -> Callable[P, T]:
     """Run the function on the primary, also if a WebSocket consumer, a stream or a thread calls it on a replica.
 
     The arguments and the result are converted to JSON and back, on every node and in tests. Raise NotPrimaryError if
-    there is no primary within FORWARDING_TIMEOUT, and CommitOutcomeUnknown if it fails during the call.
+    there is no primary within FORWARDING_TIMEOUT, and CommitOutcomeUnknown if the primary fails during the call.
     """
     if iscoroutinefunction(function) or not function.__qualname__.isidentifier() or function.__module__ == "__main__":
         raise TypeError(
@@ -55,11 +55,12 @@ def runs_on_primary(function: Callable[P, T]) -> Callable[P, T]:
     name = function_calls.register(function)
 
     @wraps(function)
+    @async_unsafe(f"You cannot call {name} from an async context: use sync_to_async().")
     def call(*args: Any, **kwargs: Any) -> Any:
-        args, kwargs = json.loads(json.dumps([args, kwargs]))
+        args, kwargs = function_calls.convert_arguments(name, args, kwargs)
         # In a view, a write forwards the whole request.
         if current_request.get() is not None or not _can_forward():
-            return json.loads(json.dumps(function(*args, **kwargs)))
+            return function_calls.run(name, args, kwargs)
         from litefs_django.forwarding import function_caller  # needs Linux
 
         return function_caller.call(name, args, kwargs)

@@ -9,6 +9,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from datetime import datetime
+from functools import partial
 from typing import Any, NoReturn
 
 import huey
@@ -19,7 +20,7 @@ from huey.consumer import Consumer
 from huey.storage import SqliteStorage
 
 from litefs_django.exceptions import CommitOutcomeUnknown
-from litefs_django.worker_crashes import MAX_CRASHES, WorkerCrashed, current_term
+from litefs_django.worker_crashes import MAX_CRASHES, WorkerCrashed, current_run_id
 
 logger = logging.getLogger("litefs_django.tasks")
 
@@ -28,8 +29,8 @@ if not hasattr(SqliteStorage, "reserve"):
 
 # The timestamp of running tasks in the schedule: in the year 9999.
 _RUNNING = 253_370_764_800
-# The key of the last consumer's term, beside the ids of tasks.
-_TERM = ""
+# The key of the last consumer's current_run_id() in the stored crashes. All other keys are task ids.
+_RUN_ID = ""
 
 
 class _Cursor:
@@ -167,6 +168,14 @@ class _Consumer(Consumer):
         return bool(super().check_worker_health())
 
 
+def _without_exit(execute: Callable[[], Any]) -> Any:
+    """Let a task fail that calls sys.exit(). Huey would end the worker, and leave the task running."""
+    try:
+        return execute()
+    except SystemExit as error:
+        raise RuntimeError(f"The task has called sys.exit({error.code!r}).") from error
+
+
 class DatabaseHuey(huey.Huey):
     """A Huey whose tasks survive a change of primary. Run a single consumer, with `--on-primary`."""
 
@@ -189,9 +198,9 @@ class DatabaseHuey(huey.Huey):
 
     def _repeat_interrupted(self) -> list[Task]:
         """Schedule the interrupted tasks, and return them. Count a crash for each if the last consumer has died."""
-        stored, term = self._stored_crashes.result_items(), current_term().encode()
-        has_crashed = stored.pop(_TERM, None) == term
-        self._stored_crashes.put_data(_TERM, term)
+        stored, run_id = self._stored_crashes.result_items(), current_run_id().encode()
+        has_crashed = stored.pop(_RUN_ID, None) == run_id
+        self._stored_crashes.put_data(_RUN_ID, run_id)
         self._crashes = {task_id: int(count) for task_id, count in stored.items()}
         tasks = []
         for receipt, data, was_running in self.storage.repeat_interrupted():
@@ -224,6 +233,8 @@ class DatabaseHuey(huey.Huey):
             self._stored_crashes.delete_data(task.id)
 
     def execute(self, task: Task, timestamp: datetime | None = None) -> Any:
+        if not self.immediate:
+            task.execute = partial(_without_exit, task.execute)
         try:
             return super().execute(task, timestamp)
         except OperationalError:

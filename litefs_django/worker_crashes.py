@@ -1,4 +1,4 @@
-"""Tells a task that has killed its worker from one that a failover or a deploy has interrupted."""
+"""Distinguishes a task that has killed its worker from one that a failover or a deploy has interrupted."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import hashlib
 import os
 
 from litefs_django import conf
-from litefs_django._litefs.system.node_file import TERM_VARIABLE, NodeFile
+from litefs_django._litefs.system.node_file import RUN_ID_VARIABLE, NodeFile
 
 # A task fails when its worker has died this often.
 MAX_CRASHES = 3
@@ -22,10 +22,10 @@ class WorkerCrashed(Exception):
         )
 
 
-def current_term() -> str:
-    """Return a text that a worker shares with the one before it only if that one has exited by itself.
+def current_run_id() -> str:
+    """Return an id that stays the same if a worker exits by itself and is restarted.
 
-    The text changes when litefs_run stops its --on-primary commands, and when LiteFS restarts.
+    The id changes when litefs_run stops its --on-primary commands, and when LiteFS restarts.
     """
     generation = NodeFile(conf.get_settings().run_path).generation() if conf.is_enabled() else None
-    return hashlib.sha256(f"{os.environ.get(TERM_VARIABLE)} {generation}".encode()).hexdigest()[:12]
+    return hashlib.sha256(f"{os.environ.get(RUN_ID_VARIABLE)} {generation}".encode()).hexdigest()[:12]

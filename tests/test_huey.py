@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 
 import pytest
 from django.db import OperationalError, connection, transaction
 from huey.consumer import WorkerRecycle
-from huey.exceptions import ConfigurationError, TaskLockedException
+from huey.exceptions import ConfigurationError, TaskException, TaskLockedException
 
 from litefs_django.huey import DatabaseHuey
 from tests.database import django_db_setup
@@ -154,3 +155,11 @@ def test_queries_are_logged(huey: DatabaseHuey) -> None:
     finally:
         connection.force_debug_cursor = False
     assert huey.pending_count() == 1
+
+
+def test_a_task_that_exits_fails(huey: DatabaseHuey) -> None:
+    result = huey.task()(lambda: sys.exit(1))()
+    run_next(huey)
+    with pytest.raises(TaskException, match=r"sys.exit\(1\)"):
+        result()
+    assert huey.scheduled_count() == 0

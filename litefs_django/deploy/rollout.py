@@ -233,7 +233,7 @@ class Rollout:
                 return
         # An error would start the later release again, which applies its migrations to the emptied tables.
         self._console.note(
-            f"Warning: after {layout.MAX_WAIT} s, not all nodes have confirmed the old tables. Pages may fail on a "
+            f"Warning: after {layout.MAX_WAIT} s, some nodes may still lack the restored tables. Pages may fail on a "
             f"node until it has them.\n{self._cluster.problems}"
         )
 

@@ -29,7 +29,7 @@ def read(chunks: QuerySet[Chunk]) -> list[tuple[int, bytes]] | None:
     file = database.database_file
     with transaction.atomic(chunks.db):
         found = _read_copy(file.settings.data_path / "dbs" / file.path.name, list(chunks.values_list("pk", "start")))
-        # This fails if the lock was lost meanwhile, because LiteFS has stopped or the transaction was canceled.
+        # The query fails if the read lock was lost, because LiteFS has stopped or the transaction was canceled.
         with database.cursor() as cursor:
             cursor.execute("SELECT 1")
     return found

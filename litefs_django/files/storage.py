@@ -137,8 +137,7 @@ class _RawReader(io.RawIOBase):
     def __init__(self, file: MediaFile) -> None:
         self._file = file
         self._position = 0
-        self._end: int | None = None  # of the last chunk that was read
-        self._ahead: list[tuple[int, bytes]] = []  # the chunks after that one
+        self._chunks: list[tuple[int, bytes]] = []  # the last one that was read, and those after it
 
     def readable(self) -> bool:
         return True
@@ -154,27 +153,29 @@ class _RawReader(io.RawIOBase):
     def readinto(self, buffer: memoryview) -> int:  # type: ignore[override]
         if self._position >= self._file.size:
             return 0
-        start, content = self._next_chunk()
+        start, content = self._current_chunk()
         data = memoryview(content)[self._position - start :][: len(buffer)]
         buffer[: len(data)] = data
         self._position += len(data)
         return len(data)
 
-    def _next_chunk(self) -> tuple[int, bytes]:
+    def _current_chunk(self) -> tuple[int, bytes]:
         """Return the start and the content of the chunk at the current position."""
-        if self._position == self._end and not self._ahead:
-            self._ahead = self._read(
-                self._file.chunks.filter(start__gte=self._position).order_by("start")[:_READ_AHEAD]
-            )
-        elif self._position != self._end:
-            self._ahead = self._read(self._file.chunks.filter(start__lte=self._position).order_by("-start")[:1])
-        start, content = self._ahead.pop(0) if self._ahead else (0, b"")
+        position, chunks = self._position, self._file.chunks
+        if not self._has_position():
+            if len(self._chunks) > 1 and self._chunks[1][0] == position:
+                del self._chunks[0]
+            elif self._chunks and self._chunks[0][0] + len(self._chunks[0][1]) == position:
+                self._chunks = self._read(chunks.filter(start__gte=position).order_by("start")[:_READ_AHEAD])
+            else:
+                self._chunks = self._read(chunks.filter(start__lte=position).order_by("-start")[:1])
         # Chunks are deleted one by one, so the queries can return those of other positions.
-        if not start <= self._position < start + len(content):
-            self._end = None
+        if not self._has_position():
             raise FileNotFoundError(f"{self._file} was deleted while it was read.")
-        self._end = start + len(content)
-        return start, content
+        return self._chunks[0]
+
+    def _has_position(self) -> bool:
+        return any(start <= self._position < start + len(content) for start, content in self._chunks[:1])
 
     def _read(self, chunks: QuerySet[Chunk]) -> list[tuple[int, bytes]]:
         found = direct_read.read(chunks) if self._file.size > _SMALL else None

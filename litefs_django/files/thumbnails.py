@@ -11,7 +11,7 @@ from django.db.models import Model
 
 
 def patterns() -> list[str]:
-    """Return patterns for fnmatch. Both packages note in a cache that a file exists, and would not create it again."""
+    """Return fnmatch patterns for imagekit and sorl-thumbnail, which do not recreate a deleted thumbnail."""
     prefixes = {
         "imagekit": getattr(settings, "IMAGEKIT_CACHEFILE_DIR", "CACHE/images"),
         "sorl.thumbnail": getattr(settings, "THUMBNAIL_PREFIX", "cache/"),

@@ -1,11 +1,12 @@
 """Records what a view changes in Django's caches, to undo it if the request starts again.
 
-Otherwise the second run would find a lock, a count or an entry "being generated" of the first one. The changes are not
-postponed instead, because other processes must see them while the view runs.
+Otherwise the second run would find a lock or a count that the first one left. The changes cannot be postponed, because
+other processes must see them while the view runs.
 """
 
 from __future__ import annotations
 
+import pickle
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
@@ -30,7 +31,7 @@ _is_recording: ContextVar[bool] = ContextVar("litefs_django_cache", default=Fals
 
 @dataclass(slots=True)
 class _Change:
-    """All changes of one key. `increments` were added to the entry before it was replaced or deleted."""
+    """All changes of one key. The increments were added before and after the entry was last replaced or deleted."""
 
     cache: BaseCache
     key: Any
@@ -39,24 +40,33 @@ class _Change:
     previous: Any = _MISSING
     stored: Any = _UNCHANGED
     timeout: Any = DEFAULT_TIMEOUT
+    later_increments: int = 0
 
-    def undo(self, *, may_restore: bool) -> None:
-        cache, key, version = self.cache, self.key, self.version
-        if self.stored is not _UNCHANGED and not self._is_replaced_by_others():
-            if may_restore and self.previous is not _MISSING:
-                # Django does not tell when an entry expires. It must not stay for ever if it was not meant to.
-                cache.set(key, self.previous, self.timeout or DEFAULT_TIMEOUT, version=version)
-            else:
-                cache.delete(key, version=version)
-        if self.increments and may_restore:
+    def undo(self) -> None:
+        cache, key, version, increments = self.cache, self.key, self.version, self.increments
+        if self.stored is _UNCHANGED:
+            pass
+        elif not self._is_own(cache.get(key, _MISSING, version=version)):
+            increments = self.later_increments
+        elif self.previous is _MISSING:
+            cache.delete(key, version=version)
+        else:
+            # Django does not expose the old entry's expiry, so never restore it without a timeout.
+            cache.set(key, self.previous, self.timeout or DEFAULT_TIMEOUT, version=version)
+        if increments:
             with suppress(ValueError):  # it has expired
-                cache.incr(key, -self.increments, version=version)
+                cache.incr(key, -increments, version=version)
 
-    def _is_replaced_by_others(self) -> bool:
-        """Return True if another process has stored something since. Only simple values can be compared reliably."""
-        if self.stored is not _MISSING and not isinstance(self.stored, (str, bytes, int)):
-            return False
-        return bool(self.cache.get(self.key, _MISSING, version=self.version) != self.stored)
+    def _is_own(self, current: Any) -> bool:
+        """Return False if another request has stored or deleted the entry since."""
+        stored = self.stored + self.later_increments if self.later_increments else self.stored
+        if current is _MISSING or stored is _MISSING:
+            return current is stored
+        with suppress(Exception):  # an array has no truth value
+            if current == stored or pickle.dumps(current) == pickle.dumps(pickle.loads(pickle.dumps(stored))):
+                return True
+        # A response, for example, changes after it was stored, and cannot be compared.
+        return type(current) is type(stored) and type(stored).__eq__.__qualname__ == "object.__eq__"
 
 
 class _Recorder:
@@ -79,9 +89,8 @@ class _Recorder:
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: Any = None, *_: Any, **__: Any
     ) -> Any:
         previous: Mapping[Any, Any] = {}
-        if not self._state.has_written:
-            with suppress(Exception):  # for example, an entry of a class that no longer exists
-                previous = self._cache.get_many(list(data), version=version)
+        with suppress(Exception):  # for example, an entry of a class that no longer exists
+            previous = self._cache.get_many(list(data), version=version)
         result = self._call()
         for key, value in data.items():
             self._record(key, version, previous.get(key, _MISSING), value, timeout)
@@ -104,7 +113,7 @@ class _Recorder:
         result = self._call()
         change = self._change(key, version)
         if isinstance(change.stored, int):
-            change.stored += delta
+            change.later_increments += delta
         elif change.stored is _UNCHANGED:
             change.increments += delta
         return result
@@ -116,7 +125,7 @@ class _Recorder:
         change = self._change(key, version)
         if change.stored is _UNCHANGED:
             change.previous, change.timeout = previous, timeout
-        change.stored = _MISSING if timeout == 0 else stored
+        change.stored, change.later_increments = _MISSING if timeout == 0 else stored, 0
 
     def _change(self, key: Any, version: int | None) -> _Change:
         name = id(self._cache), self._cache.make_key(key, version)
@@ -125,7 +134,7 @@ class _Recorder:
 
 
 def track() -> None:
-    """Wrap the methods of each backend in CACHES. The database cache needs no help: it is part of the transaction."""
+    """Wrap the methods of each backend in CACHES. Skip the database cache, which is part of the transaction."""
     from django.core.cache.backends.db import BaseDatabaseCache
 
     for entry in settings.CACHES.values():
@@ -142,10 +151,10 @@ def track() -> None:
 
 
 def undo(state: RequestState) -> None:
-    """Undo the changes of a run that was stopped. After a commit only delete: the old entries may be outdated."""
+    """Undo the changes of a run that was stopped before its first commit."""
     for change in reversed(state.cache_changes.values()):
         try:
-            change.undo(may_restore=not state.has_written)
+            change.undo()
         except Exception as error:
             logger.warning("Cannot undo a change of a stopped view in the cache: %r", error)
 
@@ -153,7 +162,7 @@ def undo(state: RequestState) -> None:
 def _recording(method: Callable[..., Any], record: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(method)
     def wrapper(cache: BaseCache, *args: Any, **kwargs: Any) -> Any:
-        if (state := current_request.get()) is None or _is_recording.get():
+        if (state := current_request.get()) is None or state.has_written or _is_recording.get():
             return method(cache, *args, **kwargs)
         token = _is_recording.set(True)
         try:

@@ -86,7 +86,9 @@ class _Flow:
         self.original.read_small_body()
         self.cookie = PositionCookie(self.request, self.settings)
         self.is_write = self.is_from_node or read_or_write.is_write(self.request, self.settings.writes)
-        response = yield from self._route_write() if self.is_write else self._route_read()
+        # The session is saved after the view, which must not take the writer lock for that.
+        needs_primary = self.is_write or read_or_write.saves_session(self.request)
+        response = yield from self._route_write() if needs_primary else self._route_read()
         return response if response is not None else (yield from self._run_here())
 
     def _route_write(self) -> Steps[HttpResponseBase | None]:
@@ -106,7 +108,7 @@ class _Flow:
     def _route_read(self) -> Steps[HttpResponseBase | None]:
         """Return the primary's response if the request probably writes, or this node lacks what the client wrote.
 
-        Return None if this node is to respond. Reads must also work without a primary.
+        Return None if this node should respond, including when no primary responds.
         """
         writing_view = writing_views.find(self.request)
         may_write = writing_view is not None or read_or_write.may_be_callback(self.request)
@@ -214,7 +216,7 @@ def _run_view(
     if state.stopped_by is None:
         return response, state
     yield RunSync(_discard_connections)
-    if state.cache_changes:
+    if state.cache_changes and not state.has_written:
         yield RunSync(partial(cache_changes.undo, state))
     return None, state
 

@@ -55,7 +55,7 @@ def _read(name: str, response: HttpResponseBase) -> bytes:
     if body is not None and response.get("Content-Type") == function_calls.CONTENT_TYPE:
         return body
     if status == 503 and body and not isinstance(response, PrimaryResponse):
-        message = f"{name} was not called on a primary. {json.loads(body)['message']}"
+        message = f"{name} was not called, because no primary was available. {json.loads(body)['message']}"
         raise NotPrimaryError(message, DEFAULT_DB_ALIAS, conf.get_settings().cluster.this_node, node.primary())
     if 300 <= status < 500:
         raise OperationalError(
@@ -63,6 +63,6 @@ def _read(name: str, response: HttpResponseBase) -> bytes:
             f"LiteFSMiddleware, and its URL must accept {function_calls.PATH}."
         )
     raise CommitOutcomeUnknown(
-        f"{name} has not returned on the primary (status {status}). It may or may not have saved its changes.",
+        f"The primary sent no result for {name} (status {status}). It may or may not have saved its changes.",
         DEFAULT_DB_ALIAS,
     )

@@ -41,6 +41,23 @@ def register(function: Callable[..., Any]) -> str:
     return name
 
 
+def convert_arguments(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    return _through_json([args, kwargs], f"{name} was not called, because an argument is not JSON")
+
+
+def run(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    return _through_json(
+        _find(name)(*args, **kwargs), f"{name} has run and saved its changes, but its result is not JSON"
+    )
+
+
+def _through_json(value: Any, problem: str) -> Any:
+    try:
+        return json.loads(json.dumps(value))
+    except (TypeError, ValueError) as error:
+        raise TypeError(f"{problem}: {error}. Use a primary key or a string instead.") from None
+
+
 def as_request(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> HttpRequest:
     body = _signer().sign_object([name, args, kwargs]).encode()
     # A proxy in front of the primary may serve several sites.
@@ -72,7 +89,7 @@ def respond(request: HttpRequest) -> HttpResponse:
     except (signing.BadSignature, ValueError):
         return HttpResponseForbidden()
     try:
-        return HttpResponse(json.dumps({"result": _find(name)(*args, **kwargs)}), content_type=CONTENT_TYPE)
+        return HttpResponse(json.dumps({"result": run(name, args, kwargs)}), content_type=CONTENT_TYPE)
     except Exception as error:
         response = HttpResponse(json.dumps({"error": _describe(error)}), content_type=CONTENT_TYPE)
         response.error = error  # type: ignore[attr-defined]  # for a caller in this process
@@ -114,9 +131,14 @@ def _describe(error: Exception) -> dict[str, Any]:
 
 
 def _as_errors(classes: Sequence[Sequence[str]], args: Sequence[Any]) -> Iterator[Exception]:
-    """Yield an exception of each class that this process has imported, and that accepts these arguments."""
+    """Yield an exception of each class that this process has imported."""
     for module, name in classes:
         with suppress(Exception):
             found = attrgetter(name)(sys.modules[module])
             if issubclass(found, Exception):
-                yield found(*args)
+                try:
+                    error = found(*args)
+                except Exception:  # the constructor needs objects that JSON lacks
+                    error = found.__new__(found)
+                    error.args = tuple(args)
+                yield error

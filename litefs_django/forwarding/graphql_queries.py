@@ -14,7 +14,7 @@ _MUTATION = re.compile(r"\bmutation\b")
 
 
 def is_query(request: HttpRequest) -> bool:
-    """Return True if the body contains only queries. A document with the word "mutation" anywhere is none."""
+    """Return True if the body contains only queries. The word "mutation" anywhere counts as a mutation."""
     # Each of the packages imports graphql-core. A large body has not been read.
     if "graphql" not in sys.modules or not hasattr(request, "_body"):
         return False

@@ -1,6 +1,6 @@
 """Recognises the GET requests with which a login provider sends a visitor back.
 
-Their code is valid only once, and many views redeem it before their first write. So they must not run twice.
+The provider's code is valid only once, and many views redeem it before their first write.
 """
 
 from __future__ import annotations
@@ -23,21 +23,23 @@ _RANDOM_LENGTH = 16
 
 
 def is_callback(request: HttpRequest) -> bool:
-    """Return True if the parameters leave no doubt."""
+    """Return True if the parameters identify a login callback."""
     parameters = _parameters(request)
     if not parameters:
         return False
     if parameters.keys() & _OWN_NAMES or parameters.get("ticket", "").startswith(("ST-", "PT-")):
         return True
-    return _has_code_and_more(parameters) and any(_is_random(parameters.get(name)) for name in ("code", "state"))
+    return _has_code_and_more(request, parameters) and any(
+        _is_random(parameters.get(name)) for name in ("code", "state")
+    )
 
 
 def may_be_callback(request: HttpRequest) -> bool:
-    """Return True for a code that can also be part of a page that only reads."""
+    """Return True if the parameter "code" may come from a login provider. The page may also just read."""
     parameters = _parameters(request)
     if "code" not in parameters:
         return False
-    return _has_code_and_more(parameters) or _is_random(parameters["code"]) or "callback" in request.path_info
+    return _has_code_and_more(request, parameters) or _is_random(parameters["code"])
 
 
 def _parameters(request: HttpRequest) -> dict[str, str]:
@@ -45,8 +47,8 @@ def _parameters(request: HttpRequest) -> dict[str, str]:
     return dict(parse_qsl(query)) if query and _CANDIDATE.search(query) else {}
 
 
-def _has_code_and_more(parameters: dict[str, str]) -> bool:
-    return "code" in parameters and bool(parameters.keys() & _BESIDE_CODE)
+def _has_code_and_more(request: HttpRequest, parameters: dict[str, str]) -> bool:
+    return "code" in parameters and (bool(parameters.keys() & _BESIDE_CODE) or "callback" in request.path_info)
 
 
 def _is_random(value: str | None) -> bool:

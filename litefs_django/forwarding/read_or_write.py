@@ -35,7 +35,7 @@ def is_write(request: HttpRequest, patterns: tuple[str, ...]) -> bool:
         return not _has(request, READS) and not _is_graphql_query(request)
     if (patterns and _compile(patterns).fullmatch(request.path_info)) or _has(request, WRITES):
         return True
-    return _saves_session(request) or (login_callbacks.is_callback(request) and not _has(request, READS))
+    return login_callbacks.is_callback(request) and not _has(request, READS)
 
 
 def may_be_callback(request: HttpRequest) -> bool:
@@ -57,7 +57,7 @@ def _compile(patterns: tuple[str, ...]) -> re.Pattern[str]:
     return re.compile("|".join(".*".join(map(re.escape, pattern.split("*"))) for pattern in patterns), re.DOTALL)
 
 
-def _saves_session(request: HttpRequest) -> bool:
+def saves_session(request: HttpRequest) -> bool:
     if not conf.writes_session_in_each_request() or settings.SESSION_COOKIE_NAME not in request.COOKIES:
         return False
     # WhiteNoise responds before the session is loaded.

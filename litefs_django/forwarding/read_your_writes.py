@@ -84,7 +84,7 @@ class PositionCookie:
                 return True
 
     def update(self, response: HttpResponseBase, written: Collection[str]) -> Steps[None]:
-        """Set the cookie and the header if the request wrote to the databases with these aliases, or they are stale."""
+        """Set the cookie and the header if they are stale, or if the request wrote to the aliases in `written`."""
         if not written and not self._is_stale:
             return
         positions = {}

@@ -1,4 +1,4 @@
-"""The views that this process has seen writing in each GET request. They are forwarded before they run."""
+"""Remembers the views that write in every GET request, to forward their requests before they run."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from django.urls import ResolverMatch
 
 from litefs_django.forwarding.read_or_write import find_view
 
-# A view that has only read at some time counts as writing after this many writes in a row.
+# After a request that only read, a view counts as writing again after this many writes in a row.
 WRITES_IN_A_ROW = 3
 
 # The method, and the route of the view in the URLconf.

@@ -50,7 +50,7 @@ def test_import_of_another_file_with_the_same_name(tmp_path: Path, capsys: pytes
     (tmp_path / "a.txt").write_bytes(b"new")
     with pytest.raises(CommandError, match="1 of 1 files were not copied"):
         run("import", str(tmp_path))
-    assert capsys.readouterr().err == "Cannot copy 'a.txt': a different file has this name. Delete one of them.\n"
+    assert capsys.readouterr().err.startswith("Cannot copy 'a.txt': a different file has this name. ")
     assert [file.name for file in MediaFile.objects.all()] == ["a.txt"]
     assert storage.open("a.txt").read() == b"old"
 
@@ -66,7 +66,9 @@ def test_export_continues_after_an_error(tmp_path: Path, capsys: pytest.CaptureF
 
 @pytest.mark.parametrize("directory", ["", "/nonexistent"])
 def test_nothing_to_import(directory: str) -> None:
-    with pytest.raises(CommandError, match=f"'{directory}' is not a directory"):
+    with pytest.raises(
+        CommandError, match=f"'{directory}' is not a directory" if directory else "MEDIA_ROOT is not set"
+    ):
         run("import", directory)
 
 

@@ -185,3 +185,10 @@ def test_router() -> None:
         False,
     ]
     assert router.allow_migrate("default", "auth") is None
+
+
+def test_each_chunk_is_fetched_once(django_assert_num_queries: Any) -> None:
+    storage, content = DatabaseStorage(), bytes(5 * CHUNK_SIZE)
+    file = storage.open(storage.save("large", ContentFile(content)))
+    with django_assert_num_queries(2):
+        assert file.read() == content

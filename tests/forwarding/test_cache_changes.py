@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from asgiref.sync import async_to_sync
 from django.core.cache import BaseCache, caches
+from django.http import HttpResponse
 from django.test import override_settings
 from hypothesis import HealthCheck, given, settings, strategies
 
@@ -100,10 +101,13 @@ def test_a_restored_entry_expires(cache: BaseCache, monkeypatch: pytest.MonkeyPa
     assert cache.get("state") is None
 
 
-def test_outdated_entries_do_not_return_after_a_commit(cache: BaseCache) -> None:
-    cache.set_many({"a": "old", "b": "old"})
-    with stopped_view() as state:
-        cache.delete("a")
-        cache.set("b", "new")
-        state.has_written = True
-    assert cache.get_many(KEYS) == {}
+def test_lists_and_counts_that_other_requests_change_meanwhile(cache: BaseCache) -> None:
+    cache.set_many({"history": [1], "session": {"user": 1}})
+    with stopped_view():
+        cache.set_many({"history": [1, 2], "session": {"user": 1, "cart": 2}, "page": HttpResponse()})
+        cache.add("count", 0)
+        cache.incr("count")
+        elsewhere(cache.set, "history", [1, 2, 3])
+        elsewhere(cache.delete, "session")
+        elsewhere(cache.incr, "count")
+    assert cache.get_many(["history", "session", "page", "count"]) == {"history": [1, 2, 3], "count": 1}

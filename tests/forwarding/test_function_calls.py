@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from typing import Any
 
 import pytest
 from django.contrib.auth.models import Group
-from django.core.exceptions import ImproperlyConfigured, ValidationError
+from django.core.exceptions import ImproperlyConfigured, SynchronousOnlyOperation, ValidationError
 from django.http import HttpResponse
 from django.test import RequestFactory
 from django.utils.translation import gettext_lazy
@@ -34,6 +35,8 @@ ERRORS = {
 
 @runs_on_primary
 def echo(*args: Any, error: str = "") -> Any:
+    if error == "result":
+        return set()
     if error:
         raise ERRORS[error]
     return args
@@ -51,13 +54,25 @@ def call(name: str, *args: Any, **kwargs: Any) -> Any:
 
 def test_one_machine_converts_values_like_a_cluster() -> None:
     assert echo((1, 2), {3: "ä"}) == call("echo", (1, 2), {3: "ä"}) == [[1, 2], {"3": "ä"}]
-    with pytest.raises(TypeError, match="Group is not JSON serializable"):
+    with pytest.raises(TypeError, match=r"echo was not called.*Group is not JSON serializable"):
         echo(Group())
+    with pytest.raises(TypeError, match=r"echo has run.*set is not JSON serializable"):
+        echo(error="result")
+
+
+def test_a_direct_call_in_async_code() -> None:
+    """On a replica, it would block the event loop instead of failing."""
+
+    async def consumer() -> None:
+        echo()
+
+    with pytest.raises(SynchronousOnlyOperation):
+        asyncio.run(consumer())
 
 
 @pytest.mark.parametrize("name", ERRORS)
 def test_exceptions(name: str) -> None:
-    with pytest.raises(LookupError if name == "keyword" else type(ERRORS[name])) as raised:
+    with pytest.raises(type(ERRORS[name])) as raised:
         call("echo", error=name)
     assert str(raised.value) == str(ERRORS[name])
     assert "raise ERRORS[error]" in raised.value.__notes__[0]
@@ -81,7 +96,7 @@ def test_functions_that_another_node_cannot_call() -> None:
 @pytest.mark.parametrize(
     ("response", "message"),
     [
-        (HttpResponse(b'{"message": "Nothing was saved."}', status=503), "was not called on a primary"),
+        (HttpResponse(b'{"message": "Nothing was saved."}', status=503), "no primary was available"),
         (PrimaryResponse(iter([b"a proxy's page"]), 503, "", []), "may or may not"),
         (PrimaryResponse(iter([b"a page of the site"]), 200, "", []), "may or may not"),
         (PrimaryResponse(iter([b"an older release"]), 403, "", []), "must run the same release"),

@@ -49,7 +49,7 @@ def _urls(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def classify(request: HttpRequest) -> str:
-    if read_or_write.is_write(request, ()):
+    if read_or_write.is_write(request, ()) or read_or_write.saves_session(request):
         return "write"
     return "maybe" if read_or_write.may_be_callback(request) or writing_views.find(request) else "read"
 
@@ -64,6 +64,7 @@ def classify(request: HttpRequest) -> str:
         ("/?SAMLart=a&RelayState=b", "write"),
         ("/?SAMLResponse=a", "write"),
         ("/?next=/&ticket=ST-1-a", "write"),
+        (f"/callback?code={RANDOM}", "write"),
         ("/de/marked/", "write"),
         ("/?code=10115&state=NY", "maybe"),
         (f"/?code={RANDOM}", "maybe"),

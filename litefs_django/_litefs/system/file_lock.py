@@ -219,7 +219,7 @@ class _Queue:
 
 
 def _call_blocking(function: Callable[..., None], *args: int) -> None:
-    """Call `function`. With gevent or eventlet, a thread is a greenlet, which would block the holder of the lock."""
+    """Call `function`. With gevent or eventlet, use a real thread, so that the lock's holder can still run."""
     gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
     if gevent is not None and gevent.is_module_patched("threading"):
         import_module("gevent").get_hub().threadpool.apply(function, args)

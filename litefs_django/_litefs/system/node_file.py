@@ -41,7 +41,7 @@ LEASE_HEARTBEAT = 0.1  # seconds
 STALE_NS = 1_000_000_000  # age of a heartbeat that counts as missing
 NOT_WAITING = 1  # "waiting since" if no transaction is waiting
 # An environment variable of --on-primary commands. Its value changes whenever the supervisor has stopped them.
-TERM_VARIABLE = "LITEFS_DJANGO_TERM"
+RUN_ID_VARIABLE = "LITEFS_DJANGO_RUN_ID"
 
 ACCESS_HINT = (
     "Use the user that runs litefs_run. If the application needs another user, set "

@@ -13,7 +13,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from litefs_django._litefs.system.node_file import TERM_VARIABLE
+from litefs_django._litefs.system.node_file import RUN_ID_VARIABLE
 from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy import layout
 
@@ -37,7 +37,7 @@ def run_workers(release: Path, stop: threading.Event) -> None:
     processes: dict[int, subprocess.Popen[bytes]] = {}
     next_start = dict.fromkeys(range(len(commands)), 0.0)
     # Tasks that the last stop has interrupted must not count as crashes.
-    environment = os.environ | {TERM_VARIABLE: secrets.token_hex(8)}
+    environment = os.environ | {RUN_ID_VARIABLE: secrets.token_hex(8)}
     while not stop.is_set() and served_release() == release:
         for number, command in enumerate(commands):
             if number in processes and (code := processes[number].poll()) is not None:

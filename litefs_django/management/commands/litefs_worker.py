@@ -8,7 +8,9 @@ from typing import Any
 from django.apps import apps
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
-from litefs_django.worker_crashes import MAX_CRASHES, WorkerCrashed, current_term
+from litefs_django import conf
+from litefs_django._litefs.system.node_file import name_digest
+from litefs_django.worker_crashes import MAX_CRASHES, WorkerCrashed, current_run_id
 
 logger = logging.getLogger("litefs_django.tasks")
 
@@ -21,10 +23,10 @@ if apps.is_installed("django_tasks_db"):
 
 
 class Command(DatabaseWorker):
-    """A task lists the ids of the workers that have begun it. Each ends with its term, so they count crashes."""
+    """Counts crashes in a task's worker_ids: two consecutive ids that end with the same run id mean a crash."""
 
     help = (
-        "Runs db_worker of django-tasks-db. Repeats interrupted tasks first, and marks those as failed that have "
+        "Runs db_worker of django-tasks-db. Repeats interrupted tasks first, and fails those that have "
         f"killed their worker {MAX_CRASHES} times. Start one for each queue, with litefs_run --on-primary."
     )
 
@@ -36,21 +38,41 @@ class Command(DatabaseWorker):
     def handle(self, **options: Any) -> None:
         if DatabaseWorker is BaseCommand:
             raise CommandError('INSTALLED_APPS lacks "django_tasks_db". Install django-tasks-db, and add it there.')
+        if not options["reload"]:  # the reloader runs this method in two processes
+            self._lock = _lock_queues(options["backend_name"], options["queue_name"], options["exclude_queues"])
         self.configure_logging(options["verbosity"])
-        term = current_term()
+        run_id = current_run_id()
         for result in _running_tasks(options["backend_name"], options["queue_name"], options["exclude_queues"]):
-            terms = [worker_id.rpartition("@")[2] for worker_id in result.worker_ids if "@" in worker_id]
-            if terms[-1:] == [term] and sum(one == other for one, other in pairwise([*terms, term])) >= MAX_CRASHES:
+            run_ids = [worker_id.rpartition("@")[2] for worker_id in result.worker_ids if "@" in worker_id]
+            if (
+                run_ids[-1:] == [run_id]
+                and sum(one == other for one, other in pairwise([*run_ids, run_id])) >= MAX_CRASHES
+            ):
                 _fail(result)
             else:
                 result.status = "READY"
                 result.save(update_fields=["status"])
-        options["worker_id"] = f"{options['worker_id'][: _MAX_ID_LENGTH - len(term) - 1]}@{term}"
+        options["worker_id"] = f"{options['worker_id'][: _MAX_ID_LENGTH - len(run_id) - 1]}@{run_id}"
         super().handle(**options)
 
 
+def _lock_queues(backend: str, queues: str, excluded: str) -> object:
+    """Return a lock that is held until it is deleted. Raise CommandError if another worker has it."""
+    if not conf.is_enabled():
+        return None
+    from litefs_django._litefs.system.file_lock import FileLock  # needs Linux
+
+    lock = FileLock(conf.get_settings().run_path / f"worker-{name_digest(f'{backend} {queues} {excluded}'):x}")
+    if not lock.acquire(0):
+        raise CommandError(
+            f"Another litefs_worker runs for --queue-name {queues}. A second one would repeat its running task. Stop "
+            "that worker first, or choose another queue."
+        )
+    return lock
+
+
 def _running_tasks(backend: str, queues: str, excluded: str) -> list[Any]:
-    """Return those that a worker with these options has begun."""
+    """Return the running tasks of this backend and these queues."""
     from django_tasks_db.models import DBTaskResult
 
     results = DBTaskResult.objects.running().filter(backend_name=backend)

@@ -21,7 +21,7 @@ from litefs_django._litefs.peers.control import ask_node
 from litefs_django._litefs.supervisor.processes.children import Backoff, ChildProcess, ProcessManager
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.supervisor_config import Command, SupervisorConfig
-from litefs_django._litefs.system.node_file import TERM_VARIABLE
+from litefs_django._litefs.system.node_file import RUN_ID_VARIABLE
 from litefs_django._litefs.system.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
@@ -42,7 +42,7 @@ class CommandRunner:
         self._stop_timeout = stop_timeout
         self._backoff = Backoff()
         self._is_wanted = False
-        self._term = ""
+        self._run_id = ""
         self._is_stop_failure_logged = False
         self.child: ChildProcess | None = None
 
@@ -54,7 +54,7 @@ class CommandRunner:
         if self._is_wanted != (lock is not None):
             self._is_wanted = lock is not None
             self._backoff = Backoff()
-            self._term = secrets.token_hex(8)
+            self._run_id = secrets.token_hex(8)
         if self.child is not None and not (self._is_wanted and self.child.is_running and not self.child.is_stopping):
             if self.child.is_gone and self.child.is_running and not self._is_stop_failure_logged:
                 self._is_stop_failure_logged = True
@@ -68,7 +68,7 @@ class CommandRunner:
             self._start(lock)
 
     def restart(self) -> None:
-        self._term = secrets.token_hex(8)
+        self._run_id = secrets.token_hex(8)
         if self.child is not None:
             self.child.stop(self._stop_timeout)  # `update` starts it again
 
@@ -78,7 +78,7 @@ class CommandRunner:
                 self._name,
                 self._argv,
                 parent_death_signal=signal.SIGKILL,
-                environment={TERM_VARIABLE: self._term},
+                environment={RUN_ID_VARIABLE: self._run_id},
                 descriptors=(lock,),
             )
         except OSError as error:

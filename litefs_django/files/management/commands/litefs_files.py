@@ -54,7 +54,9 @@ class Command(BaseCommand):
             self._find_unused(options["delete"], options["keep"], verbosity)
         elif action == "import":
             directory = options["directory"]
-            if not directory or not Path(directory).is_dir():
+            if not directory:
+                raise CommandError("MEDIA_ROOT is not set. Name the directory that contains the files.")
+            if not Path(directory).is_dir():
                 raise CommandError(f"{str(directory)!r} is not a directory. Name the one that contains the files.")
             self._copy(FileSystemStorage(directory), DatabaseStorage(), dict(walk(Path(directory))), verbosity)
         else:
@@ -63,7 +65,7 @@ class Command(BaseCommand):
             self._copy(DatabaseStorage(), target, dict.fromkeys(map(str, stored)), verbosity)
 
     def _copy(self, source: Storage, target: Storage, names: Mapping[str, str | None], verbosity: int) -> None:
-        """Copy the files that the target does not have yet. `names` has the reason if a file cannot be copied."""
+        """Copy the files that the target does not have yet. `names` maps each to a known problem, or to None."""
         copied, failed = 0, {}
         try:
             with InterruptibleProgress(self.stdout, verbosity) as progress:
@@ -103,15 +105,18 @@ class Command(BaseCommand):
             for alias in _databases_with(model)
             for name in model._base_manager.using(alias).values_list(column, flat=True).iterator()
         }
-        keep = [*keep, *thumbnails.patterns()]
+        keep, deleted = [*keep, *thumbnails.patterns()], 0
         for file in MediaFile.objects.filter(created__lt=now() - _MIN_AGE).order_by("pk"):
             name = file.name
             if name and (name in used or any(fnmatchcase(name, pattern) for pattern in keep)):
                 continue
-            if verbosity > 0:
-                self.stdout.write(str(file))
             if delete:
                 file.delete()
+                deleted += 1
+            if verbosity > 0:
+                self.stdout.write(name or str(file))
+        if deleted and verbosity > 0:
+            self.stderr.write(f"Deleted these {deleted} files.", style_func=str)  # stdout has only names
 
 
 def _copy_file(source: Storage, target: Storage, name: str) -> bool:
@@ -123,7 +128,7 @@ def _copy_file(source: Storage, target: Storage, name: str) -> bool:
         saved = target._save(name, file)  # type: ignore[attr-defined]
     if isinstance(target, DatabaseStorage) and saved != name:
         target.delete(saved)
-        raise FileExistsError("a different file has this name. Delete one of them.")
+        raise FileExistsError("a different file has this name. Rename this one, or call default_storage.delete().")
     return True
 
 
