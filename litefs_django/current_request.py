@@ -38,6 +38,7 @@ class RequestState:
 
     def __init__(self, read_only_request: HttpRequest | None, *, skips_cache_writes: bool) -> None:
         self.is_open = True
+        self.request = read_only_request  # the middleware sets it for all requests
         self.read_only_request = read_only_request
         self.skips_cache_writes = skips_cache_writes
         # Aliases for which ATOMIC_REQUESTS has begun a transaction without the writer lock.
@@ -66,6 +67,15 @@ class RequestState:
         if self.stopped_by is None:
             self.stopped_by, self.reason = error, reason
         return ForwardRequest(error)
+
+    @property
+    def route(self) -> str | None:
+        """The URL pattern of the view, once it is known."""
+        return getattr(getattr(self.request, "resolver_match", None), "route", None)
+
+    def record_commit(self, alias: str) -> None:
+        self.written.add(alias)
+        self.record_write()
 
     def record_write(self) -> None:
         """Record that the request has committed something, so it cannot run again."""
@@ -145,8 +155,7 @@ def begin_read_only_view(alias: str) -> bool:
 def record_commit(alias: str) -> None:
     """Record a commit to a database on LiteFS."""
     if state := get():
-        state.written.add(alias)
-        state.record_write()
+        state.record_commit(alias)
 
 
 def record_unknown_commit(error: CommitOutcomeUnknown) -> None:

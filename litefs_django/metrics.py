@@ -51,6 +51,12 @@ commit_duration = Histogram(
     ["alias"],
     buckets=_BUCKETS,
 )
+group_size = Histogram(
+    "litefs_django_commit_group_size",
+    "Transactions that shared one commit.",
+    ["alias"],
+    buckets=(1, 2, 4, 8, 16, 32, 64),
+)
 unknown_commits = Counter(
     "litefs_django_unknown_commits_total",
     "Commits with an unknown outcome (CommitOutcomeUnknown).",
@@ -81,8 +87,12 @@ def increment(counter: Counter, *labels: str) -> None:
 
 def observe_duration(histogram: Histogram, began: float, *labels: str) -> None:
     """Add the time since `began`, a value of time.monotonic(), to a histogram."""
+    observe(histogram, time.monotonic() - began, *labels)
+
+
+def observe(histogram: Histogram, value: float, *labels: str) -> None:
     with suppress(Exception):
-        (histogram.labels(*labels) if labels else histogram).observe(time.monotonic() - began)
+        (histogram.labels(*labels) if labels else histogram).observe(value)
 
 
 def create_series(aliases: Iterable[str]) -> None:
@@ -93,7 +103,7 @@ def create_series(aliases: Iterable[str]) -> None:
     """
     with suppress(Exception):
         for alias in aliases:
-            for metric in (refused_writes, writer_lock_wait, commit_duration, unknown_commits):
+            for metric in (refused_writes, writer_lock_wait, commit_duration, group_size, unknown_commits):
                 metric.labels(alias)
         for result in ("answered", "refused", "unreachable", "connection_lost"):
             forwarded_requests.labels(result)

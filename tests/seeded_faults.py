@@ -52,6 +52,24 @@ FAULTS = [
         'if False:\n            what = "this node lost',
         "backend_failures",
     ),
+    Fault(
+        "a member of a group passes on a violated foreign key",
+        "not self.probe.may_violate(self)",
+        "True",
+        "random_groups",
+    ),
+    Fault(
+        "the rollback of a member undoes its whole group",
+        "connection.group is not None and is_whole_rollback(sql)",
+        "False",
+        "random_groups",
+    ),
+    Fault(
+        "a member returns before the commit of its group",
+        "    busy.add_member(giver)\n",
+        "    busy.add_member(giver)\n    giver.wake.release()\n    giver.wake = __import__('threading').Semaphore()\n",
+        "random_groups",
+    ),
     Fault("a replica opens its database for writing", '"rw" if is_primary else "ro"', '"rw"', "backend_replica"),
     Fault(
         "the commit of a killed writer is not repaired",

@@ -202,6 +202,7 @@ def _run_view(
     """
     read_only_request = None if is_write else request
     with current_request.track_request(read_only_request, skips_cache_writes=skips_cache_writes) as state:
+        state.request = request
         try:
             response = yield from _run(request, wait, state)
         finally:

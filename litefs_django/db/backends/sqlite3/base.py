@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import inspect
 import sqlite3
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -26,6 +26,7 @@ from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django.db.backends.sqlite3.client import DatabaseClient
 from litefs_django.db.backends.sqlite3.creation import DatabaseCreation
 from litefs_django.db.backends.sqlite3.error_handling import (
+    GroupLost,
     GuardedErrorWrapper,
     LiteFSUnavailable,
     StaleConnection,
@@ -47,6 +48,10 @@ class DatabaseWrapper(base.DatabaseWrapper):
     transaction_mode: str | None
     _is_guarded = False  # True if the connection was opened on LiteFS: Django's test runner changes NAME later
     _checks_foreign_keys = True  # on the next connection
+
+    _groups: Any = None  # the module group_commit, if this connection may take part
+    _lost_group: GroupLost | None = None
+    measured: tuple[Hashable, float] | None = None  # where and when the current transaction began, for group_commit
 
     client_class = DatabaseClient
     creation_class = DatabaseCreation
@@ -74,6 +79,10 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
     def get_connection_params(self) -> dict[str, Any]:
         params: dict[str, Any] = super().get_connection_params()
+        if not isinstance(value := params.pop("group_commit", True), bool):
+            raise ImproperlyConfigured(
+                f"DATABASES[{self.alias!r}]['OPTIONS']['group_commit'] is {value!r}. Use True or False."
+            )
         if self.is_on_litefs and (refused := {"autocommit", "factory"} & params.keys()):
             raise ImproperlyConfigured(
                 f"DATABASES[{self.alias!r}]['OPTIONS'] must not contain {sorted(refused)} with this ENGINE: writes "
@@ -87,11 +96,13 @@ class DatabaseWrapper(base.DatabaseWrapper):
         return params
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
-        self._is_guarded = self.is_on_litefs
+        self._is_guarded, self._groups = self.is_on_litefs, None
         if self._is_guarded:
-            from litefs_django.db.backends.sqlite3 import pool
+            from litefs_django.db.backends.sqlite3 import group_commit, pool
             from litefs_django.db.backends.sqlite3.opening import opening_parameters
 
+            if self._can_reuse_connections and self.settings_dict["OPTIONS"].get("group_commit", True):
+                self._groups = group_commit
             database_file = self.database_file
             if self._can_reuse_connections and (connection := pool.take(database_file)):
                 return connection
@@ -101,7 +112,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
                 connection = inspect.unwrap(super().get_new_connection(conn_params))
             except StaleConnection as error:  # from Django's first statements on a connection
                 raise LiteFSUnavailable("LiteFS stopped while the connection was being opened.") from error
-            connection.is_prepared = True
+            connection.is_prepared, connection.has_callbacks = True, False  # Django's functions are the same for all
             return connection
         return super().get_new_connection(conn_params)
 
@@ -190,6 +201,9 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
     def _commit(self) -> None:
         try:
+            with self.wrap_database_errors:
+                if self._groups and self.connection and self.connection.is_writable and self._groups.end_block(self):
+                    return
             super()._commit()  # type: ignore[misc]
         except (NotPrimaryError, ForwardRequest) as error:
             # Atomic rolls back only if COMMIT raises one of Django's errors.
@@ -197,6 +211,36 @@ class DatabaseWrapper(base.DatabaseWrapper):
             if isinstance(error, NotPrimaryError):
                 raise_for_request(error, self.alias)
             raise
+
+    def run_in_group(self, cursor: utils.CursorWrapper, sql: str, parameters: Any) -> bool:
+        """Run a write outside of a transaction together with those of other threads. Return False if it has not run."""
+        if not self._groups or self.in_atomic_block or self.connection is None:
+            return False
+        if self.connection.in_transaction or not self.connection.is_writable or self.needs_rollback:
+            return False
+        with self.wrap_database_errors:
+            return bool(self._groups.run_statement(cursor, sql, parameters))
+
+    def close_if_interrupted(self) -> bool:
+        """Close the connection if group_commit could not end its transaction. Return True then."""
+        connection = self.connection
+        if connection is None:
+            return False
+        if not connection.in_transaction:
+            connection.release_writer_lock()
+            return False
+        connection.abandon_group()
+        self.connection = None
+        connection.close()
+        return True
+
+    def set_autocommit(self, *args: Any, **kwargs: Any) -> None:
+        # Atomic ignores an error of its ROLLBACK, and then calls this. The block has read what was never saved.
+        error, self._lost_group = self._lost_group, None
+        super().set_autocommit(*args, **kwargs)
+        if error is not None:
+            with self.wrap_database_errors:
+                raise error
 
     def discard(self) -> None:
         """Close the connection, even inside a transaction. The next query opens a new one in Django's initial state."""
@@ -257,7 +301,11 @@ class DatabaseWrapper(base.DatabaseWrapper):
         elif not mode and self.connection.is_writable:
             # A transaction that reads before it writes would often fail with 'database is locked'.
             mode = "IMMEDIATE"
-        self.cursor().execute(f"BEGIN {mode}" if mode else "BEGIN")
+        sql = f"BEGIN {mode}" if mode else "BEGIN"
+        if self._groups and mode in ("IMMEDIATE", "EXCLUSIVE") and self.connection.is_writable:
+            self._groups.begin_block(self, lambda: self.cursor().execute(sql))
+        else:
+            self.cursor().execute(sql)
 
     def _begins_read_only_view(self) -> bool:
         is_possible = self.settings_dict["ATOMIC_REQUESTS"] and self.connection.is_prepared
@@ -265,10 +313,17 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
     def _rollback(self) -> None:
         connection = self.connection
+        if self._groups and connection is not None:
+            self._groups.note_duration(self)
         if not self.is_on_litefs or connection is None or not connection.litefs_has_stopped():
-            # Atomic handles a rollback that fails.
-            with current_request.without_forwarding():
-                super()._rollback()  # type: ignore[misc]
+            try:
+                # Atomic handles a rollback that fails.
+                with current_request.without_forwarding():
+                    super()._rollback()  # type: ignore[misc]
+            except OperationalError as error:
+                if isinstance(error.__cause__, GroupLost):
+                    self._lost_group = GroupLost()
+                raise
             return
         # After LiteFS has stopped ROLLBACK hangs for ten seconds; closing the connection does not.
         connection.release_writer_lock()

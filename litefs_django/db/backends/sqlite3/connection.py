@@ -11,9 +11,10 @@ from contextlib import closing, suppress
 from typing import Any
 
 from litefs_django.db.backends.sqlite3.cursor import DjangoCursor, GuardedCursor
+from litefs_django.db.backends.sqlite3.error_handling import GroupLost
+from litefs_django.db.backends.sqlite3.group_connection import GroupConnection
 from litefs_django.db.backends.sqlite3.large_transactions import extend, page_count
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
-from litefs_django.db.backends.sqlite3.write_path import LockingConnection
 
 _create_cursor: Any = sqlite3.Connection.cursor
 _ISOLATION_LEVEL: Any = sqlite3.Connection.isolation_level
@@ -34,7 +35,7 @@ _CUSTOMIZING = (
 )
 
 
-class GuardedConnection(LockingConnection):
+class GuardedConnection(GroupConnection):
     def django_cursor(self) -> DjangoCursor:
         cursor: DjangoCursor = _create_cursor(self, DjangoCursor)
         return cursor
@@ -58,6 +59,8 @@ class GuardedConnection(LockingConnection):
         with self.one_at_a_time:
             if self.in_transaction:
                 self.execute("COMMIT")
+            elif self.group is not None:  # an error in a read has ended the transaction
+                self.abandon_group()
 
     def rollback(self) -> None:
         with self.one_at_a_time:
@@ -79,6 +82,9 @@ class GuardedConnection(LockingConnection):
         return False
 
     def close(self) -> None:
+        if self.group is not None and not self.is_inherited:
+            with suppress(GroupLost):
+                self.roll_back_member()
         with self.statement_lock:  # Python crashes if another thread, like that of `long_reads`, runs a statement now
             # SQLite keeps its transaction and its locks until the last cursor is gone, and a traceback can keep one.
             for each in self.cursors.copy():
@@ -95,6 +101,8 @@ class GuardedConnection(LockingConnection):
                 self.wal_index.try_to_repair()
         finally:
             self.wal_index.close()
+            if not self.is_inherited:
+                self.leave_queue()
             with closing(self.locks):
                 super().close()
 
@@ -158,7 +166,7 @@ class GuardedConnection(LockingConnection):
 
 def _customizing(method: Any) -> Any:
     def customize(connection: GuardedConnection, *args: Any, **kwargs: Any) -> Any:
-        connection.is_customized = True
+        connection.is_customized = connection.has_callbacks = True
         return method(connection, *args, **kwargs)
 
     return customize

@@ -14,9 +14,16 @@ from weakref import ref
 
 from django.db.backends.sqlite3.base import SQLiteCursorWrapper
 
-from litefs_django.db.backends.sqlite3.sql_parser import StatementKind, classify_sql, parse_pragma, split_script
+from litefs_django.db.backends.sqlite3.group_connection import GroupConnection
+from litefs_django.db.backends.sqlite3.group_tables import prepare_counters
+from litefs_django.db.backends.sqlite3.sql_parser import (
+    StatementKind,
+    classify_sql,
+    is_whole_rollback,
+    parse_pragma,
+    split_script,
+)
 from litefs_django.db.backends.sqlite3.statement_checks import check_statement
-from litefs_django.db.backends.sqlite3.write_path import LockingConnection
 from litefs_django.exceptions import NotPrimaryError
 
 logger = logging.getLogger("litefs_django.db")
@@ -45,7 +52,7 @@ def _cancelable(fetch: Any) -> Any:
 class GuardedCursor(sqlite3.Cursor):
     """The cursor that `connection.connection.cursor()` returns."""
 
-    connection: LockingConnection
+    connection: GroupConnection
     _rows: Iterator[Any] | None = None
     _changed: int | None = None
     is_canceled = False
@@ -59,6 +66,8 @@ class GuardedCursor(sqlite3.Cursor):
             self.__dict__.clear()
         connection.cursors[ref(self, connection.forget_cursor)] = time.monotonic()
         connection.record_read()  # also for a write: an IntegrityError shows that a row exists
+        if connection.carried:
+            prepare_counters(connection, connection.carried, sql)
         if not sql.startswith("SELECT "):
             kind, sql = check_statement(connection, sql, parameters)
             if kind is not StatementKind.READ:
@@ -92,10 +101,27 @@ class GuardedCursor(sqlite3.Cursor):
         self._run(kind, sql, statement)
 
     def _run(self, kind: StatementKind, sql: str, statement: Callable[[], object]) -> None:
+        if self.connection.group is not None and self._run_in_group(kind, sql):
+            return
         if self.connection.is_prepared:
             self.connection.run(kind, statement)
         elif not _run_preparation(self.connection, kind, sql, statement):
             self.reset_rowcount()
+
+    def _run_in_group(self, kind: StatementKind, sql: str) -> bool:
+        """Let BEGIN and ROLLBACK apply only to the current member. Return False for other statements."""
+        connection = self.connection
+        if kind is StatementKind.BEGIN_WRITE and connection.has_joined:
+            connection.has_joined = False
+            return True
+        with connection.one_at_a_time:
+            if (
+                is_rollback := kind is StatementKind.ROLLBACK
+                and connection.group is not None
+                and is_whole_rollback(sql)
+            ):
+                connection.roll_back_member()
+        return is_rollback
 
     def executemany(self, sql: str, parameters: Iterable[Any], /) -> GuardedCursor:
         connection = self.connection
@@ -104,6 +130,9 @@ class GuardedCursor(sqlite3.Cursor):
         if kind not in (StatementKind.DML, StatementKind.WRITE):
             # sqlite3 would run BEGIN, COMMIT and some PRAGMAs.
             raise sqlite3.ProgrammingError("executemany() can only execute DML statements.")
+        self.__dict__.clear()
+        if connection.carried:
+            prepare_counters(connection, connection.carried, sql)
         begins = kind is StatementKind.DML and connection.isolation_level is not None
         if not connection.is_writable or connection.in_transaction or begins:
             execute = super().executemany
@@ -197,7 +226,7 @@ class DjangoCursor(SQLiteCursorWrapper, GuardedCursor):  # type: ignore[misc]
 
 
 def _run_preparation(
-    connection: LockingConnection, kind: StatementKind, sql: str, statement: Callable[[], object]
+    connection: GroupConnection, kind: StatementKind, sql: str, statement: Callable[[], object]
 ) -> bool:
     """Run a statement of OPTIONS["init_command"] or of a receiver of connection_created. Return False if it is skipped.
 

@@ -38,6 +38,16 @@ class WriteRejected(LiteFSUnavailable):
     """A program without the writer lock died in its commit while this write waited for it. Nothing was written."""
 
 
+class GroupLost(LiteFSUnavailable):
+    """The common commit of several transactions has failed. Nothing of this one was written."""
+
+    def __init__(self, message: str = "") -> None:
+        super().__init__(
+            message
+            or "Nothing was written: this transaction shared its commit with others, which failed. Run it again."
+        )
+
+
 class DiskFull(sqlite3.OperationalError):
     """LiteFS has no room left on this node. Nothing was written."""
 

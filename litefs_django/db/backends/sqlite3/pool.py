@@ -12,6 +12,7 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 
+from litefs_django.db.backends.sqlite3 import group_tables
 from litefs_django.db.backends.sqlite3.connection import GuardedConnection
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.backends.sqlite3.error_handling import StaleConnection
@@ -34,6 +35,7 @@ def keep(connection: GuardedConnection) -> bool:
     if len(connections) >= _MAX_UNUSED or not is_serving() or connection.is_inherited or not _is_unchanged(connection):
         return False
     connection.row_factory, connection.text_factory = None, str
+    connection.carried.clear()
     connections.append(connection)
     return True
 
@@ -70,6 +72,9 @@ def ignore_repeatable_changes(connection: GuardedConnection) -> None:
     if connection.is_customized:
         with suppress(sqlite3.Error):  # an authorizer can refuse the PRAGMA
             databases = sqlite3.Cursor(connection).execute("PRAGMA database_list").fetchall()
+            if connection.probe is not None:  # only these tables may be in the temporary database
+                (count,) = sqlite3.Cursor(connection).execute("SELECT count(*) FROM temp.sqlite_master").fetchone()
+                databases = databases[1:] if count == group_tables.COUNT else databases
             connection.is_customized = len(databases) > 1
 
 

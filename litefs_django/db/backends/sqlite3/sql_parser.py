@@ -44,6 +44,9 @@ _NOTHING = re.compile(_SKIPPED, re.DOTALL)
 _FIRST_WORDS = re.compile(f"{_SKIPPED}([A-Za-z]+)(?:{_SKIPPED}([A-Za-z]+))?", re.DOTALL)
 _ATTACH_PARAMETER = re.compile(r"ATTACH\s+(?:DATABASE\s+)?[?:@$]\w*\s+(?:AS\s+)?\S+\s*;?\s*\Z", re.IGNORECASE)
 _NAME = r"""(?:\w+|"[^"]*"|'[^']*'|`[^`]*`|\[[^\]]*\])"""
+_ROLLBACK_TO = re.compile(
+    f"{_SKIPPED}ROLLBACK{_SKIPPED}(?:TRANSACTION{_SKIPPED}(?:{_NAME}{_SKIPPED})??)?TO\\b", re.IGNORECASE | re.DOTALL
+)
 _VACUUM_INTO = re.compile(f"VACUUM{_SKIPPED}(?:{_NAME}{_SKIPPED})?INTO\\b", re.IGNORECASE | re.DOTALL)
 
 # Semicolons with the blanks after them, and what can contain semicolons: comments and quoted text. An unclosed
@@ -153,6 +156,11 @@ def classify_sql(sql: str) -> StatementKind | None:
     if keyword == "VACUUM" and _VACUUM_INTO.match(sql, match.start(1)):
         return StatementKind.VACUUM_INTO
     return kind
+
+
+def is_whole_rollback(sql: str) -> bool:
+    """True if this ROLLBACK ends the transaction, instead of returning to a savepoint."""
+    return _ROLLBACK_TO.match(sql) is None
 
 
 def is_empty(sql: str) -> bool:

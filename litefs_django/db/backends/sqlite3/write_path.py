@@ -20,6 +20,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
+from pathlib import Path
 from typing import Any, TypeVar
 
 from litefs_django import current_request, metrics
@@ -57,6 +58,8 @@ _FROM_LITEFS = {
 # Nanoseconds after a confirmed commit in which BEGIN does not check the role. The check is a twentieth of a short
 # transaction, and all other writers wait for it. COMMIT finds a lost role anyway.
 _CONFIRMED_NS = 100_000_000
+# The time of this process's last confirmed commit to each database.
+_confirmed_at: dict[Path, int] = {}
 
 
 class LockingConnection(CancelableConnection):
@@ -72,7 +75,6 @@ class LockingConnection(CancelableConnection):
         self._committed_changes = 0  # `total_changes` at the last commit
         self._has_written = False
         self._began_with_savepoint = False
-        self._confirmed_at = 0
         self._grant = 0  # in which the current commit began, with SYNCHRONOUS_MODE
         self._unreceived = 0  # the TXID that another node has to receive
         self._waits_later = False
@@ -246,7 +248,7 @@ class LockingConnection(CancelableConnection):
         if role is not Role.PRIMARY:
             what = "this node lost the primary role" if role is Role.REPLICA else "LiteFS stopped"
             raise self._as_unknown_outcome(f"SQLite acknowledged it, but {what} at that moment")
-        self._confirmed_at = boottime_ns()
+        _confirmed_at[self.database_file.path] = boottime_ns()
         changes, self._committed_changes = self._committed_changes, self.total_changes
         self.writes_file.record_transaction(has_changed_rows=changes != self._committed_changes)
         if self._grant:
@@ -327,7 +329,7 @@ class LockingConnection(CancelableConnection):
 
     def _has_just_committed(self) -> bool:
         return (
-            boottime_ns() < self._confirmed_at + _CONFIRMED_NS
+            boottime_ns() < _confirmed_at.get(self.database_file.path, 0) + _CONFIRMED_NS
             and self.generation is not None
             and self.generation == self.node_file.generation()
             and self.database_file.has_valid_lease()

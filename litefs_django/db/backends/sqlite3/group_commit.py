@@ -1,0 +1,249 @@
+"""Lets threads that write at the same time share one commit (DESIGN.md, "Groups").
+
+A thread whose transaction has ended gives its connection, uncommitted, to a waiting thread, and gets that thread's idle
+connection in return. The last one commits for all. `database` is a DatabaseWrapper.
+
+A local variable that keeps a connection prevents its exchange, so these functions use `database.connection`.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+import sys
+import time
+from collections.abc import Callable, Hashable
+from contextlib import closing, suppress
+from functools import cache, partial
+from types import SimpleNamespace
+from typing import Any
+
+from django.db.utils import OperationalError
+
+from litefs_django import current_request
+from litefs_django.db.backends.sqlite3 import group_tables
+from litefs_django.db.backends.sqlite3.cursor import DjangoCursor
+from litefs_django.db.backends.sqlite3.error_handling import GroupLost
+from litefs_django.db.backends.sqlite3.group_connection import MAX_WAIT, NOT_SAVED, error_for
+from litefs_django.db.backends.sqlite3.group_queue import Member
+from litefs_django.db.backends.sqlite3.long_reads import caller
+
+# Seconds after which a group takes no further member, so that other processes get their turn.
+_MAX_AGE = 0.05
+# Seconds after which a thread no longer waits for a group, but for the writer lock.
+_PATIENCE = 0.5
+
+
+def begin_block(database: Any, begin: Callable[[], object]) -> None:
+    """Begin the transaction of atomic(), in a group if possible. `begin` runs BEGIN IMMEDIATE."""
+    if not database.connection.queue.note_writer() or database.connection.in_transaction or not _can_exchange(database):
+        begin()
+        return
+    # With ATOMIC_REQUESTS or a decorator, all views have the same caller.
+    request = current_request.get()
+    try:
+        _begin(database, (caller(), request and request.route), begin)
+    except BaseException:
+        _roll_back(database)
+        database.close_if_interrupted()
+        raise
+
+
+def end_block(database: Any) -> bool:
+    """Let another thread commit the transaction. Return False if this thread has to, otherwise after the commit."""
+    note_duration(database)
+    if not database.connection.queue.has_waiters or not _can_give(database):
+        return False
+    member = Member(database, current_request.get(), has_written=database.connection.member_has_written)
+    queue = database.connection.queue
+    try:
+        if not queue.offer(member):
+            return False
+        _await_outcome(member)
+    except BaseException:
+        queue.withdraw(member)
+        if member.group is not None:  # the caller may check what is saved, so that must be decided
+            _await_outcome(member)
+        raise
+    if member.group is None:
+        if not database.connection.in_transaction:  # the next thread was interrupted in the exchange
+            raise GroupLost
+        return False
+    if member.group.error is not None:
+        raise error_for(member, member.group) from member.group.error
+    database.connection.finish(member)
+    return True
+
+
+def _await_outcome(member: Member) -> None:
+    """Return when the member's group has ended, or its offer was declined."""
+    while not (member.group and member.group.has_ended) and not member.wake.acquire(timeout=MAX_WAIT):
+        if member.group is not None:
+            member.group.abort_current(member.group)
+
+
+def note_duration(database: Any) -> None:
+    if database.measured is not None:
+        (place, began), database.measured = database.measured, None
+        database.connection.queue.note_duration(place, time.monotonic() - began)
+
+
+def run_statement(wrapper: Any, sql: str, parameters: Any) -> bool:
+    """Run a write outside of a transaction as a member of a group. `wrapper` is Django's CursorWrapper.
+
+    Return False if nothing was saved. The caller then runs the statement alone, so each error is its own.
+    """
+    database = wrapper.db
+    if not database.connection.queue.note_writer() or not _is_simple(wrapper, sql, parameters):
+        return False
+    size, result = wrapper.cursor.arraysize, None
+    wrapper.cursor = None
+    is_possible = False
+    try:
+        if is_possible := _can_exchange(database):
+            result = _run_in_group(database, sql, parameters)
+    finally:
+        wrapper.cursor = database.create_cursor() if result is None else FinishedCursor(database.connection, *result)
+        has_closed = is_possible and database.close_if_interrupted()
+    if has_closed:
+        database.ensure_connection()
+        wrapper.cursor = database.create_cursor()
+    wrapper.cursor.arraysize = size
+    return result is not None
+
+
+def _is_simple(wrapper: Any, sql: str, parameters: Any) -> bool:
+    cursor = wrapper.cursor
+    if (
+        cursor.connection is not wrapper.db.connection
+        or cursor.row_factory is not None
+        or wrapper.db.allow_thread_sharing
+    ):
+        return False
+    is_repeatable = parameters is None or isinstance(parameters, tuple | list | dict)
+    return is_repeatable and "ROLLBACK" not in sql[:40].upper()
+
+
+def _run_in_group(database: Any, sql: str, parameters: Any) -> tuple[Any, ...] | None:
+    try:
+        _begin(database, sql[:200], lambda: database.connection.execute("BEGIN IMMEDIATE").close())
+        try:
+            result = _execute(database, sql, parameters)
+        except (sqlite3.Error, OperationalError):
+            return None
+        if not end_block(database):
+            database.connection.commit()
+    except (*NOT_SAVED, sqlite3.IntegrityError):
+        return None
+    else:
+        return result
+    finally:
+        note_duration(database)
+        _roll_back(database)
+
+
+def _roll_back(database: Any) -> None:
+    """End a transaction of which Django does not know. If LiteFS has stopped, call `close_if_interrupted` next."""
+    if database.connection is not None and not database.connection.litefs_has_stopped():  # ROLLBACK would hang
+        with suppress(sqlite3.Error, OperationalError):
+            database.connection.rollback()
+
+
+def _execute(database: Any, sql: str, parameters: Any) -> tuple[Any, ...]:
+    with closing(database.create_cursor()) as cursor:
+        cursor.execute(sql, parameters)
+        return cursor.fetchall(), cursor.description, cursor.rowcount, cursor.lastrowid
+
+
+class FinishedCursor(DjangoCursor):
+    """Shows the result of a statement that has run on another connection, until its own first statement."""
+
+    def __init__(self, connection: Any, rows: list[Any], description: Any, changed: int, rowid: int | None) -> None:
+        super().__init__(connection)
+        self._keep_rows(rows)
+        self.__dict__.update(_changed=changed, _description=description, _rowid=rowid)
+
+    @property
+    def description(self) -> Any:
+        return self.__dict__.get("_description", super().description)
+
+    @property
+    def lastrowid(self) -> Any:
+        return self.__dict__.get("_rowid", super().lastrowid)
+
+
+def _begin(database: Any, place: Hashable, begin: Callable[[], object]) -> None:
+    """Join a group, or take the writer lock."""
+    current_request.raise_if_forwarding()
+    waited = _wait_for_group(database, place) if database.connection.prepare_for_groups() else 0.0
+    locks = database.connection.locks
+    timeout, locks.timeout = locks.timeout, max(locks.timeout - waited, 0.0)
+    try:
+        begin()
+    finally:
+        locks.timeout = timeout
+    database.measured = place, time.monotonic()
+
+
+def _wait_for_group(database: Any, place: Hashable) -> float:
+    """Return the seconds waited."""
+    began, timeout = time.monotonic(), min(_PATIENCE, database.connection.locks.timeout)
+    if database.connection.litefs_has_stopped():
+        return 0.0
+    database.connection.carried = group_tables.read_counters(database.connection, database.connection.carried)
+    try:
+        turn = database.connection.queue.wait(place, timeout, partial(_exchange, database))
+        if database.connection.group is None:
+            database.connection.turn = turn
+        else:
+            database.connection.begin_member()
+    except sqlite3.Error:  # the group has failed; BEGIN finds out if LiteFS has stopped
+        pass
+    except BaseException:
+        database.connection.abandon_group()
+        raise
+    return time.monotonic() - began
+
+
+def _exchange(database: Any, giver: Member) -> None:
+    idle, busy = database.connection, giver.database.connection
+    database.connection, giver.database.connection = busy, idle
+    idle.carried, busy.carried = busy.carried, idle.carried
+    idle.thread = busy.thread
+    busy.add_member(giver)
+
+
+def _can_give(database: Any) -> bool:
+    group = database.connection.group
+    if group is not None and time.monotonic() > group.began + _MAX_AGE:
+        return False
+    if not (
+        database.connection.in_transaction and database.connection.locks.has_writer_lock and _can_exchange(database)
+    ):
+        return False
+    with suppress(sqlite3.Error):  # COMMIT reports it
+        return bool(database.connection.can_be_continued())
+    return False
+
+
+def _can_exchange(database: Any) -> bool:
+    """Return True if the site cannot notice that it gets another connection."""
+    if database.allow_thread_sharing or _references(database) > _own_references():
+        return False
+    connection = database.connection
+    is_changed = connection.is_customized or connection.has_callbacks or connection.isolation_level is not None
+    has_factories = connection.row_factory is not None or connection.text_factory is not str
+    return connection.is_prepared and not (is_changed or has_factories or connection.is_inherited)
+
+
+def _references(holder: Any) -> int:
+    """Each cursor has one, and so has each variable in which the site keeps `connection.connection`."""
+    return sys.getrefcount(holder.connection)
+
+
+@cache
+def _own_references() -> int:
+    holder = SimpleNamespace(connection=sqlite3.Connection(":memory:"))
+    try:
+        return _references(holder) + 1  # that of SpillGuard
+    finally:
+        holder.connection.close()

@@ -1,0 +1,349 @@
+"""Each way in which the last member of a group can end, and what the member before it gets."""
+
+from __future__ import annotations
+
+import sqlite3
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any
+
+import pytest
+from django.core.exceptions import ImproperlyConfigured
+from django.db import IntegrityError, OperationalError, connections, transaction
+from django.db.backends.signals import connection_created
+
+from litefs_django import CommitOutcomeUnknown, current_request
+from litefs_django.db.backends.sqlite3 import group_commit, group_queue
+from litefs_django.db.backends.sqlite3.group_connection import GroupConnection
+from litefs_django.db.backends.sqlite3.write_path import LockingConnection
+from litefs_django.exceptions import ForwardRequest
+from tests.cluster.connections import DjangoConnections, create_tables
+from tests.cluster.models import Author, Book
+from tests.cluster.nodes import StaticCluster
+from tests.cluster.supervisor import Supervisor
+from tests.machine import wait_until
+
+pytestmark = pytest.mark.cluster
+
+ALIAS = "groups"
+authors = Author.objects.using(ALIAS)
+
+
+class Pair:
+    """Two threads. The second one begins its transaction while the first one's is open."""
+
+    def __init__(self, cluster: StaticCluster, connect: DjangoConnections, threads: ThreadPoolExecutor) -> None:
+        self.cluster = cluster
+        self.options: dict[str, Any] = {}
+        self._connect = connect
+        self._threads = threads
+        create_tables(connect(cluster.primary, alias=ALIAS))
+
+    def run(
+        self,
+        second: Callable[[], object],
+        first: Callable[[], object] = lambda: authors.create(name="first"),
+        *,
+        joins: bool = True,
+    ) -> tuple[Future[Any], Future[Any]]:
+        """`first` runs in an atomic block. Unless the second thread `joins`, nothing shows that it waits."""
+        has_begun, is_connected = threading.Event(), threading.Event()
+        queue = connections[ALIAS].connection.queue
+
+        def lead() -> object:
+            self._connect(self.cluster.primary, alias=ALIAS, **self.options).ensure_connection()
+            with transaction.atomic(ALIAS):
+                result = first()
+                has_begun.set()
+                wait_until(lambda: queue.has_waiters or (not joins and is_connected.is_set()), "the second one waits")
+            return result
+
+        def follow() -> object:
+            self._connect(self.cluster.primary, alias=ALIAS, **self.options).ensure_connection()
+            assert has_begun.wait(30)
+            is_connected.set()
+            return second()
+
+        return self._threads.submit(lead), self._threads.submit(follow)
+
+    def names(self) -> set[str]:
+        self.cluster.wait_equal()
+        replica = self._connect(self.cluster.replicas[0]).alias
+        return set(Author.objects.using(replica).values_list("name", flat=True))
+
+
+@pytest.fixture
+def supervisor(static_cluster: StaticCluster) -> Iterator[Supervisor]:
+    with Supervisor(static_cluster.primary) as supervisor:
+        yield supervisor
+
+
+@pytest.fixture
+def pair(
+    static_cluster: StaticCluster,
+    supervisor: Supervisor,
+    django_connection: DjangoConnections,
+    monkeypatch: pytest.MonkeyPatch,
+) -> Iterator[Pair]:
+    """Whether a group forms does not depend on the speed of the machine."""
+    for name in ("note_writer", "is_quick"):
+        monkeypatch.setattr(group_queue.GroupQueue, name, lambda *args: True)
+    monkeypatch.setattr(group_commit, "_PATIENCE", 60)
+    with ThreadPoolExecutor(2) as threads:
+        yield Pair(static_cluster, django_connection, threads)
+
+
+def in_block(*steps: Callable[[], object]) -> Callable[[], None]:
+    def second() -> None:
+        with transaction.atomic(ALIAS):
+            assert connections[ALIAS].connection.group is not None
+            for step in steps:
+                step()
+
+    return second
+
+
+def write() -> None:
+    authors.create(name="second")
+
+
+def sql(text: str) -> Callable[[], object]:
+    return lambda: connections[ALIAS].cursor().execute(text).fetchall()
+
+
+def fail() -> None:
+    raise KeyboardInterrupt
+
+
+@pytest.mark.parametrize("second", [write, in_block(write)], ids=["statement", "block"])
+def test_one_commit(pair: Pair, second: Callable[[], None]) -> None:
+    position: Any = pair.cluster.primary.position
+    before = position().txid
+    for future in pair.run(second):
+        future.result()
+    assert (position().txid, pair.names()) == (before + 1, {"first", "second"})
+
+
+@pytest.mark.parametrize(
+    ("second", "error", "is_saved"),
+    [
+        pytest.param(lambda: authors.create(name="first"), IntegrityError, False, id="unique"),
+        pytest.param(lambda: Book.objects.using(ALIAS).create(author_id=9), IntegrityError, False, id="foreign key"),
+        pytest.param(
+            in_block(write, lambda: Book.objects.using(ALIAS).create(author_id=9)),
+            IntegrityError,
+            False,
+            id="key in a block",
+        ),
+        pytest.param(in_block(write, fail), KeyboardInterrupt, False, id="interrupt"),
+        pytest.param(in_block(write, sql("/* a */ rollback transaction")), None, False, id="own ROLLBACK"),
+        pytest.param(in_block(write, sql("END")), None, True, id="own COMMIT"),
+        pytest.param(in_block(write, lambda: connections[ALIAS].close()), None, False, id="close"),
+        pytest.param(in_block(write, sql("CREATE TEMP TABLE t (x)")), None, True, id="temporary table"),
+    ],
+)
+def test_the_first_member_is_saved(pair: Pair, second: Callable[[], None], error: Any, is_saved: bool) -> None:
+    one, other = pair.run(second)
+    assert (one.exception(), other.exception() and type(other.exception())) == (None, error)
+    assert pair.names() == ({"first", "second"} if is_saved else {"first"})
+
+
+def test_a_key_that_the_first_member_violates_stays_its_error(pair: Pair) -> None:
+    """In a common transaction, the second member's row would make the key valid."""
+    one, other = pair.run(write, lambda: Book.objects.using(ALIAS).create(author_id=1))
+    assert (type(one.exception()), other.exception(), pair.names()) == (IntegrityError, None, {"second"})
+
+
+def test_sqlite_rolls_back_everything(pair: Pair) -> None:
+    one, other = pair.run(in_block(sql("INSERT OR ROLLBACK INTO cluster_author (name) VALUES ('first')")))
+    with pytest.raises(OperationalError, match="Nothing was written: this transaction shared its commit"):
+        one.result()
+    assert (type(other.exception()), pair.names()) == (IntegrityError, set())
+
+
+def test_no_group_forms_if_a_trigger_can_roll_back_everything(pair: Pair) -> None:
+    sql("CREATE TRIGGER t BEFORE INSERT ON cluster_tag BEGIN SELECT RAISE(ROLLBACK, 'no'); END")()
+    one, other = pair.run(transaction.atomic(ALIAS)(sql("INSERT INTO cluster_tag (name) VALUES ('a')")))
+    assert (one.exception(), type(other.exception()), pair.names()) == (None, IntegrityError, {"first"})
+
+
+def test_a_member_that_waits_for_the_one_before_it(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(group_commit, "MAX_WAIT", 0.2)
+    futures: list[Future[Any]] = []
+    futures += pair.run(in_block(write, lambda: wait_until(lambda: futures and futures[0].done(), "it has returned")))
+    with pytest.raises(OperationalError, match="Nothing was written: this transaction was still open"):
+        futures[1].result()
+    assert (futures[0].exception(), pair.names()) == (None, {"first"})
+
+
+@pytest.mark.parametrize("rolls_back", [False, True])
+def test_litefs_stops_before_the_commit(pair: Pair, supervisor: Supervisor, rolls_back: bool) -> None:
+    futures = pair.run(in_block(write, supervisor.say_down, lambda: transaction.set_rollback(rolls_back, ALIAS)))
+    for future in futures[: 1 if rolls_back else 2]:
+        with pytest.raises(OperationalError, match="Nothing was written"):
+            future.result()
+    futures[1].exception()
+    assert pair.names() == set()
+
+
+@pytest.mark.parametrize(
+    ("second", "error"),
+    [
+        (write, CommitOutcomeUnknown),
+        (in_block(write), CommitOutcomeUnknown),
+        (in_block(authors.count), OperationalError),
+        (in_block(write, lambda: transaction.set_rollback(True, ALIAS)), OperationalError),
+    ],
+    ids=["statement", "block", "reader", "rollback"],
+)
+def test_unknown_outcome(pair: Pair, second: Callable[[], None], error: type, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A member that has not written gets an error, too: it has read what may be lost."""
+
+    def lose_role(connection: LockingConnection) -> None:
+        raise connection._as_unknown_outcome("the standby is gone")
+
+    monkeypatch.setattr(LockingConnection, "_wait_until_received", lose_role)
+    assert [type(future.exception()) for future in pair.run(second)] == [CommitOutcomeUnknown, error]
+
+
+@pytest.mark.parametrize(("step", "has_written"), [(write, True), (authors.count, False)])
+def test_each_request_knows_its_own_commit(pair: Pair, step: Callable[[], object], has_written: bool) -> None:
+    def request() -> bool:
+        with current_request.track_request(None, skips_cache_writes=False) as state:
+            in_block(step)()
+        return state.has_written
+
+    assert pair.run(request)[1].result() is has_written
+
+
+def test_a_request_starts_again_if_its_group_is_lost(pair: Pair, supervisor: Supervisor) -> None:
+    def request() -> None:
+        with current_request.track_request(None, skips_cache_writes=False):
+            in_block(write, supervisor.say_down)()
+
+    assert type(pair.run(request)[1].exception()) is ForwardRequest
+
+
+@pytest.mark.parametrize("is_first", [False, True])
+def test_a_statement_during_which_litefs_stops(
+    pair: Pair, supervisor: Supervisor, is_first: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The thread can write again later."""
+    execute = group_commit._execute
+
+    def execute_and_kill(*args: Any) -> Any:
+        monkeypatch.setattr(group_commit, "_execute", execute)
+        result = execute(*args)
+        supervisor.kill()
+        return result
+
+    def second() -> None:
+        monkeypatch.setattr(group_commit, "_execute", execute_and_kill)
+        with pytest.raises(OperationalError):
+            write()
+        supervisor.start()
+        write()
+
+    if is_first:
+        connections[ALIAS].close()  # the schema editor has run PRAGMAs
+        second()
+    else:
+        one, other = pair.run(second)
+        assert (type(one.exception()), other.exception()) == (OperationalError, None)
+    assert pair.names() == {"second"}
+
+
+class TaskTimeout(Exception):
+    """Huey raises its timeout in a thread at any moment."""
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "first_error", "names"),
+    [
+        (GroupConnection, "add_member", OperationalError, set()),
+        (GroupConnection, "begin_member", OperationalError, set()),
+        (group_commit, "_execute", None, {"first"}),
+        (LockingConnection, "_confirm_commit", CommitOutcomeUnknown, {"first", "second"}),
+        (LockingConnection, "_wait_until_received", None, {"first", "second"}),
+        (group_queue.Group, "end", CommitOutcomeUnknown, {"first", "second"}),
+    ],
+)
+def test_the_last_member_is_interrupted(
+    pair: Pair, owner: object, name: str, first_error: Any, names: set[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    original = getattr(owner, name)
+
+    def interrupt(*args: Any) -> None:
+        monkeypatch.setattr(owner, name, original)
+        raise TaskTimeout
+
+    monkeypatch.setattr(owner, name, interrupt)
+    monkeypatch.setattr(group_commit, "MAX_WAIT", 1 if name == "end" else 60)
+    one, other = pair.run(write)
+    assert (one.exception() and type(one.exception()), type(other.exception())) == (first_error, TaskTimeout)
+    assert pair.names() == names
+
+
+def test_a_transaction_that_a_savepoint_has_begun_is_not_given_away(pair: Pair) -> None:
+    """The RELEASE of the next member's nested block would count as the commit."""
+    connection: Any = connections[ALIAS]
+    connection.connection.prepare_for_groups()
+    sql("SAVEPOINT own")()
+    write()
+    assert not connection.connection.can_be_continued()
+    connection.rollback()
+
+
+def alone() -> None:
+    with transaction.atomic(ALIAS):
+        assert connections[ALIAS].connection.group is None
+        write()
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda raw: raw,
+        lambda raw: raw.cursor(),
+        lambda raw: raw.create_function("mine", 0, str),
+        lambda raw: raw.execute("PRAGMA recursive_triggers = ON").close(),
+        lambda raw: setattr(raw, "row_factory", sqlite3.Row),
+    ],
+)
+def test_a_connection_with_its_own_state_takes_no_part(pair: Pair, change: Callable[[Any], object]) -> None:
+    def second() -> object:
+        kept = change(connections[ALIAS].connection)
+        alone()
+        return kept
+
+    for future in pair.run(second, joins=False):
+        future.result()
+
+
+def test_functions_of_a_receiver_stay_with_their_connection(pair: Pair) -> None:
+    def add_function(connection: Any, **kwargs: Any) -> None:
+        connection.connection.create_function("user", 0, threading.get_ident)
+
+    connection_created.connect(add_function)
+    try:
+        for future in pair.run(alone, joins=False):
+            future.result()
+    finally:
+        connection_created.disconnect(add_function)
+
+
+def test_the_option(pair: Pair, django_connection: DjangoConnections) -> None:
+    pair.options = {"group_commit": False}
+    for future in pair.run(alone, joins=False):
+        future.result()
+    with pytest.raises(ImproperlyConfigured, match=r"'group_commit'] is 'no'. Use True or False"):
+        django_connection(pair.cluster.primary, group_commit="no").ensure_connection()
+
+
+def test_code_joins_only_after_it_has_been_quick() -> None:
+    queue, answers = group_queue.GroupQueue(), []
+    for seconds in (0.001, 1, *[0.001] * 10):
+        answers.append(queue.is_quick("view"))
+        queue.note_duration("view", seconds)
+    assert [*answers, queue.is_quick("view")] == [False, True, *[False] * 10, True]
