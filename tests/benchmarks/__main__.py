@@ -16,6 +16,7 @@ def main() -> None:
     from tests.benchmarks import (
         backup,
         caches,
+        commits,
         failover,
         forwarding,
         idle,
@@ -38,6 +39,7 @@ def main() -> None:
     benchmarks = {
         "backup": backup,
         "caches": caches,
+        "commits": commits,
         "failover": failover,
         "forwarding": forwarding,
         "idle": idle,

@@ -1,4 +1,4 @@
-"""Draw the result of `replicas --json`, from stdin, as docs/images/replicas.svg."""
+"""Draw the result of `replicas --json` or `commits --json`, from stdin, into docs/images."""
 
 from __future__ import annotations
 
@@ -10,14 +10,34 @@ from typing import Any
 import matplotlib as mpl
 from matplotlib import pyplot
 
-IMAGE = Path(__file__).parents[2] / "docs/images/replicas.svg"
+IMAGES = Path(__file__).parents[2] / "docs/images"
+SIDES = {"without groups": "#c9f0dd", "three nodes": "#44b78b", "PostgreSQL": "#336791"}
 PANELS = {"connections": "connections", "megabytes": "size of the database (MB)", "databases": "databases"}
 
 
 def main() -> None:
-    rows = [row for row in json.load(sys.stdin)["figures"] if not row["is_atomic"]]
+    result = json.load(sys.stdin)
     mpl.rcParams |= {"svg.fonttype": "none", "svg.hashsalt": "litefs_django", "font.family": "sans-serif"}
-    figure, axes = pyplot.subplots(1, len(PANELS), figsize=(9, 3), layout="constrained", sharey=True)
+    {"commits": _draw_commits, "replicas": _draw_replicas}[result["benchmark"]](result["figures"])
+    pyplot.savefig(IMAGES / f"{result['benchmark']}.svg", metadata={"Date": None})
+
+
+def _draw_commits(figures: list[dict[str, Any]]) -> None:
+    _, axes = pyplot.subplots(1, 2, figsize=(9, 3), layout="constrained", sharey=True)
+    for axis, work in zip(axes, ("create", "atomic"), strict=True):
+        for offset, (side, color) in enumerate(SIDES.items(), -1):
+            rows = [row for row in figures if (row["work"], row["side"]) == (work, side)]
+            places = [place + offset / 4 for place in range(len(rows))]
+            axis.bar(places, [row["per second"] for row in rows], 1 / 4, color=color, label=side)
+        axis.set_xticks(range(len(rows)), [row["load"] for row in rows])
+        axis.set_title(f"{work}()")
+    axes[0].set_ylabel("transactions per second")
+    axes[1].legend()
+
+
+def _draw_replicas(figures: list[dict[str, Any]]) -> None:
+    rows = [row for row in figures if not row["is_atomic"]]
+    _, axes = pyplot.subplots(1, len(PANELS), figsize=(9, 3), layout="constrained", sharey=True)
     for axis, (key, label) in zip(axes, PANELS.items(), strict=True):
         found = [row for row in rows if _is_in_panel(row, key)]
         values = [str(row[key]) for row in found]
@@ -32,7 +52,6 @@ def main() -> None:
             delays.set_ylabel("delay of a write, p99, ms (line)")
         else:
             delays.set_yticklabels([])
-    figure.savefig(IMAGE, metadata={"Date": None})
 
 
 def _is_in_panel(row: dict[str, Any], key: str) -> bool:
