@@ -142,7 +142,7 @@ def _run_in_group(database: Any, sql: str, parameters: Any) -> tuple[Any, ...] |
 
 
 def _roll_back(database: Any) -> None:
-    """End a transaction of which Django does not know. If LiteFS has stopped, call `close_if_interrupted` next."""
+    """End a transaction that is hidden from Django. If LiteFS has stopped, call `close_if_interrupted` next."""
     if database.connection is not None and not database.connection.litefs_has_stopped():  # ROLLBACK would hang
         with suppress(sqlite3.Error, OperationalError):
             database.connection.rollback()
