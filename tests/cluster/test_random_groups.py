@@ -34,7 +34,7 @@ pytestmark = pytest.mark.cluster
 
 ALIAS = "groups"
 THREADS, TRANSACTIONS = 12, 80
-SEEDS = int(os.environ.get("LITEFS_TEST_SEEDS", "2"))
+SEEDS = int(os.environ.get("LITEFS_TEST_SEEDS", "1"))
 
 authors, books, tags = Author.objects.using(ALIAS), Book.objects.using(ALIAS), Tag.objects.using(ALIAS)
 

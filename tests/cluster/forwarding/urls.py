@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import os
 from typing import Any
 
 from django.contrib import admin
@@ -23,7 +24,8 @@ def _record(
         record(request, match, has_written=has_written)
 
 
-writing_views.record = _record
+if "LITEFS_TEST_SETTINGS" in os.environ:  # in a server, not in the process of the tests
+    writing_views.record = _record
 
 urlpatterns = [
     path("ping/", views.ping),

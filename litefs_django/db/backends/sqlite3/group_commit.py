@@ -19,7 +19,7 @@ from typing import Any
 
 from django.db.utils import OperationalError
 
-from litefs_django import current_request
+from litefs_django import current_request, metrics
 from litefs_django.db.backends.sqlite3 import group_tables
 from litefs_django.db.backends.sqlite3.cursor import DjangoCursor
 from litefs_django.db.backends.sqlite3.error_handling import GroupLost
@@ -196,6 +196,7 @@ def _wait_for_group(database: Any, place: Hashable) -> float:
             database.connection.turn = turn
         else:
             database.connection.begin_member()
+            metrics.observe_duration(metrics.writer_lock_wait, began, database.alias)
     except sqlite3.Error:  # the group has failed; BEGIN finds out if LiteFS has stopped
         pass
     except BaseException:
