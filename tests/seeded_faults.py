@@ -60,8 +60,8 @@ FAULTS = [
     ),
     Fault(
         "the rollback of a member undoes its whole group",
-        "connection.group is not None and is_whole_rollback(sql)",
-        "False",
+        "and is_whole_rollback(sql)",
+        "and False",
         "random_groups",
     ),
     Fault(

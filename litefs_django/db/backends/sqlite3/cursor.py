@@ -114,14 +114,13 @@ class GuardedCursor(sqlite3.Cursor):
         if kind is StatementKind.BEGIN_WRITE and connection.has_joined:
             connection.has_joined = False
             return True
-        with connection.one_at_a_time:
-            if (
-                is_rollback := kind is StatementKind.ROLLBACK
-                and connection.group is not None
-                and is_whole_rollback(sql)
-            ):
+        if kind is not StatementKind.ROLLBACK:
+            return False
+        with connection.one_at_a_time:  # an earlier member may be ending the group
+            if connection.group is not None and is_whole_rollback(sql):
                 connection.roll_back_member()
-        return is_rollback
+                return True
+        return False
 
     def executemany(self, sql: str, parameters: Iterable[Any], /) -> GuardedCursor:
         connection = self.connection
