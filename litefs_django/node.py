@@ -71,11 +71,19 @@ def primary() -> Node | None:
         return cluster.get(cluster.primary) if cluster.primary != cluster.this_name else None
 
 
+def is_holder(name: str) -> bool:
+    """True if this node's lease process is running, and says that `name` holds the lease. Does not read the mount."""
+    return _holder() == name_digest(name)
+
+
 def has_successor(name: str) -> bool:
     """True if a node other than `name` holds the Raft lease, as far as this node knows. Does not read the mount."""
+    return _holder() not in (None, 0, name_digest(name))
+
+
+def _holder() -> int | None:
     settings = conf.get_settings()
-    holder = _database_file(settings).node_file.holder() if settings.has_lease_process else None
-    return bool(holder) and holder != name_digest(name)
+    return _database_file(settings).node_file.holder() if settings.has_lease_process else None
 
 
 def history() -> int:
@@ -149,7 +157,7 @@ def promote(name: str, report: Callable[[str], None] = lambda text: None, catch_
     """Make node `name` the primary without losing a write. Return a sentence with the result.
 
     `report` receives progress messages. Wait up to `catch_up` seconds for a node that lags. Raise SupervisorError with
-    the reason and the resulting state on failure.
+    the reason and the resulting state on failure. The node keeps the role even if another one is preferred.
     """
     settings = conf.get_settings()
     if (found := settings.cluster.get(name)) and found.is_witness:

@@ -28,6 +28,10 @@ async def no_raft(member: str, reader: asyncio.StreamReader, writer: asyncio.Str
     """For relays of nodes without a lease process."""
 
 
+async def no_litefs(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """For relays that replicate nothing."""
+
+
 class Relays:
     """The relays of `web1`, which connects, and of `web2`, which holds the lease and whose LiteFS is `serve`."""
 
@@ -62,6 +66,7 @@ async def relays(
     secrets: tuple[Sequence[str], Sequence[str]] = ((SECRET,), (SECRET,)),
     host: str = "127.0.0.1",
     control: Path = Path("/nonexistent"),
+    **options: Any,
 ) -> AsyncIterator[Relays]:
     """Run both relays, and a server in the place of LiteFS."""
     members = {f"web{number}": f"{host}:{port}" for number, port in enumerate(free_ports(2), start=1)}
@@ -79,6 +84,7 @@ async def relays(
                 holds=lambda member, name=name: holders[name] == member,  # type: ignore[misc]
                 serve_raft=no_raft,
                 silence=silence,
+                **options,
             )
             await relay.start()
             stack.push_async_callback(relay.close)

@@ -99,7 +99,7 @@ def test_backup(admin_client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_standby(admin_client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node, "cluster_status", lambda: replace(HEALTHY, standby="node2"))
+    monkeypatch.setattr(node, "cluster_status", lambda: replace(HEALTHY, standbys=("node2",)))
     text = admin_client.get(CLUSTER, {"status": ""}).text
     assert text.index("standby: receives each write") > text.index("node2")
     alone = replace(HEALTHY, alone_since=datetime(2026, 5, 1, 9, tzinfo=UTC))

@@ -87,6 +87,7 @@ def test_witness_that_does_not_answer() -> None:
 )
 def test_standby(standby: str | None, alone_since: datetime | None, expected: list[tuple[str, str]]) -> None:
     status = ClusterStatus(this="web1", nodes=(), problems=(), standby=standby, alone_since=alone_since)
+    status = replace(status, standbys=(standby,) if standby else ())
     assert list(_standby_row(status)) == expected
     printed = _as_dict(status)
     assert printed["standby"] == standby
@@ -150,6 +151,8 @@ def test_as_json() -> None:
         "written_at": None,
         "in_sync": None,
         "out_of_sync_since": None,
+        "distance": None,
+        "reason": None,
     }
     assert [node["here"] for node in status["nodes"]] == [True, False]
 

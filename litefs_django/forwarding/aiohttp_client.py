@@ -18,7 +18,8 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 from multidict import CIMultiDict
 from yarl import URL
 
-from litefs_django._litefs.peers.applications import https_context
+from litefs_django._litefs.peers.applications import https_context, set_tcp_options
+from litefs_django._litefs.peers.tunnel_socket import Tunnel
 from litefs_django._litefs.system import host_names
 from litefs_django.forwarding.body import CHUNK_SIZE, Body
 from litefs_django.forwarding.headers import OCTETS, Headers, packed
@@ -32,14 +33,14 @@ from litefs_django.forwarding.transport import (
     NotSent,
     OutgoingRequest,
     PrimaryResponse,
-    set_tcp_options,
 )
 
 # Headers that aiohttp would add.
 _SKIPPED_HEADERS = ("Accept", "Accept-Encoding", "Content-Type", "User-Agent")
 _NOT_CONNECTED = (ClientConnectorError, ConnectionTimeoutError)
 
-_sessions: WeakKeyDictionary[asyncio.AbstractEventLoop, aiohttp.ClientSession] = WeakKeyDictionary()
+# Of each loop, by the address of a tunnel, or "".
+_sessions: WeakKeyDictionary[asyncio.AbstractEventLoop, dict[str, aiohttp.ClientSession]] = WeakKeyDictionary()
 _tasks: set[asyncio.Task[None]] = set()
 
 
@@ -54,12 +55,13 @@ os.register_at_fork(after_in_child=_after_fork)
 
 async def send(outgoing: OutgoingRequest) -> PrimaryResponse:
     """Send the request and return the response. Raise NotSent or ConnectionLost."""
+    url = outgoing.url.replace("https:", "http:", 1) if outgoing.tunnel else outgoing.url
     try:
         async with asyncio.timeout(outgoing.timeout) as limit:
             with _checking(limit, outgoing.should_give_up):
-                response = await _session().request(
+                response = await _session(outgoing.tunnel).request(
                     outgoing.method,
-                    URL(outgoing.url + outgoing.target, encoded=True),
+                    URL(url + outgoing.target, encoded=True),
                     # Monitoring libraries may add headers.
                     headers=CIMultiDict(_encodable(outgoing.headers)),
                     data=_data(outgoing.body, partial(_extend, limit, outgoing.timeout)),
@@ -73,6 +75,11 @@ async def send(outgoing: OutgoingRequest) -> PrimaryResponse:
         raise NotSent(str(error)) from error
     except (aiohttp.ClientError, OSError, _Disconnected) as error:
         raise ConnectionLost(str(error) or type(error).__name__) from error
+    try:
+        outgoing.check_sent(response.headers)
+    except NotSent:
+        response.close()
+        raise
     received = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in response.raw_headers]
     return PrimaryResponse(_Body(response), response.status, response.reason or "", received)
 
@@ -132,19 +139,22 @@ class _Resolver(AbstractResolver):
         pass
 
 
-def _session() -> aiohttp.ClientSession:
-    loop = asyncio.get_running_loop()
-    session = _sessions.get(loop)
+def _connector(tunnel: Tunnel | None) -> aiohttp.BaseConnector:
+    """Return a connector without a limit on connections: each open stream needs one."""
+    if tunnel is not None:
+        return aiohttp.UnixConnector(tunnel.address, limit=0, keepalive_timeout=MAX_IDLE)
+    return aiohttp.TCPConnector(
+        limit=0, keepalive_timeout=MAX_IDLE, socket_factory=_create_socket, resolver=_Resolver(), use_dns_cache=False
+    )
+
+
+def _session(tunnel: Tunnel | None) -> aiohttp.ClientSession:
+    loop, address = asyncio.get_running_loop(), tunnel.address if tunnel else ""
+    sessions = _sessions.setdefault(loop, {})
+    session = sessions.get(address)
     if session is None:
-        session = _sessions[loop] = aiohttp.ClientSession(
-            # No limit on connections: each open stream needs one.
-            connector=aiohttp.TCPConnector(
-                limit=0,
-                keepalive_timeout=MAX_IDLE,
-                socket_factory=_create_socket,
-                resolver=_Resolver(),
-                use_dns_cache=False,
-            ),
+        session = sessions[address] = aiohttp.ClientSession(
+            connector=_connector(tunnel),
             cookie_jar=aiohttp.DummyCookieJar(),
             auto_decompress=False,
             max_line_size=MAX_LINE_LENGTH,

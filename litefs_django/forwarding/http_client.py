@@ -15,10 +15,11 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from http.client import HTTPConnection, HTTPException, HTTPResponse, IncompleteRead, LineTooLong
+from pathlib import Path
 from typing import Any
 
-from litefs_django._litefs.peers.applications import new_connection
-from litefs_django._litefs.peers.identity import Identity
+from litefs_django._litefs.peers.applications import new_connection, set_tcp_options
+from litefs_django._litefs.system import unix_socket
 from litefs_django.forwarding.body import CHUNK_SIZE
 from litefs_django.forwarding.transport import (
     CHECK_INTERVAL,
@@ -29,7 +30,6 @@ from litefs_django.forwarding.transport import (
     NotSent,
     OutgoingRequest,
     PrimaryResponse,
-    set_tcp_options,
 )
 
 
@@ -101,27 +101,31 @@ def _read_head(stream: io.BufferedIOBase) -> bytes:
 
 
 class _Pool:
-    """Unused open connections by base URL. Thread-safe."""
+    """Unused open connections by `_destination`. Thread-safe."""
 
     def __init__(self) -> None:
         self._idle: dict[str, list[tuple[float, HTTPConnection]]] = {}
         self._lock = threading.Lock()
 
-    def take(self, url: str, identity: Identity | None) -> HTTPConnection:
+    def take(self, outgoing: OutgoingRequest) -> HTTPConnection:
         """Return an open connection, or a new one that is not connected yet."""
         with self._lock:
-            idle, oldest = self._idle.setdefault(url, []), time.monotonic() - MAX_IDLE
+            idle, oldest = self._idle.setdefault(_destination(outgoing), []), time.monotonic() - MAX_IDLE
             for since, connection in idle.copy():
                 if since < oldest or _is_closed(connection):
                     idle.remove((since, connection))
                     connection.close()
             if idle:
                 return idle.pop()[1]
-        return new_connection(url, identity)
+        return HTTPConnection("tunnel") if outgoing.tunnel else new_connection(outgoing.url, outgoing.identity)
 
-    def give(self, url: str, connection: HTTPConnection) -> None:
+    def give(self, destination: str, connection: HTTPConnection) -> None:
         with self._lock:
-            self._idle.setdefault(url, []).append((time.monotonic(), connection))
+            self._idle.setdefault(destination, []).append((time.monotonic(), connection))
+
+
+def _destination(outgoing: OutgoingRequest) -> str:
+    return outgoing.tunnel.token if outgoing.tunnel else outgoing.url
 
 
 def _is_closed(connection: HTTPConnection) -> bool:
@@ -145,13 +149,13 @@ os.register_at_fork(after_in_child=_after_fork)
 
 def send(outgoing: OutgoingRequest) -> PrimaryResponse:
     """Send the request and return the response. Raise NotSent or ConnectionLost."""
-    connection = _pool.take(outgoing.url, outgoing.identity)
+    connection = _pool.take(outgoing)
     connection.response_class = partial(  # type: ignore[assignment]
         _Response, timeout=outgoing.timeout, should_give_up=outgoing.should_give_up
     )
     try:
         if connection.sock is None:
-            _connect(connection, outgoing.connect_timeout)
+            _connect(connection, outgoing)
         outgoing.on_connected()
         connection.sock.settimeout(outgoing.timeout)
         sock = connection.sock
@@ -160,14 +164,21 @@ def send(outgoing: OutgoingRequest) -> PrimaryResponse:
     except BaseException:
         connection.close()
         raise
-    return PrimaryResponse(
-        _Body(outgoing.url, connection, sock, response), response.status, response.reason, response.getheaders()
-    )
-
-
-def _connect(connection: HTTPConnection, timeout: float) -> None:
-    connection.timeout = timeout
+    body = _Body(_destination(outgoing), connection, sock, response)
     try:
+        outgoing.check_sent(response.headers)
+    except NotSent:
+        body.close()
+        raise
+    return PrimaryResponse(body, response.status, response.reason, response.getheaders())
+
+
+def _connect(connection: HTTPConnection, outgoing: OutgoingRequest) -> None:
+    connection.timeout = outgoing.connect_timeout
+    try:
+        if outgoing.tunnel is not None:
+            connection.sock = unix_socket.connect(Path(outgoing.tunnel.address), outgoing.connect_timeout)
+            return
         connection.connect()
     except OSError as error:
         raise NotSent(str(error)) from error
@@ -198,8 +209,10 @@ def _send(connection: HTTPConnection, outgoing: OutgoingRequest) -> None:
 class _Body(Iterator[bytes]):
     """Streams the response body. Reading all of it returns the connection to the pool; close() closes it."""
 
-    def __init__(self, url: str, connection: HTTPConnection, sock: socket.socket, response: HTTPResponse) -> None:
-        self._url = url
+    def __init__(
+        self, destination: str, connection: HTTPConnection, sock: socket.socket, response: HTTPResponse
+    ) -> None:
+        self._destination = destination
         self._connection = connection
         self._sock = sock
         self._response: HTTPResponse | None = response
@@ -223,7 +236,7 @@ class _Body(Iterator[bytes]):
         can_be_used_again = is_kept and not response.will_close
         response.close()
         if can_be_used_again:
-            _pool.give(self._url, self._connection)
+            _pool.give(self._destination, self._connection)
         else:
             self._connection.close()
         raise StopIteration

@@ -11,6 +11,7 @@ from pathlib import Path
 from django.http import HttpResponse
 
 from litefs_django._litefs.config.settings import LiteFSSettings
+from litefs_django._litefs.peers.applications import set_tcp_options
 from litefs_django.forwarding import error_pages, signing
 from litefs_django.forwarding.blocking_steps import ReadBody, Steps
 from litefs_django.forwarding.body import Body
@@ -18,7 +19,6 @@ from litefs_django.forwarding.envelope import ChangedInTransit, unseal
 from litefs_django.forwarding.error_pages import Abort, ErrorPage
 from litefs_django.forwarding.log import logger, warn_rarely
 from litefs_django.forwarding.original_request import OriginalRequest
-from litefs_django.forwarding.transport import set_tcp_options
 
 # Status of a refusal if the disk is full. The sender shows a 503.
 DISK_FULL_STATUS = 507

@@ -11,6 +11,7 @@ from litefs_django import metrics, node
 from litefs_django._litefs.config.settings import LiteFSSettings, Node
 from litefs_django._litefs.config.validators import redacted
 from litefs_django._litefs.peers.applications import https_identity
+from litefs_django._litefs.peers.tunnel_socket import find_tunnel
 from litefs_django.forwarding import envelope, error_pages, read_or_write, signing
 from litefs_django.forwarding.blocking_steps import Forward, ReadBody, ReadMount, Sleep, Steps
 from litefs_django.forwarding.error_pages import Abort
@@ -29,6 +30,8 @@ from litefs_django.forwarding.waiting import OldPrimaryTimeout, Wait
 
 # Seconds to connect that each attempt has at least, even if FORWARDING_TIMEOUT has passed.
 MIN_CONNECT_TIMEOUT = 0.1
+# Bytes. A larger body takes many round trips anyway, and would keep the primary's lease process busy.
+MAX_TUNNELED = 1 << 20
 
 # Names of nodes to which something on the way changes headers or the path.
 _changed_on_way: set[str] = set()
@@ -176,6 +179,7 @@ class Forwarder:
             if body.length or parts.method not in read_or_write.SAFE_METHODS
             else []
         )
+        may_tunnel = body.length <= MAX_TUNNELED and node.is_holder(primary.name)
         return hop, OutgoingRequest(
             url=primary.url.rstrip("/"),
             method=parts.method,
@@ -189,6 +193,7 @@ class Forwarder:
             ],
             body=body,
             identity=https_identity(self.settings),
+            tunnel=find_tunnel(self.settings.run_path, primary.name) if may_tunnel else None,
             timeout=self.settings.forwarding_timeout,
             connect_timeout=connect_timeout,
             # A slow view on the primary must not keep other requests from being sent.

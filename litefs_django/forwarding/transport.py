@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import re
-import socket
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from dataclasses import dataclass, field
+from email.message import Message
 
 from django.http import StreamingHttpResponse
 from django.http.response import HttpResponseBase
 
 from litefs_django._litefs.peers.identity import Identity
+from litefs_django._litefs.peers.tunnel_socket import NOT_SENT, Tunnel
 from litefs_django.forwarding.body import Body
 from litefs_django.forwarding.headers import Headers, response_headers
 from litefs_django.forwarding.signing import REFUSAL
@@ -27,25 +27,8 @@ CHECK_INTERVAL = 0.25
 MAX_LINE_LENGTH = 1 << 16
 MAX_HEADERS = 2000
 
-# There is no limit between the chunks of a stream. TCP keep-alive detects a dead primary after 25 s. After a network
-# failure, only a probe shows that the primary's kernel has given up a response, so probes are frequent.
-_KEEPALIVE = {socket.TCP_KEEPIDLE: 2, socket.TCP_KEEPINTVL: 1, socket.TCP_KEEPCNT: 23}
-# TCP_RTO_MAX_MS (Linux 6.15). TCP doubles the pause before each new attempt to send data. Without this limit, what is
-# sent during a network failure can arrive as long after its end as the failure lasted.
-_RTO_MAX = 44
-_LONGEST_PAUSE = 3000  # milliseconds; Linux gives up after 8 attempts if the server has closed the connection
-
 # Line folding in a header value, which HTTP/1.1 forbids.
 _FOLD = re.compile(r"\r?\n[ \t]+")
-
-
-def set_tcp_options(connection: socket.socket) -> None:
-    """Prepare a connection to another node for failures of the network."""
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for option, value in _KEEPALIVE.items():
-        connection.setsockopt(socket.IPPROTO_TCP, option, value)
-    with suppress(OSError):
-        connection.setsockopt(socket.IPPROTO_TCP, _RTO_MAX, _LONGEST_PAUSE)
 
 
 class NotSent(Exception):
@@ -72,8 +55,14 @@ class OutgoingRequest:
     timeout: float
     connect_timeout: float
     identity: Identity | None = None  # for https
+    tunnel: Tunnel | None = None  # replaces the connection to `url`
     on_connected: Callable[[], None] = field(default=lambda: None, repr=False)
     should_give_up: Callable[[], bool] = field(default=lambda: False, repr=False)
+
+    def check_sent(self, headers: Mapping[str, str] | Message) -> None:
+        """Raise NotSent if the response with these headers says that the tunnel has reached no server."""
+        if self.tunnel is not None and headers.get(NOT_SENT) == self.tunnel.token:
+            raise NotSent("its relay or its server does not accept connections")
 
 
 class PrimaryResponse(StreamingHttpResponse):

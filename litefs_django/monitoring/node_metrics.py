@@ -22,8 +22,9 @@ from litefs_django import node
 from litefs_django._litefs.config.generate import ConfigGenerator
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.diagnosis.backup_report import BackupReport, backup_reports
-from litefs_django._litefs.diagnosis.in_sync_report import find_standby, out_of_sync_times
+from litefs_django._litefs.diagnosis.in_sync_report import find_standbys, out_of_sync_times
 from litefs_django._litefs.diagnosis.results import NodeStatus
+from litefs_django._litefs.diagnosis.role_report import distances, role_reasons
 from litefs_django._litefs.errors import LiteFSError
 from litefs_django._litefs.peers.clocks import clock_offsets
 from litefs_django._litefs.peers.control import ask
@@ -106,6 +107,7 @@ class NodeCollector(Collector):
         text = "Minimum difference between another node's clock and this node's, negative if the other one is behind."
         yield _gauges("clock_offset_seconds", text, "node", self._clocks)
         yield from self._collect_in_sync()
+        yield from self._collect_roles()
         yield _gauge("uptime_seconds", "Time since litefs_run started.", supervisor.get("uptime"))
         yield _counter("restarts", "Restarts of LiteFS since litefs_run started.", supervisor.get("restarts"))
         yield _counter("elections", "Elections with Raft, otherwise changes of the primary.", _elections(supervisor))
@@ -124,9 +126,19 @@ class NodeCollector(Collector):
         yield _gauges("in_sync", "1 if the node is in sync.", "node", in_sync)
         is_standby = {}
         if self._settings.synchronous_mode and self._status.is_primary:
-            standby = find_standby(self._settings, supervisors)
-            is_standby = {other.name: other.name == standby for other in self._settings.cluster.others}
+            standbys = find_standbys(self._settings, supervisors)
+            is_standby = {other.name: other.name in standbys for other in self._settings.cluster.others}
         yield _gauges("standby", "1 if the node receives each write before it is acknowledged.", "node", is_standby)
+
+    def _collect_roles(self) -> Iterator[Metric]:
+        yield _gauges("distance_seconds", "Time of a round trip to another node.", "node", distances(self._supervisor))
+        text = "On the primary, 1 for the reason why a node has its role."
+        family = GaugeMetricFamily("litefs_django_role_reason", text, labels=["node", "reason"])
+        reasons = role_reasons(self._supervisor)
+        for each in self._settings.cluster.data_nodes:
+            if each.name in reasons:
+                family.add_metric([each.name, reasons[each.name].name.lower()], 1)
+        yield family
 
 
 def _gauges(name: str, text: str, label: str, values: Mapping[str, float]) -> Metric:

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from litefs_django._litefs.config.generate import ConfigGenerator
 from litefs_django._litefs.config.parse import parse_settings
 from tests.config.problems import TWO_NODES, only, problems
 
@@ -144,3 +145,30 @@ def test_witness_without_raft(mode: str) -> None:
     nodes = {**RAFT["NODES"], "web2": {"ADDRESS": "10.0.0.2", "WITNESS": True}}
     problem = only(problems({**RAFT, **lease, "LEADER_ELECTION": mode, "NODES": nodes}))
     assert (problem.code, problem.setting) == ("E006", 'LITEFS["NODES"]["web2"]["WITNESS"]')
+
+
+@pytest.mark.parametrize(
+    ("changes", "web1", "web2", "expected"),
+    [
+        ({}, {}, {"PRIORITY": -1}, '["web2"]["PRIORITY"]: -1 is negative'),
+        ({}, {}, {"PRIORITY": "2"}, """["web2"]["PRIORITY"]: '2' is not an int"""),
+        ({}, {}, {"PRIORITY": False}, '["web2"]["PRIORITY"]: False is not an int'),
+        ({}, {}, {"PRIORITY": 2, "WITNESS": True}, "is 2, but a witness cannot be the primary"),
+        ({}, {"PRIORITY": 0}, {"PRIORITY": 0}, "no node that can be the primary"),
+        ({}, {"PRIORITY": 0}, {"WITNESS": True}, "no node that can be the primary"),
+        ({"SYNCHRONOUS_MODE": "strict"}, {}, {"PRIORITY": 0}, "no node that can be the standby"),
+        ({"LEADER_ELECTION": "consul", "CONSUL": CONSUL}, {}, {"PRIORITY": 2}, "is 2, but with Consul"),
+        ({"LEADER_ELECTION": "static", "PRIMARY": "web1"}, {}, {"PRIORITY": 0}, 'is 0, but LITEFS["PRIMARY"]'),
+    ],
+)
+def test_priority(changes: dict[str, Any], web1: dict[str, Any], web2: dict[str, Any], expected: str) -> None:
+    nodes = {"web1": {"ADDRESS": "10.0.0.1", **web1}, "web2": {"ADDRESS": "10.0.0.2", **web2}}
+    assert expected in str(only(problems({**RAFT, **changes, "NODES": nodes})))
+
+
+@pytest.mark.parametrize("lease", [{}, {"LEADER_ELECTION": "consul", "CONSUL": CONSUL}])
+def test_priority_0_overrides_litefs_yml(lease: dict[str, Any]) -> None:
+    """The settings of litefs_deploy contain this LITEFS_YML."""
+    nodes = {"web1": {"ADDRESS": "10.0.0.1", "PRIORITY": 0}, "web2": {"ADDRESS": "10.0.0.2"}}
+    settings = parse_settings({**RAFT, **lease, "NODES": nodes, "LITEFS_YML": {"lease": {"candidate": True}}}, {})
+    assert ConfigGenerator(settings).config["lease"]["candidate"] is False

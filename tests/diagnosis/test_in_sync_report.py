@@ -11,7 +11,7 @@ import pytest
 from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.diagnosis.in_sync_report import (
     alone_since,
-    find_standby,
+    find_standbys,
     in_sync_problems,
     out_of_sync_times,
 )
@@ -51,14 +51,14 @@ def test_third_replica_is_in_sync() -> None:
     record = InSync(nodes=("web1", "web2"), receivers={"web2": "07"})
     found = supervisors(record)
     assert out_of_sync_times(settings(3), found) == dict.fromkeys(("web1", "web2", "web3"))
-    assert find_standby(settings(3), found) == "web2"
+    assert find_standbys(settings(3), found) == ("web2",)
     assert messages(record) == []
 
 
 def test_no_standby_without_a_primary() -> None:
     """Then the record names the last one, which may lack writes."""
     record = InSync(nodes=("web1", "web2"), receivers={"web2": "07"})
-    assert find_standby(settings(3), supervisors(record, holder=None)) is None
+    assert find_standbys(settings(3), supervisors(record, holder=None)) == ()
 
 
 def test_replica_that_lags() -> None:
@@ -69,7 +69,7 @@ def test_replica_that_lags() -> None:
 def test_unknown_record() -> None:
     for found in (supervisors(InSync()), {"web1": {"lease": None}}, {"web1": {"error": "No answer."}}):
         assert out_of_sync_times(settings(3), found) == {}
-        assert find_standby(settings(3), found) is None
+        assert find_standbys(settings(3), found) == ()
         assert alone_since(settings(3), found) is None
         assert list(in_sync_problems(settings(3), found)) == []
 
@@ -91,7 +91,7 @@ def test_refused_writes() -> None:
     record = InSync(nodes=("web1", "web2"), receivers={"web2": "07"}, out_of_sync_since={"web2": SINCE})
     (message,) = messages(record, refuses_writes=True)
     assert message.startswith("web1 refuses all writes")
-    assert find_standby(settings(3), supervisors(record, refuses_writes=True)) is None
+    assert find_standbys(settings(3), supervisors(record, refuses_writes=True)) == ()
 
 
 @pytest.mark.parametrize(
@@ -103,3 +103,13 @@ def test_refused_writes() -> None:
 )
 def test_one_node_in_sync(holder: str | None, expected: str) -> None:
     assert messages(InSync(nodes=("web2",), out_of_sync_since={"web1": SINCE}), holder=holder) == [expected]
+
+
+@pytest.mark.parametrize(("candidates", "expected"), [(5, ["web1 has 1 of 2 standbys."]), (2, [])])
+def test_too_few_standbys(candidates: int, expected: list[str]) -> None:
+    """Other nodes cannot become the primary, for example because of their LITEFS_YML."""
+    names = [f"web{number}" for number in range(1, 6)]
+    found = supervisors(InSync(nodes=("web1", "web2"), receivers={"web2": "07"}))
+    layout = {"members": names, "candidates": names[:candidates]}
+    found["web1"]["lease"] |= {"members": names, "reachable": names, "layout": layout}
+    assert [problem.message[:25] for problem in in_sync_problems(settings(5), found)] == expected

@@ -28,6 +28,7 @@ from litefs_django._litefs.raft.links.hello import Hello
 from litefs_django._litefs.raft.local_member import LocalMember
 from litefs_django._litefs.raft.rules import state as states
 from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync
+from litefs_django._litefs.raft.rules.layout import Layout
 from litefs_django._litefs.raft.rules.member_list import MemberList
 from litefs_django._litefs.raft.rules.state import Acquire, Barrier, Command, CommandResult, Release, State
 from litefs_django._litefs.raft.rules.timing import LeaseTimes
@@ -88,6 +89,8 @@ class FakeMember:
         self.copies: Mapping[str, str] | None = None
         self.is_disk_full = False
         self.gives_way = False
+        self.layout = Layout()
+        self.commit_time = 0.0
         self.is_incomplete = False
         self.starts: list[int] = []
         self.was_cut: list[str] = []
@@ -116,7 +119,7 @@ class FakeMember:
         for command in self.waiting:
             self.apply(command)
 
-    def announce(self, positions: Txids | None, grants: int) -> None:
+    def announce(self, positions: Txids | None, grants: int, *, is_allowed: bool) -> None:
         pass
 
 

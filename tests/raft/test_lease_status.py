@@ -41,6 +41,7 @@ def test_format_has_not_changed() -> None:
     assert (status.holder, status.state.grants, status.in_sync) == ("web1", 1, None)
     state = {**FIRST["state"], "in_sync": asdict(InSync())}
     expected = {**FIRST, "state": state, "in_sync": None, "refusal": "", "has_old_data": False}
+    expected["layout"] = {"distances": {}, "priorities": {}, "members": [], "candidates": []}
     assert json.dumps(asdict(status), sort_keys=True) == json.dumps(expected, sort_keys=True)
 
 

@@ -297,4 +297,4 @@ def test_other_control_requests_are_refused(line: bytes, tmp_path: Path) -> None
 
 def test_names_of_control_requests() -> None:
     """Supervisors of other releases send the same."""
-    assert {"check", "commands", "promote", "status"} == CONTROL_REQUESTS
+    assert {"check", "commands", "keep_role", "promote", "status"} == CONTROL_REQUESTS

@@ -1,7 +1,8 @@
 """Every order of events in a small cluster with SYNCHRONOUS_MODE. Run `python -m tests.synchronous.model`.
 
 No primary may lack an acknowledged transaction. The model writes, sends, applies and acknowledges transactions, changes
-the standby, ends processes and machines, cuts the primary off, and lets each node win the lease that InSync.allows.
+the standbys, ends processes and machines, cuts the primary off, and lets each node win the lease that InSync.allows,
+also with transactions that it fetches from another one. And once a primary has all its standbys, any minority may fail.
 Option --mistake breaks one rule, which the search must notice.
 """
 
@@ -14,12 +15,15 @@ from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import cache
+from itertools import combinations
 
 from litefs_django._litefs.databases.positions import has_reached
 from litefs_django._litefs.raft.rules.in_sync import InSync, Receipt
+from litefs_django._litefs.raft.rules.layout import Layout
 from litefs_django._litefs.synchronous.standby import required_nodes
-from tests.raft.in_sync_model import NAMES, History, parsed, positions
+from tests.raft.in_sync_model import History, parsed, positions
 
+NAMES = "abcde"
 MISTAKES = (
     "anybody wins",
     "confirms another history",
@@ -29,6 +33,7 @@ MISTAKES = (
     "keeps the id after a restart",
     "no wait while a node enters",
 )
+MISTAKES_OF_FIVE = ("one standby", "the first confirmation counts")
 
 _MAX_STEPS = 80
 
@@ -40,11 +45,21 @@ class Limits:
     transactions: int = 2
     grants: int = 2
     failures: int = 2  # processes and machines that end
-    witness: bool = False
+    nodes: int = 3
+    witnesses: int = 0
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        return tuple(NAMES[: self.nodes])
 
     @property
     def data_nodes(self) -> tuple[str, ...]:
-        return NAMES[:2] if self.witness else NAMES
+        return self.names[: self.nodes - self.witnesses]
+
+
+@cache
+def _standby_count(limits: Limits, mistake: str) -> int:
+    return 1 if mistake == "one standby" else Layout(members=limits.names).standby_count
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,22 +110,23 @@ class Node:
 class Primary:
     """The primary as it sees itself, also after others have replaced it.
 
-    `reports` are the last messages of the other nodes: id and transactions. `entering` is the next standby, its id, and
-    what it must have first.
+    `reports` are the last messages of the other nodes: id and transactions. `entering` are the next standbys with their
+    ids, and `target` is what the new ones must have first.
     """
 
     name: str
     grant: int
     records: tuple[Record, ...]  # the valid one, and a proposed one
     reports: tuple[tuple[str, int, History], ...] = ()
-    entering: tuple[str, int, History] | None = None
+    entering: tuple[tuple[str, int], ...] = ()
+    target: History = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cluster:
     """One state. `record` is the valid one, `primary` holds the lease, `old` has lost it and does not know that."""
 
-    nodes: tuple[Node, ...] = (Node(),) * len(NAMES)
+    nodes: tuple[Node, ...] = ()
     record: Record = Record()
     primary: Primary | None = None
     old: Primary | None = None
@@ -165,11 +181,12 @@ def _work(cluster: Cluster, role: str, primary: Primary, limits: Limits, mistake
             yield _report(cluster.changed(name, received=node.arrived, lacked=None), role, name)
     records = primary.records[:1] if mistake == "forgets proposals" else primary.records
     required = required_nodes(primary.name, set(limits.data_nodes) - {primary.name}, map(_in_sync, records))
-    if primary.entering is not None and mistake != "no wait while a node enters":
-        required |= {(primary.entering[0], str(primary.entering[1]))}
+    if mistake != "no wait while a node enters":
+        required |= {(name, str(id)) for name, id in primary.entering}
     reports_by_id = {(name, str(id)): received for name, id, received in primary.reports}
     if required <= reports_by_id.keys():
-        common = min((reports_by_id[each] for each in required), key=len, default=own)
+        choose = max if mistake == "the first confirmation counts" and len(primary.records) == 1 else min
+        common = choose((reports_by_id[each] for each in required), key=len, default=own)
         if new_acknowledged := set(own[: len(common)]) - cluster.acknowledged:
             yield replace(cluster, acknowledged=cluster.acknowledged | new_acknowledged)
 
@@ -217,20 +234,20 @@ def _follow(cluster: Cluster, primary: Primary, limits: Limits) -> Iterator[Clus
 def _change_standby(cluster: Cluster, primary: Primary, limits: Limits, mistake: str) -> Iterator[Cluster]:
     own = cluster[primary.name].applied
     valid = primary.records[0]
-    if primary.entering is None:
-        for name, id, received in primary.reports:
-            target = () if mistake == "enters early" else own
-            if is_prefix(received, own):
-                yield replace(cluster, primary=replace(primary, entering=(name, id, target)))
+    if not primary.entering:
+        able = [(name, id) for name, id, received in primary.reports if is_prefix(received, own)]
+        target = () if mistake == "enters early" else own
+        for count in range(_standby_count(limits, mistake)):
+            for standbys in combinations(able, count + 1):
+                yield replace(cluster, primary=replace(primary, entering=standbys, target=target))
         if valid.nodes != (primary.name,) and len(primary.records) == 1:
             new = Record(nodes=(primary.name,))
             yield replace(cluster, primary=replace(primary, records=(*primary.records, new)))
-    else:
-        name, id, target = primary.entering
-        has_everything = any(each[:2] == (name, id) and is_prefix(target, each[2]) for each in primary.reports)
-        if has_everything and len(primary.records) == 1:
-            new = Record(nodes=(primary.name, name), receivers=((name, id),))
-            yield replace(cluster, primary=replace(primary, records=(*primary.records, new), entering=None))
+    elif len(primary.records) == 1:
+        ready = {(name, id) for name, id, received in primary.reports if is_prefix(primary.target, received)}
+        if set(primary.entering) <= {*ready, *valid.receivers}:
+            new = Record(nodes=(primary.name, *dict(primary.entering)), receivers=primary.entering)
+            yield replace(cluster, primary=replace(primary, records=(valid, new), entering=(), target=()))
     for record in primary.records[1:]:
         # Others apply it before the primary learns that.
         if record != cluster.record:
@@ -248,7 +265,7 @@ def _lose_lease(cluster: Cluster, primary: Primary) -> Iterator[Cluster]:
 
 
 def _elect(cluster: Cluster, limits: Limits, mistake: str) -> Iterator[Cluster]:
-    if cluster.grants == limits.grants or sum(node.is_up for node in cluster.nodes) < 2:
+    if cluster.grants == limits.grants or 2 * sum(node.is_up for node in cluster.nodes) <= limits.nodes:
         return
     for name in limits.data_nodes if cluster.grants else NAMES[:1]:
         node = cluster[name]
@@ -261,17 +278,19 @@ def _elect(cluster: Cluster, limits: Limits, mistake: str) -> Iterator[Cluster]:
             grant = cluster.grants + 1
             record = cluster.record.granted(name)
             old = cluster.old if cluster.old is not None and cluster.old.name != name else None
-            yield replace(
-                cluster.changed(name, follows=0, arrived=node.applied, has_data=True),
-                primary=Primary(name=name, grant=grant, records=(record,)),
-                record=record,
-                old=old,
-                grants=grant,
-            )
+            ahead = {it.applied for it in cluster.nodes if it.is_up and is_prefix(node.applied, it.applied)}
+            for history in sorted(ahead):
+                yield replace(
+                    cluster.changed(name, follows=0, applied=history, arrived=history, has_data=True),
+                    primary=Primary(name=name, grant=grant, records=(record,)),
+                    record=record,
+                    old=old,
+                    grants=grant,
+                )
 
 
 def _fail(cluster: Cluster, limits: Limits, mistake: str) -> Iterator[Cluster]:
-    for name in NAMES:
+    for name in limits.names:
         node = cluster[name]
         if not node.is_up:
             yield cluster.changed(name, is_up=True)
@@ -301,13 +320,13 @@ def _fail(cluster: Cluster, limits: Limits, mistake: str) -> Iterator[Cluster]:
 
 
 def search(limits: Limits, mistake: str = "") -> tuple[int, list[Cluster]]:
-    """Return the number of states, and the way to the first state in which a primary lacks acknowledged writes."""
-    first = Cluster()
+    """Return the number of states, and the way to the first one that breaks a promise."""
+    first = Cluster(nodes=(Node(),) * limits.nodes)
     before: dict[Cluster, Cluster | None] = {first: None}
     queue = deque([first])
     while queue:
         cluster = queue.popleft()
-        if _lacks_acknowledged(cluster):
+        if _lacks_acknowledged(cluster) or _has_no_successor(cluster, limits, mistake):
             way: list[Cluster] = []
             state: Cluster | None = cluster
             while state is not None:
@@ -325,17 +344,39 @@ def walk(limits: Limits, mistake: str, walks: int, seed: int) -> tuple[int, list
     """Do the same for random orders of events, which can be longer."""
     chance, states = random.Random(seed), 0
     for _ in range(walks):
-        way = [Cluster()]
+        way = [Cluster(nodes=(Node(),) * limits.nodes)]
         while len(way) < _MAX_STEPS and (following := list(following_states(way[-1], limits, mistake))):
-            way.append(chance.choice(following))
-            if _lacks_acknowledged(way[-1]):
+            # With equal chances, nodes would fail before anything has happened.
+            weights = [_chance(way[-1], each) for each in following]
+            way += chance.choices(following, weights)
+            if _lacks_acknowledged(way[-1]) or _has_no_successor(way[-1], limits, mistake):
                 return states + len(way), way
         states += len(way)
     return states, []
 
 
+def _chance(before: Cluster, after: Cluster) -> float:
+    is_failure = after.failures > before.failures or (before.primary is not None and after.primary is None)
+    return 0.05 if is_failure else 10.0 if after.acknowledged > before.acknowledged else 1.0
+
+
 def _lacks_acknowledged(cluster: Cluster) -> bool:
     return cluster.primary is not None and not cluster.acknowledged <= set(cluster[cluster.primary.name].applied)
+
+
+def _has_no_successor(cluster: Cluster, limits: Limits, mistake: str) -> bool:
+    """Return True if the primary has all its standbys, and yet a minority could take all successors with it."""
+    primary, standbys = cluster.primary, {name: (cluster[name], id) for name, id in cluster.record.receivers}
+    if primary is None or len(standbys) < _standby_count(limits, mistake):
+        return False
+    if any((it.id, it.follows, it.lacked) != (id, primary.grant, None) for it, id in standbys.values()):
+        return False  # one has failed already
+    successors = [
+        name
+        for name, (node, _) in standbys.items()
+        if cluster.record.in_sync().allows(name, parsed(node.arrived), Receipt(str(node.id), parsed(node.received)))
+    ]
+    return 2 * (1 + len(successors)) < limits.nodes
 
 
 def _main() -> int:
@@ -343,15 +384,16 @@ def _main() -> int:
     parser.add_argument("--transactions", type=int, default=2)
     parser.add_argument("--grants", type=int, default=2)
     parser.add_argument("--failures", type=int, default=2)
-    parser.add_argument("--witness", action="store_true", help="The third node has no data.")
-    parser.add_argument("--mistake", choices=MISTAKES, default="")
+    parser.add_argument("--nodes", type=int, choices=range(3, len(NAMES) + 1), default=3)
+    parser.add_argument("--witnesses", type=int, default=0, help="so many of the nodes have no data")
+    parser.add_argument("--mistake", choices=MISTAKES + MISTAKES_OF_FIVE, default="")
     parser.add_argument("--walks", type=int, default=0, help="so many random orders of events, in place of all")
     parser.add_argument("--seed", type=int, default=0)
     options = vars(parser.parse_args())
     mistake, walks, seed = (options.pop(name) for name in ("mistake", "walks", "seed"))
     limits = Limits(**options)
     count, way = walk(limits, mistake, walks, seed) if walks else search(limits, mistake)
-    result = "a primary lacks acknowledged transactions" if way else "no acknowledged transaction is lost"
+    result = "the last one breaks a promise" if way else "no acknowledged transaction is lost"
     sys.stdout.write("".join(f"{cluster}\n" for cluster in way) + f"{count:,} states; {result}\n")
     return 1 if way else 0
 

@@ -40,7 +40,7 @@ class Replica:
             grants=4, lease=HeldLease(session="s", node="web1", value="", ttl=3.0, grant=4)
         )
         self.sent: list[Message] = []
-        monkeypatch.setattr(self.member.connections, "send", lambda node, message: self.sent.append(message))
+        monkeypatch.setattr(self.member.connections, "send_now", lambda node, message: self.sent.append(message))
         self.applied = at(5)
         incoming: Any = Incoming()
         self.receipts = ReceiptSender(self.member, incoming, directory / "data", lambda: self.applied)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -12,6 +14,7 @@ from litefs_django._litefs.synchronous.received_file import (
     ReceivedFileWriter,
     State,
 )
+from tests.verdicts import check_duration
 
 
 def test_a_missing_or_unusable_file_does_not_turn_the_wait_off(tmp_path: Path) -> None:
@@ -50,3 +53,19 @@ def test_a_restarted_lease_process_continues_with_the_file(tmp_path: Path) -> No
     assert not reader.has_received("e", 1)
     writer.set_state(State.ALONE)
     assert reader.has_received("e", 1)
+
+
+def test_the_writer_wakes_a_commit_that_sleeps(tmp_path: Path) -> None:
+    writer = ReceivedFileWriter(tmp_path)
+    writer.begin(1)
+    writer.set_received("db", 4)
+    reader, began = ReceivedFile(tmp_path), time.monotonic()
+    reader.sleep("db", 5, 0.01)
+    assert time.monotonic() - began >= 0.01
+    with ThreadPoolExecutor(1) as pool:
+        for txid in range(5, 25):
+            sleeping = pool.submit(reader.sleep, "db", txid, 0.999)
+            time.sleep(0.005)
+            writer.set_received("db", txid)
+            sleeping.result()
+    check_duration(time.monotonic() - began, below=10)

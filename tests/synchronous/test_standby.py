@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.raft.local_member import LocalMember
@@ -16,14 +17,16 @@ from litefs_django._litefs.synchronous.received_file import ReceivedFile, Receiv
 from litefs_django._litefs.synchronous.standby import Standby
 
 NAMES = ("web1", "web2", "web3")
+FIVE = (*NAMES, "web4", "web5")
 TTL = 1.3
 
 
 class Primary:
     """web1 as the primary with grant 1, without LiteFS: the test sets its position and the other nodes' messages."""
 
-    def __init__(self, directory: Path, *, is_strict: bool = False) -> None:
-        self.member = LocalMember("web1", NAMES, ttl=TTL, directory=directory / "raft")
+    def __init__(self, directory: Path, *, is_strict: bool = False, names: Sequence[str] = NAMES) -> None:
+        self.names = tuple(names)
+        self.member = LocalMember("web1", names, ttl=TTL, directory=directory / "raft")
         self.record = NO_RECORD
         self.txid = 5
         self.lags: dict[str, float] = {}
@@ -31,7 +34,7 @@ class Primary:
         self.file = ReceivedFile(directory)
         self.standby = Standby(
             self.member,
-            NAMES,
+            names,
             writer,
             is_strict=is_strict,
             records=lambda: [self.record],
@@ -48,9 +51,9 @@ class Primary:
 
     def connect(self, *names: str) -> None:
         """Connect exactly these nodes."""
-        for name in NAMES[1:]:
+        for name in self.names[1:]:
             if name in names:
-                member_list = MemberList(names=NAMES, version=1)
+                member_list = MemberList(names=self.names, version=1)
                 hello = replace(self.member.hello(), member_list=member_list, in_sync=NO_RECORD, copies={})
                 self.member.on_hello(name, hello)
             else:
@@ -71,7 +74,7 @@ class Primary:
 
 
 @asynccontextmanager
-async def primary(directory: Path, connected: Sequence[str] = NAMES[1:], **options: bool) -> AsyncIterator[Primary]:
+async def primary(directory: Path, connected: Sequence[str] = NAMES[1:], **options: Any) -> AsyncIterator[Primary]:
     made = Primary(directory, **options)
     task = asyncio.create_task(made.standby.run())
     try:
@@ -276,5 +279,28 @@ def test_the_primary_starts_alone(tmp_path: Path) -> None:
             web1.confirm("web2", 5)
             await web1.wait_for_record("web1", "web2")
             assert web1.record.out_of_sync_since == {"web3": 2.0}
+
+    asyncio.run(run())
+
+
+def test_five_nodes_have_two_standbys(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with primary(tmp_path, FIVE[1:], names=FIVE) as web1:
+            for name in ("web2", "web3"):
+                web1.confirm(name, 5)
+            await web1.wait_for_record("web1", "web2", "web3")
+            web1.txid = 7
+            for name, txid in (("web2", 6), ("web3", 7), ("web4", 7)):
+                web1.confirm(name, txid)
+            assert web1.file.has_received("db", 6)
+            assert not web1.file.has_received("db", 7)
+            # A standby that remains need not have what has not been acknowledged.
+            web1.connect("web2", "web4")
+            await web1.wait_for_record("web1", "web2", "web4")
+            assert web1.record.settled == {"db": str(Position(6, "a" * 16))}
+            assert not web1.file.has_received("db", 7)
+            web1.connect("web4")
+            await web1.wait_for_record("web1", "web4")
+            await web1.wait(lambda: web1.file.has_received("db", 7))
 
     asyncio.run(run())

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import fields
 from typing import Any
 
-from litefs_django._litefs.config.settings import LiteFSSettings
+from litefs_django._litefs.config.settings import DEFAULT_PRIORITY, LiteFSSettings
 
 _DIGEST = "sha256 "
 
@@ -22,6 +22,9 @@ def as_text(settings: LiteFSSettings) -> dict[str, str]:
     ]
     found = {f'LITEFS{path}["{key}"]': text for path, section in sections if section for key, text in _values(section)}
     found |= {f'LITEFS["NODES"]["{node.name}"]': _digest(node) for node in settings.cluster.nodes}
+    for node in settings.cluster.nodes:
+        if node.priority != DEFAULT_PRIORITY:
+            found[f'LITEFS["NODES"]["{node.name}"]["PRIORITY"]'] = str(node.priority)
     return found | {f'DATABASES["{database.alias}"]["NAME"]': database.name for database in settings.databases}
 
 

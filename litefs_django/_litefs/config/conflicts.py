@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from itertools import combinations
 from typing import Any
 
-from litefs_django._litefs.config.settings import SECRET_EXAMPLE, LiteFSSettings, endpoint
+from litefs_django._litefs.config.settings import DEFAULT_PRIORITY, SECRET_EXAMPLE, LiteFSSettings, endpoint
 from litefs_django._litefs.errors import SettingProblem
 
 
@@ -134,6 +134,28 @@ def _check_witnesses(settings: LiteFSSettings) -> Iterator[SettingProblem]:
         yield SettingProblem(
             "E006", 'LITEFS["NODES"]', "are all witnesses, which have no data.", 'Remove "WITNESS" from one of them.'
         )
+
+
+def _check_priorities(settings: LiteFSSettings) -> Iterator[SettingProblem]:
+    for node in settings.cluster.nodes:
+        setting, value = f'LITEFS["NODES"]["{node.name}"]["PRIORITY"]', f"is {node.priority}"
+        if node.priority == DEFAULT_PRIORITY:
+            continue
+        if settings.has_fixed_primary:
+            message = f'{value}, but LITEFS["PRIMARY"] sets the primary.'
+            yield SettingProblem("E006", setting, message, "Remove it, or set LITEFS[\"LEADER_ELECTION\"] to 'raft'.")
+        elif node.priority and node.is_witness:
+            yield SettingProblem("E006", setting, f"{value}, but a witness cannot be the primary.", "Remove it.")
+        elif node.priority and not settings.has_lease_process:
+            message = f"{value}, but with Consul, no node can be preferred."
+            yield SettingProblem("E006", setting, message, "Remove it, or write 0 if it must never be the primary.")
+    nodes = settings.cluster.data_nodes
+    candidates = [node for node in nodes if node.priority]
+    needed = 2 if settings.synchronous_mode == "strict" and len(nodes) > 1 else 1
+    if nodes and len(candidates) < needed and not settings.has_fixed_primary:
+        role = "the standby that SYNCHRONOUS_MODE 'strict' requires" if candidates else "the primary"
+        message = f'have no node that can be {role}: "PRIORITY" is 0.'
+        yield SettingProblem("E006", 'LITEFS["NODES"]', message, 'Remove "PRIORITY" from a node with data.')
 
 
 def _check_synchronous_mode(settings: LiteFSSettings) -> Iterator[SettingProblem]:
@@ -264,6 +286,7 @@ _CHECKS: tuple[tuple[Check, set[str]], ...] = (
     (_check_raft, {"SECRET", "LEADER_ELECTION"}),
     (_check_bind_address, {"BIND_ADDRESS", "LEADER_ELECTION"}),
     (_check_witnesses, {"NODES", "LEADER_ELECTION"}),
+    (_check_priorities, {"NODES", "SYNCHRONOUS_MODE", "LEADER_ELECTION"}),
     (_check_synchronous_mode, {"SYNCHRONOUS_MODE", "NODES", "LEADER_ELECTION"}),
     (_check_drain_time, {"DRAIN_TIME", "STOP_TIMEOUT"}),
     (_check_paths, {"MOUNT_PATH", "DATA_PATH", "RUN_PATH"}),

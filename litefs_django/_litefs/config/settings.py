@@ -23,6 +23,7 @@ SynchronousMode = Literal[True, False, "strict"]
 ForwardingMode = Literal["forward", "redirect", "replay"]
 
 REQUIRED: Any = MISSING
+DEFAULT_PRIORITY = 1
 SECRET_EXAMPLE = "the output of: python -c 'import secrets; print(secrets.token_urlsafe(32))', the same on all nodes"
 
 
@@ -58,6 +59,13 @@ class Node:
     http_port: int = setting(validators.port, 20202, "a port, like 20202")
     relay_port: int = setting(validators.port, 20204, "a port, like 20204")
     is_witness: bool = setting(validators.flag, False, "True or False", key="WITNESS")
+    # Not in the repr, whose digest litefs_check compares with that of a supervisor of an earlier release.
+    priority: int = setting(
+        validators.priority,
+        DEFAULT_PRIORITY,
+        "a number above 1 for a preferred primary, or 0 for a node that never is the primary",
+        repr=False,
+    )
 
     @property
     def http_url(self) -> str:

@@ -58,6 +58,14 @@ def count(value: object) -> int:
     return value
 
 
+def priority(value: object) -> int:
+    if not isinstance(value, int) or isinstance(value, bool):
+        raise TypeError("is not an int")
+    if value < 0:
+        raise ValueError("is negative")
+    return value
+
+
 def port(value: object) -> int:
     if count(value) > 65535:
         raise ValueError("is more than 65535")

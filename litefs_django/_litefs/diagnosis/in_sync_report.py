@@ -31,15 +31,15 @@ def out_of_sync_times(settings: LiteFSSettings, supervisors: Supervisors) -> dic
     return times
 
 
-def find_standby(settings: LiteFSSettings, supervisors: Supervisors) -> str | None:
-    """Return the node that receives each write before it is acknowledged.
+def find_standbys(settings: LiteFSSettings, supervisors: Supervisors) -> tuple[str, ...]:
+    """Return the nodes that receive each write before it is acknowledged.
 
-    There is none without SYNCHRONOUS_MODE, and without a primary.
+    There are none without SYNCHRONOUS_MODE, and without a primary.
     """
     lease, record = _read(settings, supervisors)
     if _find_refusing(supervisors) or lease is None or lease.holder is None:
-        return None
-    return next(iter(record.receivers), None)
+        return ()
+    return tuple(record.receivers)
 
 
 def alone_since(settings: LiteFSSettings, supervisors: Supervisors) -> datetime | None:
@@ -82,6 +82,23 @@ def in_sync_problems(settings: LiteFSSettings, supervisors: Supervisors) -> Iter
             f"Only {names[0]} is in sync, so no other node can take over if it fails.",
             _start_others(settings, names[0]),
         )
+    elif holder is not None and 0 < len(record.receivers) < (wanted := _wanted_standbys(settings, supervisors, holder)):
+        yield Problem(
+            f"{holder} has {len(record.receivers)} of {wanted} standbys. If {' and '.join(names)} fail together, no "
+            "node can take over.",
+            _start_others(settings, holder),
+        )
+
+
+def _wanted_standbys(settings: LiteFSSettings, supervisors: Supervisors, primary: str) -> int:
+    """Return the number of standbys that the primary has while all nodes work; 0 for an earlier release."""
+    lease = LeaseStatus.read(supervisors.get(primary, {}).get("lease"))
+    if lease is None or not lease.layout.members:
+        return 0
+    able = [node for node in settings.cluster.data_nodes if node.priority and node.name in lease.members]
+    # A connected node can also be excluded by its LITEFS_YML.
+    able = [node for node in able if node.name in lease.layout.candidates or node.name not in lease.reachable]
+    return min(lease.layout.standby_count, len(able) - 1)
 
 
 def _read(settings: LiteFSSettings, supervisors: Supervisors) -> tuple[LeaseStatus | None, InSync]:

@@ -97,9 +97,9 @@ def _named_primaries(
 
 
 def member_problems(settings: LiteFSSettings, members: Collection[str]) -> Iterator[Problem]:
-    """Yield a problem for each node in NODES that is not a member. A new cluster has no members yet."""
+    """Yield a problem for each node in NODES that is not a member, except for readers. A new cluster has none."""
     for node in settings.cluster.nodes:
-        if members and node.name not in members:
+        if members and node.name not in members and (node.priority or node.is_witness):
             yield Problem(
                 f"{node.name} is not a member: it does not vote and cannot become the primary.",
                 f"Run `manage.py litefs_members --add {node.name}`, or remove it from NODES.",

@@ -5,12 +5,32 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
+from enum import Enum
 from typing import Literal
 
 from litefs_django._litefs.databases.positions import Position
 
 Role = Literal["primary", "replica", "witness"]
 Level = Literal["ok", "warning", "error"]
+
+
+class RoleReason(Enum):
+    """The reason why a node is the primary, a standby or another replica. Its name is a label of a metric."""
+
+    CHOSEN = "an admin has chosen it"
+    HIGH_PRIORITY = "it has a high PRIORITY"
+    NONE_BETTER = "no other node would write much faster"
+    NONE_NEARER = "no other replica is clearly nearer"
+    STANDS_IN = "it stands in until a better node is ready"
+    NEXT_PRIMARY = "it is preferred as the primary"
+    ONLY_READS = "its PRIORITY is 0"
+    NOT_READY = "it cannot take over now"
+    LOW_PRIORITY = "a standby has a higher PRIORITY"
+    FARTHER = "a standby is nearer"
+    NOT_NEEDED = "no further standby is needed"
+
+    def __str__(self) -> str:
+        return self.value
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +67,8 @@ class NodeStatus:
     - `written_at`: when the node received its last transaction
     - `is_in_sync`: True if the node follows the primary closely, or is the primary; None if unknown or without Raft
     - `out_of_sync_since`: time since which it has not been in sync; None if it is
+    - `distance`: seconds of a round trip from the primary; None for the primary, and without Raft
+    - `reason`: why the node has its role; None without Raft
 
     `cluster_status()` returns `free_space` to `written_at` for all nodes with Raft, otherwise only for this node.
     """
@@ -66,6 +88,8 @@ class NodeStatus:
     written_at: datetime | None = None
     is_in_sync: bool | None = None
     out_of_sync_since: datetime | None = None
+    distance: float | None = None
+    reason: RoleReason | None = None
 
     @property
     def is_primary(self) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any
 
@@ -11,12 +11,13 @@ from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.diagnosis.backup_report import BackupReport, backup_problems, backup_reports
 from litefs_django._litefs.diagnosis.in_sync_report import (
     alone_since,
-    find_standby,
+    find_standbys,
     in_sync_problems,
     out_of_sync_times,
 )
 from litefs_django._litefs.diagnosis.problems import cluster_problems, member_problems
 from litefs_django._litefs.diagnosis.results import Lease, NodeStatus, Problem
+from litefs_django._litefs.diagnosis.role_report import distances, role_reasons
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.peers.control import ask, ask_status
 from litefs_django._litefs.peers.peers import NodeReport, Peers, ask_all_nodes, peers_from_settings
@@ -46,8 +47,9 @@ class ClusterStatus:
     without Raft, or if it is unknown. `unreplicated` are transactions that only `this` has, saved when it lost the
     primary role. `backups` has the state of each database's backup, without Raft only if `this` is the primary.
 
-    With SYNCHRONOUS_MODE, `standby` is the node that receives each write before it is acknowledged. `alone_since` is
-    the time since which the primary has been writing without one.
+    With SYNCHRONOUS_MODE, `standbys` are the nodes that receive each write before it is acknowledged, and `standby`
+    is the first one. `alone_since` is the time since which the primary has been writing without one. `hands_over_in`
+    has the seconds until the primary hands its role to each node that is preferred and ready.
     """
 
     this: str
@@ -55,6 +57,8 @@ class ClusterStatus:
     problems: tuple[Problem, ...]
     lease: Lease | None = None
     standby: str | None = None
+    standbys: tuple[str, ...] = ()
+    hands_over_in: Mapping[str, float] = field(default_factory=dict)
     alone_since: datetime | None = None
     unreplicated: tuple[UnreplicatedTransactions, ...] = ()
     backups: tuple[BackupReport, ...] = ()
@@ -94,12 +98,20 @@ def cluster_status(settings: LiteFSSettings) -> ClusterStatus:
         else _node(by_name[node.name], supervisors.get(node.name, {}), times)
         for node in cluster.nodes
     ]
+    primary = supervisors.get(lease.holder or "", {}) if lease else {}
+    far, reasons, standbys = distances(primary), role_reasons(primary), find_standbys(settings, supervisors)
+    nodes = [
+        replace(node, distance=far.get(node.name), reason=None if node.role == "witness" else reasons.get(node.name))
+        for node in nodes
+    ]
     return ClusterStatus(
         this=cluster.this_name,
         nodes=tuple(nodes),
         problems=tuple(problems),
         lease=lease,
-        standby=find_standby(settings, supervisors),
+        standby=next(iter(standbys), None),
+        standbys=standbys,
+        hands_over_in=primary.get("hands_over_in", {}),
         alone_since=alone_since(settings, supervisors),
         unreplicated=saved,
         backups=tuple(backups),

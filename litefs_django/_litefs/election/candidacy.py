@@ -4,23 +4,31 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 
-from litefs_django._litefs.databases.positions import Positions, Txids, is_behind
+from litefs_django._litefs.databases.positions import Positions, Txids, is_behind, parse_positions
 from litefs_django._litefs.raft.links.hello import Hello
 from litefs_django._litefs.raft.local_member import LocalMember, now
 from litefs_django._litefs.raft.proposals import propose
-from litefs_django._litefs.raft.rules.in_sync import VERSIONS_OF_OTHERS, InSync, Receipt, refusal_without_record
+from litefs_django._litefs.raft.rules.in_sync import (
+    VERSIONS_OF_OTHERS,
+    InSync,
+    Receipt,
+    refusal_without_record,
+)
+from litefs_django._litefs.raft.rules.layout import FAR, Layout
 from litefs_django._litefs.raft.rules.state import AcceptDataLoss
 from litefs_django._litefs.raft.rules.timing import ANSWER, RETRY
 from litefs_django._litefs.system.async_tasks import BackgroundTasks
 
 logger = logging.getLogger(__name__)
 
-# Seconds that an acquire waits for a better candidate, at most.
+# Seconds that an acquire waits for the positions of other nodes, at most.
 MAX_WAIT = 0.2
+# Seconds, and round trips, for which a node leaves the free lease to a preferred one, or fetches transactions.
+_PATIENCE, _PATIENCE_TRIPS = 1.0, 4
 # Seconds that a node with a full disk waits before it takes the free lease.
 FULL_DISK_WAIT = 2.0
 
@@ -48,6 +56,7 @@ class Candidacy:
     - `read_positions`: returns the positions of this node's databases, None if LiteFS does not answer
     - `is_incomplete`: returns True if this node has not copied all databases yet, and must not become the primary
     - `received`: returns what this node has received
+    - `fetch`: `last_transactions.fetch`, from its third argument on
 
     The first two are called in a thread.
     """
@@ -59,16 +68,18 @@ class Candidacy:
         read_positions: Callable[[], Positions | None],
         is_incomplete: Callable[[], bool],
         received: Callable[[], Receipt | None] = lambda: None,
+        fetch: Callable[..., Awaitable[None]] | None = None,
     ) -> None:
         self.positions: Positions | None = None  # of this node's databases, when they were last read
         self._tasks = BackgroundTasks()
         self._member = member
         self._read_positions = read_positions
         self._is_incomplete = is_incomplete
+        self._fetch = fetch
+        self._asked: set[str] = set()  # the nodes that it has been called for while the lease is free
         self._received = received
         self._refusal: Refusal | None = None
         self._announced_grants = -1
-        self._is_announcing = False
         self._first_request = -1, 0.0  # State.grants, and when LiteFS first asked for the lease after that grant
         self._changed = asyncio.Event()
 
@@ -97,40 +108,86 @@ class Candidacy:
         self.positions = await asyncio.to_thread(self._read_positions)
 
     async def _announce(self) -> None:
-        """Send the other nodes the positions of this node's databases."""
+        """Read the positions of this node's databases, and send them to the other nodes."""
         grants = self._announced_grants = self._member.state.grants
-        self.positions, self._is_announcing = None, True
         await self.read_positions()
-        self._is_announcing = False
-        self._member.announce(self._txids, grants)
-        self._wake()
+        if self._member.state.lease is None and self._member.state.grants == grants:
+            self._member.announce(self._txids, grants, is_allowed=self._compare_data()[0] is not None)
 
     @property
-    def _txids(self) -> dict[str, int] | None:
-        return None if self.positions is None else {name: it.txid for name, it in self.positions.items()}
+    def _txids(self) -> Txids | None:
+        """The TXIDs that this node has, or is about to apply."""
+        if self.positions is None:
+            return None
+        received = self._received()
+        return _last_txids(self.positions, received.positions if received else {})
+
+    def _seconds_free(self) -> float:
+        """Return the seconds since LiteFS first asked for the free lease."""
+        grants = self._member.state.grants
+        if self._first_request[0] != grants:
+            self._first_request, self._asked = (grants, now()), set()
+        return now() - self._first_request[1]
 
     def gives_way(self) -> bool:
         """Return True while this node leaves the free lease to one with space on its disk.
 
         If no such node takes the lease in time, this node takes it, and its supervisor switches over.
         """
-        grants = self._member.state.grants
-        if self._first_request[0] != grants:
-            self._first_request = grants, now()
-        return self._member.gives_way and now() < self._first_request[1] + FULL_DISK_WAIT
+        return self._seconds_free() < FULL_DISK_WAIT and self._member.gives_way
 
-    async def wait_for_better(self) -> None:
-        """Wait while another node should get the free lease (`should_wait`)."""
+    async def wait_for_better(self) -> bool:
+        """Wait for a moment while another node should get the free lease. Return True if it should still get it.
+
+        If this node is to get it, fetch the transactions that other nodes have and this one lacks.
+        """
         member, until = self._member, now() + MAX_WAIT
-        if self.positions is None and not self._is_announcing:
-            self._tasks.start(self._announce())
-        while (left := until - now()) > 0:
-            # With SYNCHRONOUS_MODE, a replica that cannot get the lease is often ahead of the standby.
-            rivals = member.in_sync.nodes or member.member_list.names
-            peers = [hello for name, hello in member.peers.items() if name in rivals]
-            if member.state.lease is not None or not should_wait(self._txids or {}, peers, member.state.grants):
-                return
-            await self._wait_for_change(left)
+        while member.state.lease is None:
+            layout = member.layout
+            patience = _PATIENCE + _PATIENCE_TRIPS * layout.farthest(member.name)
+            has_better = self._seconds_free() < patience and any(map(self._is_preferred, layout.candidates))
+            if not has_better and await self._fetch_from_next(patience):
+                continue
+            if now() >= until or not (has_better or self._should_wait(layout)):
+                return has_better
+            await self._wait_for_change(until - now())
+        return True
+
+    def _should_wait(self, layout: Layout) -> bool:
+        """Return True if a node may be ahead. A far one's positions would take too long, unless it is a rival."""
+        member = self._member
+        rivals, grants = member.in_sync.nodes or member.member_list.names, member.state.grants
+        near = (hello for name, hello in member.peers.items() if layout.distance(member.name, name) < FAR)
+        peers = [hello for name, hello in member.peers.items() if name in rivals]
+        return any(hello.grants != grants for hello in near) or should_wait(self._txids or {}, peers, grants)
+
+    def _last_known(self, hello: Hello) -> Txids | None:
+        """Return the TXIDs that a node has announced, or else its regular report."""
+        if hello.grants == self._member.state.grants:
+            return hello.positions
+        return None if hello.copies is None else _last_txids(parse_positions(hello.copies))
+
+    def _is_preferred(self, name: str) -> bool:
+        """Return True if that node is the better primary (Layout.prefers), may get the lease, and is not behind."""
+        member = self._member
+        if (hello := member.peers.get(name)) is None or not member.layout.prefers(name, member.name):
+            return False
+        is_allowed = not member.in_sync.nodes or (hello.is_allowed and hello.grants == member.state.grants)
+        return is_allowed and ((theirs := self._last_known(hello)) is None or not is_behind(theirs, self._txids or {}))
+
+    async def _fetch_from_next(self, timeout: float) -> bool:
+        """Fetch from the most advanced node that has not been asked yet. Return False if none is ahead."""
+        member, own = self._member, self.positions
+        if self._fetch is None or own is None or self._seconds_free() > 2 * timeout:
+            return False
+        peers = {name: it for name, it in member.peers.items() if it.priority is not None and name not in self._asked}
+        known = {name: self._last_known(hello) or {} for name, hello in peers.items()}
+        if not (ahead := [name for name in known if is_behind(_last_txids(own), known[name])]):
+            return False
+        self._asked.add(name := max(ahead, key=lambda name: sum(known[name].values())))
+        await self._fetch(name, grant=member.state.grants, positions=own, txids=known[name], timeout=timeout)
+        await self._announce()
+        return True
 
     async def find_record(self) -> InSync | None:
         """Return the record that allows this node to become the primary; None if it lacks data, or if that is unknown.
@@ -140,17 +197,18 @@ class Candidacy:
         if await asyncio.to_thread(self._is_incomplete):
             await self._refuse(_INCOMPLETE, has_old_data=False)
             return None
-        until, pause = now() + ANSWER / 2, 0.0
+        until = now() + ANSWER / 2
         while True:
+            await self._announce()
             record, reason = self._compare_data()
             if record is not None or self._member.state.lease is not None:
                 return record
             if now() > until:
                 break
             # Respond promptly: the new primary cannot acknowledge writes until a replica connects.
-            await self._wait_for_change(pause)
-            pause = RETRY  # this can go on for days
-            await self.read_positions()
+            await self._wait_for_change(RETRY)
+            if self._member.state.lease is not None:
+                return None
         if reason:
             await self._refuse(reason)
         return None
@@ -177,6 +235,11 @@ class Candidacy:
         if self._refusal != (refusal := Refusal(reason, self._member.state.grants, has_old_data)):
             self._refusal = refusal
             logger.error("This node cannot become the primary: %s.", reason)
+
+
+def _last_txids(*all_positions: Positions) -> dict[str, int]:
+    """Return the highest TXID of each database in the first positions."""
+    return {name: max(each[name].txid for each in all_positions if name in each) for name in all_positions[0]}
 
 
 def should_wait(mine: Txids, peers: Iterable[Hello], grants: int) -> bool:

@@ -36,6 +36,8 @@ logger = logging.getLogger(__name__)
 
 # Ended sessions that are remembered.
 _SESSIONS = 1000
+# Seconds on the network above which a lost packet could make a renewal late. Then one more comes between LiteFS's.
+_SLOW_COMMIT = 0.05
 
 
 class Outcome(Enum):
@@ -172,24 +174,24 @@ class LeaseService:
             return await self._get_lease(
                 TakeOver(**holder, grant=lease.grant, positions=positions, in_sync=member.in_sync)
             )
-        if lease is None:
-            if candidacy.gives_way():
-                return Outcome.REFUSED
-            await candidacy.wait_for_better()
         state = member.state
-        if state.lease or session in self._ended or self._cluster_id != member.cluster_id:
+        if state.lease or session in self._ended or self._cluster_id != member.cluster_id or candidacy.gives_way():
             return Outcome.REFUSED
         record = await candidacy.find_record()
-        if record is None:
+        if record is None or await candidacy.wait_for_better() or member.state.lease or session in self._ended:
             return Outcome.REFUSED
         positions = format_positions(candidacy.positions or {})
         return await self._get_lease(
             Acquire(**holder, after=state.grants, cluster_id=self._cluster_id, positions=positions, in_sync=record)
         )
 
+    @property
+    def _confirmation(self) -> float:
+        return self._member.times.confirmation(self._member.commit_time)
+
     async def _get_lease(self, command: Acquire | TakeOver) -> Outcome:
         session, proposed = command.session, now()
-        until = proposed + self._member.times.confirmation
+        until = proposed + self._confirmation
         self._acquiring.add(session)
         result = await propose_and_confirm(self._member, command, until)
         if result and result.is_done and not await self._try_to_store_start(result.state.grants, until):
@@ -204,7 +206,7 @@ class LeaseService:
         grant = result.state.lease.grant
         self._hold(LocalLease(session, grant, proposed + self._member.times.ttl))
         # LiteFS first renews TTL/2 after this answer: too late to confirm that in time if the grant took long.
-        self._tasks.start(self._propose_renewal(session, grant, now() + self._member.times.confirmation))
+        self._tasks.start(self._propose_renewal(session, grant, now() + self._confirmation))
         return Outcome.DONE
 
     async def _try_to_store_start(self, grants: int, until: float) -> bool:
@@ -234,6 +236,8 @@ class LeaseService:
         if local_lease and local_lease.session == session:
             until = member.times.renewal_cutoff(local_lease.deadline)
             outcome = await self._propose_renewal(session, local_lease.grant, until)
+            if outcome is Outcome.DONE and member.commit_time > _SLOW_COMMIT:
+                asyncio.get_running_loop().call_later(member.times.ttl / 3, self.renew_now)
             if outcome is not Outcome.UNKNOWN:
                 return outcome
             self._end_for_good(session)
@@ -247,7 +251,7 @@ class LeaseService:
             lease = result.state.lease
         if lease is None or lease.session != session or lease.node != member.name:
             return Outcome.REFUSED
-        return await self._propose_renewal(session, lease.grant, now() + ANSWER / 2)
+        return await self._propose_renewal(session, lease.grant, now() + self._renewal_timeout)
 
     def renew_now(self) -> None:
         """Renew this node's lease now, and not only when LiteFS asks. Return at once."""
@@ -255,10 +259,14 @@ class LeaseService:
             until = self._member.times.renewal_cutoff(lease.deadline)
             self._tasks.start(self._propose_renewal(lease.session, lease.grant, until))
 
+    @property
+    def _renewal_timeout(self) -> float:
+        return ANSWER / 2 + 3 * self._member.commit_time
+
     async def _propose_renewal(self, session: str, grant: int, until: float) -> Outcome:
         while (proposed := now()) < until:
             renewal = Renew(session=session, grant=grant)
-            result = await propose_and_confirm(self._member, renewal, min(until, proposed + ANSWER / 2))
+            result = await propose_and_confirm(self._member, renewal, min(until, proposed + self._renewal_timeout))
             if result is not None:
                 if result.is_done:
                     self._hold(LocalLease(session, grant, proposed + self._member.times.ttl))
@@ -336,7 +344,8 @@ class LeaseService:
             return False
         self._proposed_records.append((lease.grant, record))
         update = UpdateInSync(session=lease.session, grant=lease.grant, in_sync=record)
-        return Outcome.of(await propose(self._member, update, now() + ANSWER)) is Outcome.DONE
+        until = now() + ANSWER + self._member.commit_time
+        return Outcome.of(await propose(self._member, update, until)) is Outcome.DONE
 
     def possible_records(self) -> list[InSync]:
         """Return the valid record of the in-sync nodes, and those that may still replace it: some are applied late."""

@@ -10,6 +10,7 @@ import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, suppress
+from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -22,15 +23,19 @@ from litefs_django._litefs.election.candidacy import Candidacy
 from litefs_django._litefs.election.consul_api import ConsulApi
 from litefs_django._litefs.election.lease import LeaseService
 from litefs_django._litefs.election.pause_guard import PauseGuard
-from litefs_django._litefs.election.process_config import LeaseProcessConfig
+from litefs_django._litefs.election.process_config import LeaseProcessConfig, LeaseProcessOptions
 from litefs_django._litefs.errors import LiteFSApiError, LiteFSError
 from litefs_django._litefs.peers.control import NAME as CONTROL
+from litefs_django._litefs.peers.identity import LAST_TRANSACTIONS, TUNNEL
 from litefs_django._litefs.peers.litefs_api import LiteFSClient
 from litefs_django._litefs.peers.peers import Peers
 from litefs_django._litefs.raft.in_sync_tracker import InSyncTracker
 from litefs_django._litefs.raft.local_member import LocalMember
+from litefs_django._litefs.raft.rules.layout import FAR
+from litefs_django._litefs.replication import last_transactions
 from litefs_django._litefs.replication.pending_transactions import PendingTransactions
 from litefs_django._litefs.replication.relay import Relay
+from litefs_django._litefs.replication.tunnel import TunnelEntrance, serve_tunnel
 from litefs_django._litefs.replication.unreplicated_saver import OWN_START, UnreplicatedSaver
 from litefs_django._litefs.synchronous.receipts import MESSAGE, ReceiptSender
 from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter
@@ -45,9 +50,11 @@ logger = logging.getLogger(__name__)
 EXIT_RESTART = 3
 # Seconds for this node's LiteFS to return its positions, without which it cannot become the primary. It may be busy.
 _POSITIONS_TIMEOUT = 0.3
+# Open connections to a far primary, for that many forwarded requests at the same time.
+_SPARES_TO_PRIMARY = 6
 
 
-def run(config: LeaseProcessConfig, synchronous_mode: SynchronousMode = False) -> int:
+def run(config: LeaseProcessConfig, options: LeaseProcessOptions, synchronous_mode: SynchronousMode = False) -> int:
     """Run until SIGTERM or SIGINT. Return the exit status: 0, EXIT_RESTART, or 1 if it cannot start."""
     handler = logging.StreamHandler()
     handler.setFormatter(LevelFormatter())
@@ -55,7 +62,7 @@ def run(config: LeaseProcessConfig, synchronous_mode: SynchronousMode = False) -
     logging.getLogger("pysyncobj").setLevel(logging.CRITICAL)
 
     async def run_services() -> int:
-        return await _Services(config, synchronous_mode).run()
+        return await _Services(config, options, synchronous_mode).run()
 
     try:
         return asyncio.run(run_services())
@@ -67,8 +74,11 @@ def run(config: LeaseProcessConfig, synchronous_mode: SynchronousMode = False) -
 class _Services:
     """All parts of the process, connected. Constructed and used in the event loop."""
 
-    def __init__(self, config: LeaseProcessConfig, synchronous_mode: SynchronousMode) -> None:
+    def __init__(
+        self, config: LeaseProcessConfig, options: LeaseProcessOptions, synchronous_mode: SynchronousMode
+    ) -> None:
         self._config = config
+        self._options = options
         self._synchronous_mode = synchronous_mode
         self._loop = asyncio.get_running_loop()
         self._ended: asyncio.Future[None] = self._loop.create_future()
@@ -82,20 +92,25 @@ class _Services:
             directory=config.directory,
             is_bootstrap=config.is_bootstrap,
             is_synchronous=bool(synchronous_mode),
+            priority=options.priority,
             on_change=lambda: self._call_in_loop(self._on_change),
         )
         self._nodes = Peers(config.urls, config.identity)
         self._saver = UnreplicatedSaver(
-            config.name, config.data_path, config.directory, self._nodes, self._node_file.set_history
+            config.name, config.data_path, config.directory, self._nodes, self._publish_history
         )
         self._is_saver_active = False
+        self._history = -1
         self._receipts = self._make_receipts(config.litefs_url) if config.litefs_url else None
         self._relay = self._make_relay()
+        self._tunnel = TunnelEntrance(config.run_path, partial(self._relay.spares.take, protocol=TUNNEL))
+        connect = partial(self._relay.spares.take, protocol=LAST_TRANSACTIONS)
         candidacy = Candidacy(
             self._member,
             read_positions=self._read_positions,
             is_incomplete=self._is_incomplete,
             received=lambda: self._receipts.received if self._receipts else None,
+            fetch=partial(last_transactions.fetch, connect, config.litefs_url or ""),
         )
         self._lease = LeaseService(
             self._member,
@@ -129,6 +144,10 @@ class _Services:
             control=self._config.run_path / CONTROL,
             holds=self._try_to_replicate_from,
             serve_raft=self._member.connections.serve,
+            services={
+                TUNNEL: partial(serve_tunnel, self._options.application, self._options.https_identity),
+                LAST_TRANSACTIONS: partial(last_transactions.serve, self._config.data_path, lambda: self._history),
+            },
             observe=self._receipts.open_connection if self._receipts else None,
         )
 
@@ -174,6 +193,7 @@ class _Services:
             threading.Thread(target=self._run_raft, name="litefs-raft", daemon=True).start()
             stack.callback(self._member.stop)
             self._start(stack, self._in_sync.run())
+            stack.callback(self._tunnel.lead_to, None)
             if self._standby is not None:
                 self._start(stack, self._standby.run())
             if self._litefs is not None:
@@ -212,13 +232,26 @@ class _Services:
             # Also without a change of the state: without a majority the lease expires, and nothing is applied.
             self._node_file.set_holder(self._member.holder)
             self._node_file.set_voting(self._member.is_voting or not self._member.is_member)
+            if self._litefs is not None:
+                self._stay_connected_to_far_nodes()
             await asyncio.wait([self._ended], timeout=LEASE_HEARTBEAT)
+
+    def _stay_connected_to_far_nodes(self) -> None:
+        """Keep connections open for requests to a far primary, and for replication from the next one."""
+        layout, holder = self._member.layout, self._member.holder
+        far = [name for name in layout.candidates if layout.distance(self._config.name, name, 0.0) >= FAR]
+        self._relay.spares.keep({name: _SPARES_TO_PRIMARY if name == holder else 1 for name in far})
+        self._tunnel.lead_to(holder if holder in far else None)
 
     def _publish_deadline(self, deadline: float) -> None:
         if self._standby is not None:
             lease = self._lease.local_lease
             self._standby.begin(lease.grant if lease else 0)
         self._node_file.set_deadline(deadline)
+
+    def _publish_history(self, grant: int) -> None:
+        self._history = grant
+        self._node_file.set_history(grant)
 
     def _on_change(self) -> None:
         self._lease.on_change()

@@ -7,8 +7,10 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from litefs_django._litefs.config.settings import DEFAULT_PRIORITY
 from litefs_django._litefs.peers.identity import Identity
 from litefs_django._litefs.system.atomic_file import write_atomically
+from litefs_django._litefs.system.json_fields import known_fields
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,3 +50,26 @@ class LeaseProcessConfig:
         fields = json.loads(path.read_text("utf-8"))
         fields |= {key: Path(fields[key]) for key in ("directory", "data_path", "run_path")}
         return cls(**fields | {"identity": Identity(**fields["identity"])})
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LeaseProcessOptions:
+    """Further configuration, in a file of its own: earlier releases refuse unknown keys in the first one.
+
+    `priority` is this node's PRIORITY, `application` its URL, and `https_identity` is for requests to that URL.
+    """
+
+    priority: int = DEFAULT_PRIORITY
+    application: str | None = None
+    https_identity: Identity | None = None
+
+    def write(self, path: Path) -> None:
+        """Write the file atomically, readable only by its owner: it contains secrets."""
+        write_atomically(path, json.dumps(asdict(self)))
+
+    @classmethod
+    def read(cls, path: Path) -> LeaseProcessOptions:
+        """Read the file that `write` wrote."""
+        fields = known_fields(cls, json.loads(path.read_text("utf-8")))
+        identity = fields.pop("https_identity")
+        return cls(**fields, https_identity=identity and Identity(**identity))

@@ -5,9 +5,10 @@ With Raft, an https URL may have a certificate that is derived from SECRET, and 
 
 from __future__ import annotations
 
+import socket
 import ssl
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from functools import lru_cache
 from http.client import HTTPConnection, HTTPResponse, HTTPSConnection
 from urllib.parse import urlsplit
@@ -15,6 +16,14 @@ from urllib.parse import urlsplit
 from litefs_django._litefs.config.settings import LiteFSSettings, endpoint
 from litefs_django._litefs.peers.identity import Identity, load_certificate
 from litefs_django._litefs.system import host_names
+
+# There is no limit between the chunks of a stream. TCP keep-alive detects a dead primary after 25 s. After a network
+# failure, only a probe shows that the primary's kernel has given up a response, so probes are frequent.
+_KEEPALIVE = {socket.TCP_KEEPIDLE: 2, socket.TCP_KEEPINTVL: 1, socket.TCP_KEEPCNT: 23}
+# TCP_RTO_MAX_MS (Linux 6.15). TCP doubles the pause before each new attempt to send data. Without this limit, what is
+# sent during a network failure can arrive as long after its end as the failure lasted.
+_RTO_MAX = 44
+_LONGEST_PAUSE = 3000  # milliseconds; Linux gives up after 8 attempts if the server has closed the connection
 
 
 def https_identity(settings: LiteFSSettings) -> Identity | None:
@@ -33,6 +42,15 @@ def https_context(identity: Identity | None) -> ssl.SSLContext:
         context.load_verify_locations(cadata=identity.authorities)
         load_certificate(context, identity)
     return context
+
+
+def set_tcp_options(connection: socket.socket) -> None:
+    """Prepare a connection to another node for failures of the network."""
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for option, value in _KEEPALIVE.items():
+        connection.setsockopt(socket.IPPROTO_TCP, option, value)
+    with suppress(OSError):
+        connection.setsockopt(socket.IPPROTO_TCP, _RTO_MAX, _LONGEST_PAUSE)
 
 
 def new_connection(url: str, identity: Identity | None) -> HTTPConnection:

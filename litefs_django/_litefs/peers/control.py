@@ -8,7 +8,7 @@ One request per connection, each message one line of JSON:
 
 `status` returns a dictionary (control_requests.py), `promote` and `stop` return a sentence, `stop` before the node has
 stopped. With Raft, supervisors also ask each other, through the relays. They mark a `promote` as `forwarded`, so that
-it is not forwarded again.
+it is not forwarded again. Unless it is `automatic`, the new primary then gets `keep_role`.
 """
 
 from __future__ import annotations
@@ -224,11 +224,17 @@ def ask_status(peers: Peers, name: str, timeout: float) -> Mapping[str, Any]:
 
 
 def ask_primary(
-    peers: Peers, primary: str, name: str, report: ProgressCallback, catch_up: float = CATCH_UP_TIMEOUT
+    peers: Peers,
+    primary: str,
+    name: str,
+    report: ProgressCallback,
+    catch_up: float = CATCH_UP_TIMEOUT,
+    *,
+    is_automatic: bool = False,
 ) -> str:
     """Ask the primary's supervisor to make node `name` the primary. Return the result; raise SupervisorError."""
     report(f"asking {primary}, the primary")
-    arguments = {"node": name, "catch_up": catch_up, "forwarded": True}
+    arguments = {"node": name, "catch_up": catch_up, "forwarded": True, "automatic": is_automatic}
     return str(ask_node(peers, primary, "promote", report, timeout=PROMOTE_TIMEOUT, **arguments))
 
 

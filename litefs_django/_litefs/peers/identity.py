@@ -15,7 +15,11 @@ REPLICATION = "litefs-django-relay/1"
 API = "litefs-django-api/1"
 CONTROL = "litefs-django-control/1"
 RAFT = "litefs-django-raft/1"
-PROTOCOLS = (REPLICATION, API, CONTROL, RAFT)
+# A connection that is opened in advance. Its first line is REPLICATION, or one of the two after it.
+SPARE = "litefs-django-spare/1"
+TUNNEL = "litefs-django-tunnel/1"
+LAST_TRANSACTIONS = "litefs-django-last-transactions/1"
+PROTOCOLS = (REPLICATION, API, CONTROL, RAFT, SPARE)
 
 NODE_URN = "urn:litefs-django:node:"
 

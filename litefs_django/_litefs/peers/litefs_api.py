@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
 from http.client import HTTPConnection, HTTPException, HTTPMessage, HTTPResponse, HTTPSConnection
 from typing import Any, TypeVar
-from urllib.parse import urlsplit
+from urllib.parse import urlencode, urlsplit
 
 from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.errors import LiteFSApiError
@@ -90,6 +90,17 @@ class LiteFSClient:
         """
         self._request("POST", f"/handoff?nodeID={node_id}")
 
+    def lock_database(self, name: str, lock: int) -> None:
+        """Take LiteFS's write lock, once no connection reads. `lock` is any id above 0. It expires after 30 s."""
+        self._request("POST", f"/halt?{urlencode({'name': name, 'id': lock})}")
+
+    def unlock_database(self, name: str, lock: int) -> None:
+        self._request("DELETE", f"/halt?{urlencode({'name': name, 'id': lock})}")
+
+    def apply_transaction(self, name: str, content: bytes) -> None:
+        """Apply an LTX file while the database is locked. LiteFS refuses one that does not continue its position."""
+        self._request("POST", f"/tx?{urlencode({'name': name})}", content)
+
     def positions(self) -> dict[str, Position]:
         """Return the position of each database by file name, without databases that have no transactions."""
         return self._read_store(_positions)
@@ -151,14 +162,14 @@ class LiteFSClient:
             date = parsedate_to_datetime(headers["Date"]).timestamp()
         return date - after, date + 1 - before
 
-    def _request(self, method: str, path: str) -> tuple[HTTPMessage, bytes]:
+    def _request(self, method: str, path: str, content: bytes | None = None) -> tuple[HTTPMessage, bytes]:
         url = self.base_url + path
         deadline = time.monotonic() + self.timeout
         connection = self._connection()
         try:
             self._connect(connection)
             # A relay keeps the connection open until LiteFS closes it.
-            connection.request(method, path, headers={"Connection": "close"})
+            connection.request(method, path, content, headers={"Connection": "close"})
             with connection.getresponse() as response:  # it owns the socket now
                 body = self._body(response, url, deadline)
         except ssl.SSLCertVerificationError as error:

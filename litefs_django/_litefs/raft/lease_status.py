@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from litefs_django._litefs.raft.rules.in_sync import InSync
+from litefs_django._litefs.raft.rules.layout import Layout
 from litefs_django._litefs.raft.rules.state import State
 from litefs_django._litefs.system.json_fields import known_fields
 
@@ -25,6 +26,7 @@ class LeaseStatus:
     refused: Mapping[str, str] = field(default_factory=dict)  # why nodes must not connect, by name
     in_sync: InSync | None = None  # None if another node may have a newer record
     state: State
+    layout: Layout = field(default_factory=Layout)
     local_lease: Mapping[str, Any] | None = None
     refusal: str = ""  # why this node cannot become the primary
     has_old_data: bool = False
@@ -41,6 +43,7 @@ class LeaseStatus:
             return None
         fields = known_fields(cls, content)
         fields["state"] = State.read(content["state"])
+        fields["layout"] = Layout(**known_fields(Layout, content.get("layout", {})))
         if content.get("in_sync") is not None:
             fields["in_sync"] = InSync.read(content["in_sync"])
         return cls(**fields)

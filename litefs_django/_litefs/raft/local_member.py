@@ -11,11 +11,13 @@ from time import monotonic
 from litefs_django._litefs.databases.positions import Txids
 from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.raft.links.connections import NodeConnections
+from litefs_django._litefs.raft.links.distances import DistanceMeter
 from litefs_django._litefs.raft.links.hello import Hello
 from litefs_django._litefs.raft.pysyncobj_adapter.replicated_log import AppliedState, ReplicatedLog, ResultCallback
 from litefs_django._litefs.raft.pysyncobj_adapter.transport import Entry
 from litefs_django._litefs.raft.raft_file import RaftFile
 from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync, newest
+from litefs_django._litefs.raft.rules.layout import DEFAULT_PRIORITY, Layout
 from litefs_django._litefs.raft.rules.member_list import MemberList
 from litefs_django._litefs.raft.rules.state import Barrier, Command, CommandResult, SetClusterId, State
 from litefs_django._litefs.raft.rules.timing import (
@@ -44,8 +46,8 @@ class LocalMember:
     """This node in the Raft cluster. `run` does all work and calls all callbacks; the other methods are thread-safe.
 
     `nodes` are the names in NODES, `name` is this one's. `ttl` is LEASE_TTL in seconds, `directory` is for the Raft
-    file, `is_synchronous` is as in Hello. `on_change` is called after each change of `state` or `peers`. The caller
-    must also run `connections`. Raise LeaseError if it cannot start.
+    file, `is_synchronous` and `priority` are as in Hello. `on_change` is called after each change of `state` or
+    `peers`. The caller must also run `connections`. Raise LeaseError if it cannot start.
     """
 
     def __init__(
@@ -57,6 +59,7 @@ class LocalMember:
         directory: Path,
         is_bootstrap: bool = False,
         is_synchronous: bool = False,
+        priority: int = DEFAULT_PRIORITY,
         on_change: Callable[[], None] = lambda: None,
     ) -> None:
         self.name = name
@@ -79,8 +82,10 @@ class LocalMember:
             is_bootstrap=is_bootstrap,
             started=steady_time(),
         )
-        self._txids: Txids | None = None
-        self._txids_at_grants = -1
+        self._announced: tuple[Txids | None, int, bool] = None, -1, False
+        self._priority = priority
+        self._distances = DistanceMeter(name)
+        self._changed_at = steady_time()  # the state
         self._retry_at: dict[type, float] = {}
         self._logged_status: VoteStatus | None = None
         self._is_stopping = False
@@ -132,7 +137,29 @@ class LocalMember:
             refused=self._raft.transport.disagreements,
             in_sync=None if self.lost_records else self.in_sync,
             state=self.state,
+            layout=self.layout,
         )
+
+    @property
+    def layout(self) -> Layout:
+        """The distances and priorities of this node and of those that are connected to it."""
+        peers, members = self.peers, self.member_list.names
+        current = {name: hello for name, hello in peers.items() if hello.priority is not None}
+        priorities = {name: hello.priority or 0 for name, hello in current.items()} | {self.name: self._priority}
+        # Before the first primary, LiteFS may not have reported its positions yet.
+        able = {name for name, hello in peers.items() if hello.copies is not None or not self.state.grants}
+        return Layout(
+            distances={name: hello.distances for name, hello in current.items()}
+            | {self.name: self._distances.measured},
+            priorities=priorities,
+            members=members,
+            candidates=[name for name in members if name in {self.name, *able} and priorities.get(name) != 0],
+        )
+
+    @property
+    def commit_time(self) -> float:
+        """Seconds that a command of this node spends on the network. Add them to each timeout for a command."""
+        return self.layout.commit_time(self.name, self.raft_leader or self.name)
 
     def propose(self, command: Command, on_result: ResultCallback = lambda result: None) -> None:
         """Propose a command. `on_result` is called in any thread, or never.
@@ -179,9 +206,11 @@ class LocalMember:
         elif self.raft_leader is not None:
             self.connections.send(self.raft_leader, {"type": "members", **asdict(wanted)})
 
-    def announce(self, txids: Txids | None, grants: int) -> None:
-        """Send all nodes the TXIDs of this node's databases, read when State.grants was `grants`."""
-        self._txids, self._txids_at_grants = txids, grants
+    def announce(self, txids: Txids | None, grants: int, *, is_allowed: bool = False) -> None:
+        """Send all nodes the TXIDs of this node's databases, read when State.grants was `grants` (Hello)."""
+        if self._announced == (txids, grants, is_allowed):
+            return
+        self._announced = txids, grants, is_allowed
         self._raft.transport.say_hello()
         self._raft.wake()
 
@@ -233,6 +262,8 @@ class LocalMember:
                 self._raft.tick(TICK)
                 self._log_vote_status()
                 self._propose_due_commands()
+                if self._is_retry_due(Layout):
+                    self._adapt_to_distances()
         finally:
             self._is_stopping = True
             self._raft.close()
@@ -249,6 +280,7 @@ class LocalMember:
         return self._raft.log
 
     def hello(self) -> Hello:
+        (txids, grants, is_allowed), sent = self._announced, monotonic()
         return Hello(
             nodes=sorted(self.nodes),
             member_list=self.member_list,
@@ -256,13 +288,18 @@ class LocalMember:
             cluster_id=self.cluster_id,
             term=self._file.record.term,
             has_vote_record=self._file.record.has_vote_record,
-            positions=self._txids,
-            grants=self._txids_at_grants,
+            positions=txids,
+            grants=grants,
             in_sync=self.stored_in_sync,
             copies=None if self.gives_way else self.copies,
             is_disk_full=self.is_disk_full,
             is_synchronous=self._is_synchronous,
             lease_left=max(0.0, self.own_deadline - now()),
+            is_allowed=is_allowed,
+            priority=self._priority,
+            distances=self._distances.measured,
+            sent=sent,
+            echoes=self._distances.echoes(sent),
         )
 
     def on_hello(self, name: str, hello: Hello) -> None:
@@ -276,8 +313,11 @@ class LocalMember:
         elif hello.term > self._raft.term and self._raft.is_leader:
             # The other node ignores leaders in lower terms. Only a member would end that, with a campaign.
             self._raft.stop_leading(hello.term)
-        if self.peers.get(name) != hello:
-            self.peers = {**self.peers, name: hello}
+        self._distances.on_hello(name, hello, monotonic())
+        known, self.peers = self.peers.get(name), {**self.peers, name: hello}
+        if known is None or (not known.echoes and hello.echoes):
+            self._raft.transport.say_hello()  # the first election needs the distances
+        if known != hello:
             self._on_change()
 
     def on_wanted_list(self, wanted: MemberList) -> None:
@@ -291,6 +331,7 @@ class LocalMember:
 
     def on_disconnect(self, name: str) -> None:
         self.peers = {peer: hello for peer, hello in self.peers.items() if peer != name}
+        self._distances.on_disconnect(name)
         self._on_change()
 
     def try_to_admit(self) -> bool:
@@ -348,7 +389,8 @@ class LocalMember:
             self._raft.hand_over()  # the next leader removes this node
 
     def _on_state_change(self, *, is_restored: bool) -> None:
-        self._timer.observe(self.state, steady_time(), is_restored=is_restored)
+        self._changed_at = steady_time()
+        self._timer.observe(self.state, self._changed_at, is_restored=is_restored)
         self._store_cluster_id(self.state.cluster_id)
         self._on_change()
 
@@ -372,12 +414,27 @@ class LocalMember:
         if cluster_id and not self.state.cluster_id and self._raft.is_leader and self._is_retry_due(SetClusterId):
             self.propose(SetClusterId(cluster_id=cluster_id))
 
+    def _adapt_to_distances(self) -> None:
+        """Set Raft's timeouts, and hand the leadership to a nearer member while no command is expected."""
+        layout, lease, leader = self.layout, self.state.lease, self.raft_leader
+        self._raft.set_distances(
+            layout.distance(self.name, leader, 0.0) if leader else None, layout.farthest(self.name)
+        )
+        is_held = lease is not None and lease.node in {self.name, *self.peers}
+        if not self._raft.is_leader or not self.times.is_quiet(steady_time() - self._changed_at, is_held=is_held):
+            return
+        primary = (
+            lease.node if lease and is_held else next(iter(self.in_sync.receivers.keys() & layout.distances), None)
+        )
+        if (better := layout.better_leader(self.name, primary)) and self._is_retry_due(ReplicatedLog, self.times.ttl):
+            self._raft.hand_over(better)
+
     def _on_caught_up(self, result: CommandResult | None) -> None:
         if result:
             self._vote_permission.on_caught_up()
 
-    def _is_retry_due(self, command: type) -> bool:
+    def _is_retry_due(self, command: type, interval: float = RETRY) -> bool:
         if monotonic() < self._retry_at.get(command, 0.0):
             return False
-        self._retry_at[command] = monotonic() + RETRY
+        self._retry_at[command] = monotonic() + interval
         return True

@@ -57,4 +57,4 @@ async def propose_and_confirm(
 async def catch_up(member: LocalMember, timeout: float = ANSWER / 2) -> CommandResult | None:
     """Apply everything committed so far; None if that fails, or if there is no leader for `timeout` seconds."""
     await wait_for_leader(member, timeout)
-    return await propose(member, Barrier(), now() + ANSWER / 2)
+    return await propose(member, Barrier(), now() + ANSWER / 2 + member.commit_time)

@@ -80,6 +80,15 @@ async def connect_by_name(host: str, port: int, dns_timeout: float, **tls: Any) 
     return await connect(last, port, **tls)
 
 
+async def wait_until_readable(readable: socket.socket) -> None:
+    loop, is_readable = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(readable, is_readable.set)
+    try:
+        await is_readable.wait()
+    finally:
+        loop.remove_reader(readable)
+
+
 def detect_dead_peer(connection: Connection, seconds: float) -> None:
     """Let the kernel end the connection when the other machine has not responded for about this time.
 

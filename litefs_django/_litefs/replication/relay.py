@@ -19,7 +19,8 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from litefs_django._litefs.errors import SupervisorError
-from litefs_django._litefs.peers.identity import ACCESS_DENIED, API, CONTROL, RAFT, REPLICATION, Identity
+from litefs_django._litefs.peers.applications import set_tcp_options
+from litefs_django._litefs.peers.identity import ACCESS_DENIED, API, CONTROL, RAFT, REPLICATION, SPARE, Identity
 from litefs_django._litefs.replication.connection import (
     CHUNK,
     Connection,
@@ -28,7 +29,9 @@ from litefs_django._litefs.replication.connection import (
     connect_by_name,
     detect_dead_peer,
     open_connection,
+    wait_until_readable,
 )
+from litefs_django._litefs.replication.spare_connections import SpareConnections
 from litefs_django._litefs.system import host_names, loopback
 from litefs_django._litefs.system.async_tasks import BackgroundTasks
 from litefs_django._litefs.system.unix_socket import address_of
@@ -49,7 +52,7 @@ _ACCESS_DENIED = bytes([21, 3, 3, 0, 2, 2, 49])
 # Requests that LiteFS answers on any node, one per connection.
 API_REQUESTS = {b"GET /info", b"GET /debug/vars", b"GET /metrics"}
 # Requests to another node's supervisor.
-CONTROL_REQUESTS = {"check", "commands", "promote", "status"}
+CONTROL_REQUESTS = {"check", "commands", "keep_role", "promote", "status"}
 
 # Bytes that LiteFS lets a primary send ahead (Go's HTTP/2 client). During a long read on this node, it reads nothing.
 _WINDOW = 4 << 20
@@ -85,6 +88,7 @@ class Relay:
     - `litefs`: host and port of this node's LiteFS; `control`: the control socket of its supervisor
     - `holds`: returns True if the node holds the lease
     - `serve_raft`: serves another node's connection for Raft's messages
+    - `services`: by protocol, further functions that serve another node's connection
     - `observe`: called for each connection to another node's LiteFS
     - `silence`: seconds without a response after which a stream is cut
     """
@@ -98,19 +102,22 @@ class Relay:
         control: Path,
         holds: Callable[[str], bool],
         serve_raft: ServeRaft,
+        services: Mapping[str, Callable[[Connection], Awaitable[None]]] | None = None,
         observe: Callable[[], ConnectionObserver] | None = None,
         silence: float = SILENCE,
     ) -> None:
         self.addresses: dict[str, tuple[str, int]] = {}  # for this node's LiteFS, by node; set by `start`
+        self.spares = SpareConnections(self._dial_spare)
         self._name = identity.name
         self._nodes = dict(nodes)
         self._identity = identity
         self._listening = identity.server_context()
-        self._connecting = {protocol: identity.client_context(protocol) for protocol in (REPLICATION, RAFT)}
+        self._connecting = {protocol: identity.client_context(protocol) for protocol in (REPLICATION, RAFT, SPARE)}
         self._litefs = litefs
         self._control = control
         self._holds = holds
         self._serve_raft = serve_raft
+        self._services = services or {}
         self._observe = observe
         self._silence = silence
         self._listeners: list[socket.socket] = []
@@ -140,6 +147,7 @@ class Relay:
 
     async def close(self) -> None:
         """Cut all streams, and stop listening."""
+        self.spares.keep({})
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
@@ -188,7 +196,8 @@ class Relay:
 
     async def _serve_litefs(self, node: str, accepted: socket.socket, _: str) -> None:
         """Forward a connection of this node's LiteFS to `node`."""
-        await self._serve_replication(node, await accept(accepted), lambda: self._dial(node, REPLICATION))
+        dial = self.spares.take if node in self.spares else self._dial
+        await self._serve_replication(node, await accept(accepted), partial(dial, node, REPLICATION))
 
     async def _serve_peer(self, accepted: socket.socket, address: str) -> None:
         """Serve a connection from another machine, once it has shown that it is a node."""
@@ -206,32 +215,38 @@ class Relay:
             self._warn('Refused a connection from %s: %s is not another node in LITEFS["NODES"].', address, peer.node)
             peer.cut()
             return
-        if peer.protocol == REPLICATION:
-            await self._serve_replication(self._name, peer, lambda: connect(*self._litefs))
-            return
-        if peer.protocol == RAFT:
-            await self._serve_raft(peer.node, *peer)
-            return
         try:
-            await self._serve_api(peer) if peer.protocol == API else await self._serve_control(peer)
+            protocol = await self._wait_for_protocol(peer)
+            if protocol == REPLICATION:
+                await self._serve_replication(self._name, peer, lambda: connect(*self._litefs))
+            elif protocol == RAFT:
+                await self._serve_raft(peer.node, *peer)
+            elif protocol in self._services:
+                await self._services[protocol](peer)
+            elif protocol in (API, CONTROL):
+                await self._serve_api(peer) if protocol == API else await self._serve_control(peer)
         except (OSError, ValueError, LookupError, TypeError, EOFError, asyncio.LimitOverrunError):
             pass  # an invalid request, or the connection is lost
         finally:
             peer.cut()
 
+    async def _wait_for_protocol(self, peer: Connection) -> str:
+        if peer.protocol != SPARE:
+            return peer.protocol or ""
+        set_tcp_options(peer.writer.get_extra_info("socket"))  # it may remain unused until the other machine fails
+        return (await peer.reader.readuntil(b"\n")).decode().strip()
+
     async def _is_known(self, accepted: socket.socket, address: str) -> bool:
         """Return True if the client sends a valid token. Others get no buffer and no TLS handshake, which take time."""
-        loop, has_data = asyncio.get_running_loop(), asyncio.Event()
         task: Any = asyncio.current_task()
         self._unverified[task] = None
         if len(self._unverified) > MAX_UNVERIFIED:
             oldest = next(iter(self._unverified))
             del self._unverified[oldest]  # now, because the task ends later
             oldest.cancel()
-        loop.add_reader(accepted, has_data.set)
         try:
             async with asyncio.timeout(HANDSHAKE):
-                await has_data.wait()
+                await wait_until_readable(accepted)
             first_message = accepted.recv(_FIRST_MESSAGE, socket.MSG_PEEK)
             if self._identity.is_known(first_message):
                 return True
@@ -241,7 +256,6 @@ class Relay:
         except (OSError, asyncio.CancelledError):
             pass
         finally:
-            loop.remove_reader(accepted)
             self._unverified.pop(task, None)
         return False
 
@@ -281,6 +295,10 @@ class Relay:
             await self._carry(CONTROL, peer, control)
         finally:
             control.cut()
+
+    async def _dial_spare(self, node: str) -> Connection:
+        async with asyncio.timeout(self._silence):
+            return await self._dial(node, SPARE)
 
     async def _dial(self, node: str, protocol: str) -> Connection:
         """Connect to the relay of `node`. Raise OSError."""

@@ -15,7 +15,7 @@ from litefs_django._litefs.config.changed_settings import as_text
 from litefs_django._litefs.config.directories import real_mount_path
 from litefs_django._litefs.config.generate import LEASE_KEY, ConfigGenerator
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.election.process_config import LeaseProcessConfig
+from litefs_django._litefs.election.process_config import LeaseProcessConfig, LeaseProcessOptions
 from litefs_django._litefs.errors import LiteFSError, SupervisorError
 from litefs_django._litefs.install import binary, fusermount
 from litefs_django._litefs.install.requirements import missing_requirements
@@ -35,6 +35,7 @@ from litefs_django._litefs.system.paths import exists
 LITEFS_CONFIG = "litefs.yml"
 _REPLICA_CONFIG = "replica.yml"
 LEASE_CONFIG = "lease.json"
+_LEASE_OPTIONS = "lease-options.json"
 LEASE_SOCKET = "lease"
 RAFT_DIRECTORY = "raft"
 BACKUP_CONFIG = "backup.json"
@@ -167,8 +168,12 @@ def _prepare_lease(settings: LiteFSSettings, litefs_url: str | None, *, is_boots
         litefs_url=litefs_url,
         run_path=settings.run_path,
     ).write(settings.run_path / LEASE_CONFIG)
+    LeaseProcessOptions(
+        priority=0 if this.is_witness else this.priority, application=this.url, https_identity=https_identity(settings)
+    ).write(settings.run_path / _LEASE_OPTIONS)
     program = (sys.executable, "-P", "-m", "litefs_django._litefs.election")
-    command = (*program, str(settings.run_path / LEASE_CONFIG), str(settings.synchronous_mode))
+    files = (str(settings.run_path / name) for name in (LEASE_CONFIG, _LEASE_OPTIONS))
+    command = (*program, *files, str(settings.synchronous_mode))
     return LeaseCommand(command=command, listener=listener.detach(), path=path, ttl=settings.lease_ttl)
 
 

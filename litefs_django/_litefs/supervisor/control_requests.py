@@ -28,9 +28,10 @@ from litefs_django._litefs.supervisor.processes.on_primary import OnPrimaryComma
 from litefs_django._litefs.supervisor.processes.output import Output
 from litefs_django._litefs.supervisor.run_files import RunFiles
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django._litefs.supervisor.watches.better_primary import BetterPrimaryWatch
 from litefs_django._litefs.supervisor.watches.node_health import NodeHealth
 from litefs_django._litefs.synchronous.received_file import State
-from litefs_django._litefs.system.file_lock import find_holder, migration_lock_path
+from litefs_django._litefs.system.file_lock import is_migrating
 from litefs_django._litefs.system.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
@@ -51,6 +52,7 @@ class ControlRequests:
     primary_history: PrimaryHistory
     primary_commands: OnPrimaryCommands
     health: NodeHealth
+    better_primary: BetterPrimaryWatch
     run_files: RunFiles
     start_time: float = field(default_factory=time.monotonic)
 
@@ -58,6 +60,7 @@ class ControlRequests:
         handlers: dict[str, Handler] = {
             "status": self._status,
             "promote": self._promote,
+            "keep_role": lambda request, report: self.better_primary.keep_role(),
             "check": self._check,
             "stop": partial(request_stop, self.config.name),
             "reload": lambda request, report: self.app.request_reload(),
@@ -82,6 +85,8 @@ class ControlRequests:
             "synced": mount.is_synced,
             "role": "primary" if mount.is_primary else "replica" if mount.is_up else None,
             "primary": config.name if mount.is_primary else mount.primary,
+            "is_chosen": self.better_primary.is_chosen,
+            "hands_over_in": self.better_primary.waits,
             "generation": self.litefs.generation,
             "lease": self.litefs.lease.status_json() if self.litefs.lease is not None else None,
             "synchronous_mode": config.settings.get('LITEFS["SYNCHRONOUS_MODE"]'),
@@ -89,7 +94,7 @@ class ControlRequests:
             "positions": {name: str(position) for name, position in positions.items()},
             "written_at": None if has_no_disk else last_write_time(config.data_path, positions),
             "application": application.pid if application is not None and application.is_running else None,
-            "migrating": self._is_migrating(),
+            "migrating": is_migrating(config.run_path, config.databases),
             "orphans_lock": str(self.primary_commands.orphans_lock or ""),
             "free_space": None if has_no_disk else free_space(config.data_path),
             "problems": [*self.health.problems(), *self.run_files.problems()],
@@ -104,29 +109,31 @@ class ControlRequests:
             "events": list(self.output.events),
         }
 
-    def _is_migrating(self) -> bool:
-        """Return True while a litefs_migrate changes a database of this node."""
-        for database in self.config.databases:
-            with suppress(OSError):
-                if find_holder(migration_lock_path(self.config.run_path, database)) is not None:
-                    return True
-        return False
-
     def _promote(self, request: Mapping[str, Any], report: ProgressCallback) -> str:
         def log_and_report(text: str) -> None:
             logger.info(text)
             report(text)
 
-        name, is_forwarded = str(request.get("node")), bool(request.get("forwarded"))
+        name, is_automatic = str(request.get("node")), bool(request.get("automatic"))
+        options = {"is_forwarded": bool(request.get("forwarded")), "is_automatic": is_automatic}
         try:
             catch_up = float(request.get("catch_up", CATCH_UP_TIMEOUT))
             self._refuse_damaged(name, report)
-            result = self.switchovers.promote(name, log_and_report, is_forwarded=is_forwarded, catch_up=catch_up)
+            result = self.switchovers.promote(name, log_and_report, catch_up=catch_up, **options)
         except LiteFSError as error:
             logger.error(str(error))
             raise
         logger.info(result)
+        if not is_automatic and self.config.has_relay:
+            self._let_keep_role(name)
         return result
+
+    def _let_keep_role(self, name: str) -> None:
+        if name == self.config.name:
+            self.better_primary.keep_role()
+            return
+        with suppress(SupervisorError):  # its release keeps the role anyway, or it is down
+            ask_node(self.config.peers, name, "keep_role", timeout=2 * _REPORT_INTERVAL)
 
     def _refuse_damaged(self, name: str, report: ProgressCallback) -> None:
         """On the primary, let this node check its databases: as the primary, it could replicate their damage."""

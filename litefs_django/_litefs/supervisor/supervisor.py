@@ -33,6 +33,7 @@ from litefs_django._litefs.supervisor.processes.output import Output
 from litefs_django._litefs.supervisor.run_files import RunFiles
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watch import restart_dead_watches
+from litefs_django._litefs.supervisor.watches.better_primary import BetterPrimaryWatch
 from litefs_django._litefs.supervisor.watches.fence import ConsulLease, Fence
 from litefs_django._litefs.supervisor.watches.hanging_application import ApplicationWatch
 from litefs_django._litefs.supervisor.watches.litefs_deadlock import DeadlockWatch
@@ -89,6 +90,7 @@ class Supervisor:
             write_counters.reset(write_counters.writes_path(config.run_path, database))
         health = NodeHealth(config, self._litefs, self._received)
         self._run_files = self._make_run_files()
+        better_primary = BetterPrimaryWatch(config, self._switchovers, self._litefs)
         requests = ControlRequests(
             config=config,
             litefs=self._litefs,
@@ -98,6 +100,7 @@ class Supervisor:
             primary_history=self._primary_history,
             primary_commands=self._primary_commands,
             health=health,
+            better_primary=better_primary,
             run_files=self._run_files,
         )
         self._control = ControlServer(config.run_path, requests.handlers())
@@ -110,6 +113,8 @@ class Supervisor:
         if config.is_elected and config.others:
             FullDiskWatch(config, self._switchovers, self._litefs).start()
             DamagedPrimaryWatch(config, self._switchovers, self._litefs).start()
+            if config.lease:
+                better_primary.start()
             if config.name in config.applications:
                 self._application_watch.start()
 

@@ -21,6 +21,8 @@ MESSAGE = "received"
 
 # Seconds between two messages while a large transaction arrives.
 _PROGRESS_INTERVAL = 0.5
+# Seconds for which a node that is not a standby collects transactions for one message.
+_COLLECT = 0.02
 # Seconds until LiteFS's positions are read again: at first, and at most.
 _RETRY, _MAX_RETRY = 0.01, 0.5
 
@@ -46,6 +48,7 @@ class ReceiptSender:
         self._read_positions = read_positions
         self._stream: Stream | None = None  # the newest one
         self._next_message = 0.0
+        self._collecting: asyncio.TimerHandle | None = None
         self._tasks = BackgroundTasks()
 
     @property
@@ -106,17 +109,24 @@ class ReceiptSender:
         if stream.has_new or monotonic() > self._next_message:
             stream.has_new = False
             self.received = Receipt(self.received.id, {**self.received.positions, **stream.received})
-            self._send(self.received.id)
+            standbys = self._member.state.in_sync.receivers
+            if not standbys or self._member.name in standbys:
+                self._send(self.received.id)
+            elif self._collecting is None:
+                self._collecting = asyncio.get_running_loop().call_later(_COLLECT, self._send, self.received.id)
 
     def _send(self, id: str) -> None:
         """Send all positions, because messages can get lost."""
+        if self._collecting is not None:
+            self._collecting.cancel()
+            self._collecting = None
         stream = self._stream
         primary = self._member.peers.get(stream.primary) if stream is not None and stream.is_confirmed else None
         if stream is not None and primary is not None and primary.is_synchronous:
             self._next_message = monotonic() + _PROGRESS_INTERVAL
             positions = format_positions(self.received.positions)
             message = {"type": MESSAGE, "id": id, "grant": stream.grant, "positions": positions}
-            self._member.connections.send(stream.primary, message)
+            self._member.connections.send_now(stream.primary, message)
 
 
 class ConnectionWatch:

@@ -17,9 +17,11 @@ from __future__ import annotations
 
 import mmap
 import os
+import time
 from enum import IntEnum
 from pathlib import Path
 
+from litefs_django._litefs.system.futex import Futexes
 from litefs_django._litefs.system.node_file import name_digest
 
 NAME = "received"
@@ -65,7 +67,8 @@ class ReceivedFileWriter:
         try:
             os.fchmod(descriptor, 0o644)
             os.ftruncate(descriptor, _SIZE)
-            self._words = memoryview(mmap.mmap(descriptor, _SIZE)).cast("Q")
+            mapping = mmap.mmap(descriptor, _SIZE)
+            self._words, self._futexes = memoryview(mapping).cast("Q"), Futexes(mapping)
         finally:
             os.close(descriptor)
 
@@ -98,6 +101,7 @@ class ReceivedFileWriter:
         if (at := _find(self._words, database)) is not None:
             self._words[at + 1] = max(self._words[at + 1], txid)
             self._words[at] = name_digest(database)
+            self._futexes.wake(at + 1)
 
 
 class ReceivedFile:
@@ -112,7 +116,8 @@ class ReceivedFile:
         if run_path is not None:
             with (run_path / NAME).open("rb") as file:
                 if os.fstat(file.fileno()).st_size >= _SIZE:
-                    self._words = memoryview(mmap.mmap(file.fileno(), _SIZE, prot=mmap.PROT_READ)).cast("Q")
+                    mapping = mmap.mmap(file.fileno(), _SIZE, prot=mmap.PROT_READ)
+                    self._words, self._futexes = memoryview(mapping).cast("Q"), Futexes(mapping)
             if self._words is None or self._words[_FORMAT] != FORMAT:
                 raise OSError(f"{run_path / NAME} has an unknown format")
 
@@ -130,6 +135,14 @@ class ReceivedFile:
             return True
         at = _find(words, database)
         return at is not None and words[at + 1] >= txid
+
+    def sleep(self, database: str, txid: int, seconds: float) -> None:
+        """Sleep for less than a second, or until other nodes have received more. Return at once if they have `txid`."""
+        words = self._words
+        if words is None or (at := _find(words, database)) is None:
+            time.sleep(seconds)
+        elif (seen := words[at + 1]) < txid:
+            self._futexes.wait(at + 1, seen, seconds)
 
     def is_complete(self, grant: int) -> bool:
         """Return True during and after a switchover that ends this grant, once other nodes have received everything."""

@@ -1,11 +1,12 @@
-"""Chooses the standby: the node that receives each write before this primary acknowledges it."""
+"""Chooses the standbys: the nodes that receive each write before this primary acknowledges it."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from time import monotonic
@@ -14,6 +15,7 @@ from typing import Any
 from litefs_django._litefs.databases.positions import Positions, format_positions, has_reached, parse_positions
 from litefs_django._litefs.raft.local_member import LocalMember
 from litefs_django._litefs.raft.rules.in_sync import InSync, Receipt
+from litefs_django._litefs.raft.rules.layout import FAR, Layout, is_clearly_less
 from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter, State
 
 logger = logging.getLogger(__name__)
@@ -24,8 +26,10 @@ _INTERVAL = 0.25
 _MAX_LAG = 3.0
 # Seconds without a message after which a node may count as silent: LiteFS sends something every second.
 _MIN_SILENCE = 2.5
-# Seconds that commits may wait for a node that is about to become the standby.
+# Seconds, besides two round trips, that commits may wait for a node that is about to become a standby.
 _ENTRY_TIMEOUT = 0.5
+# Seconds for which a node must be the better standby before it replaces one that works.
+_LASTING = 2.0
 
 
 def required_nodes(primary: str, others: Collection[str], records: Iterable[InSync]) -> set[tuple[str, str]]:
@@ -41,11 +45,28 @@ def required_nodes(primary: str, others: Collection[str], records: Iterable[InSy
     return required
 
 
+def replace_worse(layout: Layout, primary: str, names: Sequence[str]) -> list[str]:
+    """Return these nodes, with each standby among the first swapped for a later node that is clearly better."""
+    names, count = list(names), layout.standby_count
+
+    def rank(name: str) -> tuple[int, float]:
+        return -layout.priority(name), layout.distance(primary, name)
+
+    while len(names) > count:
+        worst, best = max(names[:count], key=rank), min(names[count:], key=rank)
+        (lower, farther), (higher, nearer) = rank(worst), rank(best)
+        if higher > lower or (higher == lower and not is_clearly_less(nearer, farther)):
+            break
+        first, second = names.index(worst), names.index(best)
+        names[first], names[second] = best, worst
+    return names
+
+
 class Standby:
     """Runs on the primary, in the event loop.
 
     A transaction is acknowledged once all nodes that could be the next primary have received it. These are the nodes in
-    the record (`InSync.nodes`): this one and its standby.
+    the record (`InSync.nodes`): this one and its standbys.
 
     - `nodes`: the names of the nodes with data
     - `is_strict`: refuse writes while there is no standby
@@ -78,8 +99,9 @@ class Standby:
         self._grant = 0
         self._reports: dict[str, Receipt] = {}
         self._heard: dict[str, float] = {}  # the time of each node's last message
-        self._entering: tuple[str, str] | None = None  # name and Receipt.id of the next standby
-        self._is_waiting = False  # for it to receive everything
+        self._better_since = math.inf  # the time since which a node has been better than a standby
+        self._entering: Mapping[str, str] = {}  # the `Receipt.id` of each next standby
+        self._is_waiting = False  # for them to receive everything
         self._missing_since: float | None = None
         self._is_refusing = False
         self._changed = asyncio.Event()
@@ -116,8 +138,7 @@ class Standby:
     # Confirmations.
 
     def _required(self) -> set[tuple[str, str]]:
-        entering = set() if self._entering is None else {self._entering}
-        return entering | required_nodes(self._member.name, self._others, self._records())
+        return self._entering.items() | required_nodes(self._member.name, self._others, self._records())
 
     def _publish(self, databases: Collection[str]) -> None:
         """Publish the last TXID of each of these databases that all required nodes have received."""
@@ -151,12 +172,15 @@ class Standby:
                 self._publish_all()
 
     async def _check(self) -> None:
-        """Change the record if another node has to be the standby, or none can be."""
+        """Change the record if other nodes have to be the standbys, or none can be."""
         candidates = self._candidates(self._records()[0])
-        for name, id in candidates:
-            if await self._enter(name, id):
+        names, count = list(candidates), self._member.layout.standby_count
+        while names:
+            failed = await self._enter({name: candidates[name] for name in names[:count]})
+            if not failed:
                 self._missing_since, self._is_refusing = None, False
                 return
+            names = [name for name in names if name not in failed]
         now, records = monotonic(), self._records()
         self._missing_since = self._missing_since or now
         if (candidates or self._is_expected()) and now < self._missing_since + self._member.times.ttl:
@@ -171,15 +195,17 @@ class Standby:
     def _is_expected(self) -> bool:
         """Return True if a node is connected that may soon receive writes. Earlier releases do not confirm them."""
         waiting = self._others - self._reports.keys()
-        return any(name in waiting and hello.in_sync is not None for name, hello in self._member.peers.items())
+        peers = self._member.peers.items()
+        return any(name in waiting and hello.in_sync is not None and hello.priority != 0 for name, hello in peers)
 
-    def _candidates(self, record: InSync) -> list[tuple[str, str]]:
-        """Return names and `Receipt.id`s of the nodes that are receiving, the best standby first.
+    def _candidates(self, record: InSync) -> dict[str, str]:
+        """Return the `Receipt.id` of each node that is receiving, the best standby first.
 
-        The best is the current one, then the most advanced one. But a long read there delays a failover, and LiteFS
-        lets the primary send only 4 MB ahead. So a node without one is better.
+        A long read on a node delays a failover, and LiteFS lets the primary send only 4 MB ahead. So nodes without one
+        come first. Of these, the standbys remain until another node has been clearly better for a while.
         """
-        oldest = monotonic() - max(self._member.times.ttl, _MIN_SILENCE)
+        now, layout, this = monotonic(), self._member.layout, self._member.name
+        oldest = now - max(self._member.times.ttl, _MIN_SILENCE)
         candidates = {name for name, hello in self._member.peers.items() if hello.copies is not None}
         names = [
             name
@@ -187,70 +213,94 @@ class Standby:
             if self._heard[name] > oldest and self._member.may_get_lease(name)
         ]
 
-        def rank(name: str) -> tuple[bool, bool, int, str]:
-            report = self._reports[name]
-            is_current = record.receivers.get(name) == report.id
-            return self._lag(name) < _MAX_LAG, is_current, sum(it.txid for it in report.positions.values()), name
+        def rank(name: str) -> tuple[bool, int, float, int, str]:
+            report, distance = self._reports[name], layout.distance(this, name, FAR)
+            is_current, txids = (
+                record.receivers.get(name) == report.id,
+                sum(it.txid for it in report.positions.values()),
+            )
+            return is_current, layout.priority(name), 0.0 if distance < FAR / 2 else -distance, txids, name
 
-        return [(name, self._reports[name].id) for name in sorted(names, key=rank, reverse=True)]
+        names.sort(key=rank, reverse=True)
+        prompt = [name for name in names if self._lag(name) < _MAX_LAG]
+        better = replace_worse(layout, this, prompt)
+        self._better_since = math.inf if better == prompt else min(self._better_since, now)
+        first = better if now >= self._better_since + _LASTING else prompt
+        return {name: self._reports[name].id for name in (*first, *names)}
 
-    async def _enter(self, name: str, id: str) -> bool:
-        """Make a node the standby, once it has everything that may have been acknowledged. Return True if it is."""
-        if all(len(record.nodes) == 2 and record.receivers == {name: id} for record in self._records()):
-            return True
-        if await self._has_everything(name, id) is None:
-            return False
-        self._entering = name, id
+    async def _enter(self, standbys: dict[str, str]) -> Collection[str]:
+        """Make these nodes the standbys, once they have everything that may have been acknowledged.
+
+        `standbys` contains the `Receipt.id` of each one. Return the nodes with which that has failed.
+        """
+        records, nodes = self._records(), {self._member.name, *standbys}
+        if all(set(record.nodes) == nodes and record.receivers == standbys for record in records):
+            return ()
+        new = {name: id for name, id in standbys.items() if any(it.receivers.get(name) != id for it in records)}
+        # Do not delay commits for a node that is far behind, unless they are waiting anyway.
+        is_blocked = any(name not in self._reports for name, _ in self._required())
+        if not is_blocked and (late := (await self._wait_for_everything(new))[1]):
+            return late
+        self._entering = standbys
         self._publish_all()
         try:
-            # From here on, each commit waits for the node. So it only needs what there is now.
-            own = await self._has_everything(name, id)
-            return own is not None and await self._replace({name: id}, settled=format_positions(own))
+            # From here on, each commit waits for the nodes. So they only need what there is now.
+            own, late = await self._wait_for_everything(new)
+            if late:
+                return late
+            settled = self._common_positions(own, standbys.keys() - new.keys())
+            return () if await self._replace(standbys, settled=format_positions(settled)) else new or standbys
         finally:
-            self._entering = None
+            self._entering = {}
             self._publish_all()
 
-    async def _has_everything(self, name: str, id: str) -> Positions | None:
-        """Return this node's current positions once the other has received them; None after a timeout."""
+    async def _wait_for_everything(self, nodes: Mapping[str, str]) -> tuple[Positions, Collection[str]]:
+        """Return this node's current positions, and those of the nodes that have not received them in time."""
         own = await asyncio.to_thread(self._read_positions)
-        until = monotonic() + _ENTRY_TIMEOUT
+        if own is None:
+            return parse_positions(self._records()[0].settled), nodes
+        layout = self._member.layout
+        distance = max((layout.distance(self._member.name, name, 0.0) for name in nodes), default=0.0)
+        until = monotonic() + _ENTRY_TIMEOUT + 2 * distance
         self._is_waiting = True
         try:
-            while own is not None and (left := until - monotonic()) > 0:
-                report = self._reports.get(name)
-                if report is None or report.id != id:
-                    return None
-                if has_reached(report.positions, own):
-                    return own
+            while True:
+                reports = {name: it for name, it in self._reports.items() if nodes.get(name) == it.id}
+                late = [name for name, report in reports.items() if not has_reached(report.positions, own)]
+                if (gone := nodes.keys() - reports.keys()) or not late or monotonic() > until:
+                    return own, gone or late
                 self._changed.clear()
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(left):
+                    async with asyncio.timeout(until - monotonic()):
                         await self._changed.wait()
-            return None
         finally:
             self._is_waiting = False
 
-    async def _replace(self, standby: dict[str, str], **fields: Any) -> bool:
-        """Replace the record. Return True once the new one is valid.
+    def _common_positions(self, own: Positions, names: Collection[str]) -> Positions:
+        """Return the part of this node's positions that these nodes have received."""
+        if not self._reports.keys() >= set(names):
+            return parse_positions(self._records()[0].settled)
+        found = [own, *(self._reports[name].positions for name in names)]
+        return {database: min(it[database] for it in found) for database in own if all(database in it for it in found)}
 
-        `standby` contains the standby's name and `Receipt.id`, if there is one.
-        """
+    async def _replace(self, standbys: dict[str, str], **fields: Any) -> bool:
+        """Replace the record. Return True once the new one is valid."""
         records = self._records()
         missing = records[0].out_of_sync_since.items()
         new = replace(
             records[0],
             version=max(each.version for each in records) + 1,
-            nodes=tuple(sorted([self._member.name, *standby])),
-            receivers=standby,
-            alone_since=0.0 if standby else records[0].alone_since or time.time(),
-            out_of_sync_since={name: since for name, since in missing if name not in standby},
+            nodes=tuple(sorted([self._member.name, *standbys])),
+            receivers=standbys,
+            alone_since=0.0 if standbys else records[0].alone_since or time.time(),
+            out_of_sync_since={name: since for name, since in missing if name not in standbys},
             stored_by=self._member.find_storing(records[0]),
             **fields,
         )
         is_valid = await self._update(new)
         if is_valid and self._others:
-            if standby:
-                logger.info("%s receives each write", *standby)
-            else:
+            for name in standbys:
+                logger.info("%s receives each write", name)
+            if not standbys:
                 logger.warning("No other node receives writes. Until one does, no other node can take over.")
         return is_valid

@@ -18,7 +18,8 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from weakref import WeakSet
@@ -218,6 +219,11 @@ class _Queue:
                     waiter.wake.release()
 
 
+def has_green_threads() -> bool:
+    """Return True if gevent or eventlet is loaded. Then a blocking system call may stop all threads of the process."""
+    return "gevent.monkey" in sys.modules or "eventlet.patcher" in sys.modules
+
+
 def _call_blocking(function: Callable[..., None], *args: int) -> None:
     """Call `function`. With gevent or eventlet, use a real thread, so that the lock's holder can still run."""
     gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
@@ -227,6 +233,15 @@ def _call_blocking(function: Callable[..., None], *args: int) -> None:
         import_module("eventlet.tpool").execute(function, *args)
     else:
         function(*args)
+
+
+def is_migrating(run_path: Path, databases: Iterable[str]) -> bool:
+    """Return True while a litefs_migrate changes one of these databases on this node."""
+    for database in databases:
+        with suppress(OSError):
+            if find_holder(migration_lock_path(run_path, database)) is not None:
+                return True
+    return False
 
 
 def find_holder(path: Path) -> int | None:

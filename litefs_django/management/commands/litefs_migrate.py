@@ -17,7 +17,7 @@ from litefs_django import node as nodes
 from litefs_django._litefs.config.settings import ClusterConfig
 from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.errors import LiteFSApiError, MountError, SupervisorError
-from litefs_django._litefs.peers.control import ask_status
+from litefs_django._litefs.peers.control import PROMOTE_TIMEOUT, ask, ask_status
 from litefs_django._litefs.peers.peers import Peers, peers_from_settings
 from litefs_django._litefs.system.file_lock import migration_lock_path
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
@@ -108,7 +108,8 @@ class Command(LiteFSCommand):
             return False
         self.log(f"{primary.name} serves a release without these migrations, so this node takes the primary role.")
         try:
-            self.log(nodes.promote(settings.cluster.this_name))
+            name = settings.cluster.this_name
+            self.log(ask(settings.run_path, "promote", timeout=PROMOTE_TIMEOUT, node=name, automatic=True))
         except SupervisorError as error:
             self.log(f"Waiting: {error}")
         return True

@@ -10,7 +10,6 @@ from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
 
-from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.diagnosis.backup_report import BackupReport, formatted_duration
 from litefs_django._litefs.diagnosis.results import Lease, NodeStatus
 from litefs_django._litefs.diagnosis.status import ClusterStatus, cluster_status
@@ -43,7 +42,9 @@ class Command(LiteFSCommand):
         is_healthy = False
         try:
             while True:
-                is_healthy = self._show(settings, format, watch)
+                status = cluster_status(settings)
+                is_healthy = status.is_healthy  # before the output, after which Ctrl-C can come at once
+                self._show(status, format, watch)
                 if not watch:
                     break
                 time.sleep(1)
@@ -62,9 +63,7 @@ class Command(LiteFSCommand):
         if not found:
             self.stdout.write("There is nothing to dismiss.")
 
-    def _show(self, settings: LiteFSSettings, format: str, watch: bool) -> bool:
-        """Write the status once. Return True if the cluster is healthy."""
-        status = cluster_status(settings)
+    def _show(self, status: ClusterStatus, format: str, watch: bool) -> None:
         if format == "json":
             text = json.dumps(_as_dict(status))
         else:
@@ -73,7 +72,6 @@ class Command(LiteFSCommand):
                 text = f"{_CLEAR_SCREEN}{time.strftime('%X')}\n{text}"
         self.stdout.write(text)
         self.stdout.flush()
-        return status.is_healthy
 
     def _as_text(self, status: ClusterStatus) -> str:
         nodes = [node for node in status.nodes if node.role != "witness"]
@@ -82,7 +80,7 @@ class Command(LiteFSCommand):
         rows = list(_lease_rows(status.lease, status.this)) if status.lease else []
         if status.lease and status.lease.holder:
             rows += _in_sync_row(nodes)
-        if rows := [*rows, *_standby_row(status), *map(_backup_row, status.backups)]:
+        if rows := [*rows, *_standby_row(status), *_role_rows(status), *map(_backup_row, status.backups)]:
             lines += [*_table(rows), ""]
         if any(node.role == "replica" and node.lag is not None for node in nodes):
             lines.append("LAG is the time since a replica last heard from its primary. Up to 1 s is normal.\n")
@@ -113,10 +111,22 @@ def _in_sync_row(nodes: Sequence[NodeStatus]) -> Iterator[tuple[str, str]]:
 
 
 def _standby_row(status: ClusterStatus) -> Iterator[tuple[str, str]]:
-    if status.standby:
-        yield "STANDBY", f"{status.standby}, which has every acknowledged write"
+    if status.standbys:
+        verb = "has" if len(status.standbys) == 1 else "have"
+        yield "STANDBY", f"{' and '.join(status.standbys)}, which {verb} every acknowledged write"
     elif status.alone_since:
         yield "STANDBY", f"none since {status.alone_since:%Y-%m-%d %H:%M:%S} UTC"
+
+
+def _role_rows(status: ClusterStatus) -> Iterator[tuple[str, str]]:
+    nodes = [node for node in status.nodes if node.reason or node.distance is not None]
+    for node in nodes if len(status.nodes) > 1 else ():
+        role = "standby" if node.name in status.standbys else node.role or "replica"
+        distance = "" if node.distance is None else f", {node.distance * 1000:.1f} ms from the primary"
+        reason = f": {node.reason}" if node.reason else ""
+        wait = status.hands_over_in.get(node.name)
+        takes_over = "" if wait is None else f" (takes over in {formatted_duration(wait)})"
+        yield "ROLES" if node is nodes[0] else "", f"{node.name} {role}{distance}{reason}{takes_over}"
 
 
 def _backup_row(backup: BackupReport) -> tuple[str, str]:
@@ -181,11 +191,15 @@ def _as_dict(status: ClusterStatus) -> dict[str, Any]:
                 "written_at": node.written_at and node.written_at.isoformat(timespec="seconds"),
                 "in_sync": node.is_in_sync,
                 "out_of_sync_since": node.out_of_sync_since and node.out_of_sync_since.isoformat(timespec="seconds"),
+                "distance": node.distance,
+                "reason": node.reason and node.reason.name.lower(),
             }
             for node in status.nodes
         ],
         "lease": status.lease and asdict(status.lease),
         "standby": status.standby,
+        "standbys": status.standbys,
+        "hands_over_in": status.hands_over_in,
         "alone_since": status.alone_since and status.alone_since.isoformat(timespec="seconds"),
         "unreplicated": [asdict(each) for each in status.unreplicated],
         "backups": [

@@ -53,13 +53,23 @@ def tags(node: SupervisedNode, database: str = DATABASE) -> list[str]:
 class RaftCluster(CleanedUp):
     """`count` nodes, whose application runs under gunicorn, or with `asgi` under uvicorn.
 
-    `ttl` is LEASE_TTL in seconds, `litefs` are other settings. `start` returns once writes succeed through each node.
+    `ttl` is LEASE_TTL in seconds, `litefs` are other settings. `regions` has a letter for each node (Network.spread).
+    `start` returns once writes succeed through each node.
     """
 
     def __init__(
-        self, count: int, directory: Path, binary: Path, *, ttl: float = 3.0, asgi: bool = False, **litefs: Any
+        self,
+        count: int,
+        directory: Path,
+        binary: Path,
+        *,
+        ttl: float = 3.0,
+        asgi: bool = False,
+        regions: str = "",
+        **litefs: Any,
     ) -> None:
         self.ttl = ttl
+        self.regions = regions
         self.network = Network(count)
         self.asgi = asgi
         self.nodes = raft_nodes(count, directory, binary, **{"LEASE_TTL": ttl, "FORWARDING_TIMEOUT": 5, **litefs})
@@ -94,6 +104,8 @@ class RaftCluster(CleanedUp):
 
     def start(self) -> None:
         self.network.start()
+        if self.regions:
+            self.network.spread(self.regions)
         for host, node in enumerate(self.nodes, 1):
             node.prefix = self.network.prefix(host)
         self.start_nodes(self.starting)
@@ -111,8 +123,11 @@ class RaftCluster(CleanedUp):
     def start_nodes(self, nodes: Iterable[SupervisedNode]) -> None:
         for node in nodes:
             node.directory.parent.mkdir(parents=True, exist_ok=True)
-            address = f"{self.network.address(self.host(node))}:{PORT}"
-            node.start(application=web_server("uvicorn" if self.asgi else "gunicorn", address, threads=THREADS))
+            node.start(application=self.application(node))
+
+    def application(self, node: SupervisedNode) -> list[str]:
+        address = f"{self.network.address(self.host(node))}:{PORT}"
+        return web_server("uvicorn" if self.asgi else "gunicorn", address, threads=THREADS)
 
     def start_writer(self, node: SupervisedNode) -> None:
         host = self.host(node)

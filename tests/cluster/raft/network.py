@@ -17,6 +17,12 @@ from tests.cluster.raft.switch import CLONE_NEWNET, address
 from tests.machine import CleanedUp
 
 ROOT = Path(__file__).parents[3]
+# Seconds of a round trip between two regions.
+DISTANCES = {"AB": 0.03, "BC": 0.09, "AC": 0.16}
+
+
+def distance(one: str, other: str) -> float:
+    return 0.0 if one == other else DISTANCES["".join(sorted(one + other))]
 
 
 def network_problem() -> str | None:
@@ -89,9 +95,21 @@ class Network(CleanedUp):
 
     def fail(self, *, cut: Iterable[tuple[int, int]] = (), delay: float = 0.0, loss: float = 0.0) -> None:
         """Replace all faults: `cut` directions, `delay` in seconds one way, `loss` from 0 to 1."""
+        self._change({"cut": list(cut), "delay": delay, "loss": loss})
+
+    def spread(self, regions: str, *, jitter: float = 0.0, loss: float = 0.0) -> None:
+        """Place each host in the region with that letter (DISTANCES). Faults come on top of this.
+
+        Each packet takes up to the share `jitter` longer, so packets overtake each other. `loss` is from 0 to 1.
+        """
+        pairs = self.directions(self.hosts, self.hosts)
+        distances = [(one, other, distance(regions[one - 1], regions[other - 1])) for one, other in pairs]
+        self._change({"distances": distances, "jitter": jitter, "loss": loss})
+
+    def _change(self, change: dict[str, object]) -> None:
         assert self._switch is not None
         assert self._switch.stdin is not None
         assert self._switch.stdout is not None
-        self._switch.stdin.write(json.dumps({"cut": list(cut), "delay": delay, "loss": loss}) + "\n")
+        self._switch.stdin.write(json.dumps(change) + "\n")
         self._switch.stdin.flush()
         assert self._switch.stdout.readline() == "done\n"

@@ -1,4 +1,4 @@
-"""Random faults on real nodes: `tox run -e soak -- [--minutes N] [--seed N] [--asgi] [--asynchronous] [--stop]`.
+"""Random faults on real nodes: `tox run -e soak -- [OPTIONS]`; `--help` lists them.
 
 In each round visitors write and read through all nodes during one or two faults. After the repair the round checks how
 soon each node works again, that each thread of the applications answers, and the result of each request. Other clients
@@ -54,11 +54,12 @@ class Soak:
     `history` gets all operations on the registers.
     """
 
-    def __init__(self, seed: int, history: TextIO, *, asgi: bool, is_synchronous: bool) -> None:
+    def __init__(self, seed: int, history: TextIO, *, asgi: bool, is_synchronous: bool, regions: str) -> None:
         self.rounds: list[Round] = []
         self._chance = random.Random(seed)
         self._history = history
         self._asgi = asgi
+        self._regions = regions
         self._is_synchronous = is_synchronous
         self._draws = self._draw()
 
@@ -77,7 +78,9 @@ class Soak:
     def _start_cluster(self) -> Iterator[None]:
         with tempfile.TemporaryDirectory(prefix="litefs-soak-") as directory, ExitStack() as stack:
             settings = {"FORWARDING_TIMEOUT": 20, "SYNCHRONOUS_MODE": self._is_synchronous}
-            self._cluster = RaftCluster(3, Path(directory), litefs(), asgi=self._asgi, **settings)
+            self._cluster = RaftCluster(
+                len(self._regions), Path(directory), litefs(), asgi=self._asgi, regions=self._regions, **settings
+            )
             for node in self._cluster.nodes:
                 stack.enter_context(loop_disk(node.data, DISK))
             self._faults = Faults(self._cluster, Clocks(self._cluster.nodes, Path(directory)), self._chance)
@@ -102,7 +105,7 @@ class Soak:
         """Play one round. Returns True if there was a finding."""
         kinds = next(self._draws)
         length = self._chance.uniform(*self._chance.choice(LENGTHS))
-        on_primary, replicas = self._chance.random() < 0.7, self._chance.sample(range(2), 2)
+        on_primary, replicas = self._chance.random() < 0.7, self._chance.sample(range(len(self._regions) - 1), 2)
         self.rounds.append(found := Round(kinds[0] if len(kinds) == 1 else "two at once"))
         output = {node.name: (node.lines, len(node.lines)) for node in self._cluster.nodes}
         try:
@@ -244,6 +247,7 @@ def main() -> int | str:
         "--asgi", action=argparse.BooleanOptionalAction, help="use uvicorn, or gunicorn (default: random)"
     )
     parser.add_argument("--asynchronous", action="store_true", help="turn SYNCHRONOUS_MODE off: faults may lose writes")
+    parser.add_argument("--regions", default="AAA", help="a node for each letter: B is 30 ms from A, and 90 ms from C")
     parser.add_argument("--stop", action="store_true", help="stop at the first finding")
     options = parser.parse_args()
     if problem := fuse_problem() or network_problem() or disk_problem():
@@ -253,7 +257,7 @@ def main() -> int | str:
     print(f"--seed {options.seed}, {'uvicorn' if asgi else 'gunicorn'}", flush=True)
     HISTORY.parent.mkdir(exist_ok=True)
     with HISTORY.open("w") as history:
-        soak = Soak(options.seed, history, asgi=asgi, is_synchronous=not options.asynchronous)
+        soak = Soak(options.seed, history, asgi=asgi, is_synchronous=not options.asynchronous, regions=options.regions)
         try:
             soak.run(options.minutes, stop=options.stop)
         finally:

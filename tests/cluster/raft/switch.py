@@ -4,7 +4,7 @@ Each host is a network namespace with a TUN device. This process forwards the pa
 delay them in each direction. (Some kernels lack netem.)
 
 It prints the file descriptors of the namespaces. Then it reads faults from stdin, one JSON object per line, and answers
-"done". Each line replaces the previous faults.
+"done". Each line replaces the previous faults, or with the key "distances" the properties of the links without faults.
 """
 
 from __future__ import annotations
@@ -45,6 +45,8 @@ class Switch:
         self._hosts: list[int] = []
         self._cut: set[tuple[int, int]] = set()
         self._delay = self._loss = 0.0
+        self._distances: dict[tuple[int, int], float] = {}
+        self._jitter = self._usual_loss = 0.0
         self._delayed: list[tuple[float, int, int, bytes]] = []
         self._sent = 0
         for host in range(1, count + 1):
@@ -59,13 +61,18 @@ class Switch:
         self._hosts.append(tun)
         for command in (
             f"address add {address(host)}/24 dev {_DEVICE}",
-            f"link set {_DEVICE} up",
+            # Larger packets and a longer queue than Ethernet's, so that this process does not limit the speed.
+            f"link set {_DEVICE} mtu 9000 txqueuelen 5000 up",
             "link set lo up",
         ):
             subprocess.run(["ip", *command.split()], check=True)
 
     def change(self, faults: dict[str, Any]) -> None:
         """Replace the faults: `cut` directions as (origin, target), `delay` in seconds, `loss` from 0 to 1."""
+        if "distances" in faults:
+            self._distances = {(origin, target): seconds for origin, target, seconds in faults["distances"]}
+            self._jitter, self._usual_loss = faults["jitter"], faults["loss"]
+            return
         self._cut = {(origin, target) for origin, target in faults["cut"]}
         self._delay, self._loss = faults["delay"], faults["loss"]
 
@@ -100,11 +107,14 @@ class Switch:
         target = packet[19]  # the last byte of its destination
         if not 0 < target <= len(self._hosts) or (origin, target) in self._cut or random.random() < self._loss:
             return
-        if not self._delay:
+        if random.random() < self._usual_loss:
+            return
+        delay = self._delay + self._distances.get((origin, target), 0.0) / 2 * (1 + random.uniform(0, self._jitter))
+        if not delay:
             self._write(target, packet)
             return
         self._sent += 1
-        heapq.heappush(self._delayed, (time.monotonic() + self._delay, self._sent, target, packet))
+        heapq.heappush(self._delayed, (time.monotonic() + delay, self._sent, target, packet))
 
     def _write(self, target: int, packet: bytes) -> None:
         with suppress(BlockingIOError):

@@ -10,8 +10,8 @@ from contextlib import suppress
 
 import pytest
 
+from litefs_django._litefs.peers.applications import set_tcp_options
 from litefs_django._litefs.system.node_file import name_digest
-from litefs_django.forwarding.transport import set_tcp_options
 from tests.cluster.raft.cluster import RaftCluster
 from tests.cluster.raft.conftest import asynchronous
 from tests.cluster.raft.network import Network

@@ -84,6 +84,7 @@ class Writer:
     address: str
     enter: Callable[[], None]
     writes: list[Write] = field(default_factory=list)
+    pause: float = _PAUSE  # seconds between two writes
 
     def __post_init__(self) -> None:
         self._is_stopping = False
@@ -105,7 +106,7 @@ class Writer:
         while not self._is_stopping:
             count += 1
             self.writes.append(write := self._write(f"{self.number}-{self.node}-{count}"))
-            time.sleep(_PAUSE if write.outcome is Outcome.ACKNOWLEDGED else 2 * _PAUSE)
+            time.sleep(self.pause if write.outcome is Outcome.ACKNOWLEDGED else 2 * self.pause)
 
     def _write(self, name: str) -> Write:
         began = now()

@@ -170,8 +170,14 @@ class SupervisedNode:
 
     def standby_name(self) -> str:
         """Return the name of the standby in this node's record; "" if there is none."""
-        lease = ask(self.run_path, "status", timeout=30).get("lease") or {}
-        return next(iter((lease.get("in_sync") or {}).get("receivers", ())), "")
+        return next(iter(self.standby_names()), "")
+
+    def standby_names(self) -> list[str]:
+        return list((self.lease_status().get("in_sync") or {}).get("receivers", ()))
+
+    def lease_status(self) -> dict[str, Any]:
+        """Return the status of this node's lease process; {} if it does not answer."""
+        return ask(self.run_path, "status", timeout=30).get("lease") or {}
 
     def children(self) -> list[psutil.Process]:
         """Return the supervisor's running descendants."""

@@ -57,6 +57,8 @@ def test_status(start_nodes: StartNodes) -> None:
         "synced": True,
         "role": "primary",
         "primary": "node1",
+        "is_chosen": False,
+        "hands_over_in": {},
         "generation": first.node_file.generation(),
         "lease": None,
         "synchronous_mode": "False",

@@ -34,7 +34,7 @@ def test_lease_times_are_in_order(ttl: float, margin: float) -> None:
     assert times.expiry > ttl
     assert times.renewal_cutoff(ttl) < ttl - times.margin
     # LiteFS sends its next renewal TTL/2 after the answer.
-    assert 0 < times.confirmation + ttl / 2 <= times.renewal_cutoff(ttl)
+    assert 0 < times.confirmation(commit_time=10.0) + ttl / 2 <= times.renewal_cutoff(ttl)
 
 
 def test_restarted_node_votes_once_forgotten_leases_have_expired() -> None:

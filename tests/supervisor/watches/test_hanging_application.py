@@ -77,7 +77,7 @@ class Primary:
         self.switchovers: list[Sequence[str]] = []
         litefs: Any = SimpleNamespace(mount_report=SimpleNamespace(is_primary=True))
         app: Any = SimpleNamespace(application=SimpleNamespace(pid=os.getpgid(0), is_running=True))
-        role: Any = SimpleNamespace(is_stopping=False, most_advanced=self._note, promote=lambda name, report: "done")
+        role: Any = SimpleNamespace(is_stopping=False, best_successor=self._note, promote=lambda name, report: "done")
         self.role, self.litefs, self.app = role, litefs, app
         self.watch = ApplicationWatch(config, role, litefs, app)
 

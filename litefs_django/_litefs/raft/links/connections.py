@@ -107,14 +107,22 @@ class NodeConnections:
         """Send a message, unless the node is not connected or is too slow."""
         if self._loop is None:
             return
-        data = json.dumps(message, default=bytes.decode).encode()
         with suppress(RuntimeError):  # the loop is closed
-            self._loop.call_soon_threadsafe(self._write, node, len(data).to_bytes(_LENGTH) + data)
+            self._loop.call_soon_threadsafe(self._write, node, _encode(message))
+
+    def send_now(self, node: str, message: Message) -> None:
+        """Do the same as `send` in the event loop, before its other work."""
+        self._write(node, _encode(message))
 
     def _write(self, node: str, data: bytes) -> None:
         writer = self._writers.get(node)
         if writer is not None and writer.transport.get_write_buffer_size() < _MAX_UNSENT:
             writer.write(data)
+
+
+def _encode(message: Message) -> bytes:
+    data = json.dumps(message, default=bytes.decode).encode()
+    return len(data).to_bytes(_LENGTH) + data
 
 
 async def _read_message(reader: asyncio.StreamReader) -> Message:

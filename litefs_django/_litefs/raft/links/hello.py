@@ -29,6 +29,9 @@ class Hello:
     - `is_synchronous`: True if it needs confirmations while it is the primary (synchronous/receipts.py)
     - `is_disk_full`: True if it has no space for transactions
     - `lease_left`: seconds until the deadline of its last lease
+    - `is_allowed`: True if it may take the free lease with these `positions`
+    - `priority`: its PRIORITY; None if its release has no priorities, distances and spare connections
+    - `distances`: seconds of a round trip to each node; `sent` and `echoes` measure them (distances.py)
     """
 
     nodes: Sequence[str]
@@ -44,6 +47,11 @@ class Hello:
     is_synchronous: bool = False
     is_disk_full: bool = False
     lease_left: float = field(default=0.0, compare=False)
+    is_allowed: bool = False
+    priority: int | None = None
+    distances: Mapping[str, float] = field(default_factory=dict, compare=False)
+    sent: float | None = field(default=None, compare=False)
+    echoes: Mapping[str, float] = field(default_factory=dict, compare=False)
     version: int = VERSION
     oldest_version: int = OLDEST_VERSION
     type: str = field(default="hello", init=False)
@@ -56,6 +64,10 @@ class Hello:
         content["lease_left"] = float(content.get("lease_left", 0.0))
         if content.get("in_sync") is not None:
             content["in_sync"] = InSync.read(content["in_sync"])
+        for key in ("distances", "echoes"):
+            content[key] = {name: float(value) for name, value in dict(content.get(key, {})).items()}
+        for key, kind in (("priority", int), ("sent", float)):
+            content[key] = None if content.get(key) is None else kind(content[key])
         return cls(**content)
 
 

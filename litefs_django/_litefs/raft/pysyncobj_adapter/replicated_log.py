@@ -40,6 +40,8 @@ syncobj.monotonicTime = steady_time
 
 # Seconds without a leader until a node campaigns: at least, and at most.
 ELECTION_TIMEOUT = (0.3, 0.6)
+# Round trips that are added to it: TCP needs about two to replace a lost packet, and may lose that one, too.
+_ROUND_TRIPS = 5
 # Bytes of log entries per message, with room for JSON. PySyncObj splits longer entries, but members reject the parts.
 MAX_ENTRIES_SIZE = MAX_MESSAGE_SIZE // 4
 # Consecutive messages of a leader that a node may refuse. An idle leader sends 13 per second.
@@ -151,7 +153,7 @@ class ReplicatedLog(SyncObj):
         self._journal = Journal(file, self)
         self._ticked_at = monotonic()
         self._stall_detector = StallDetector(STALL_TIMEOUT)
-        conf = SyncObjConf(
+        self._conf = SyncObjConf(
             autoTick=False,
             raftMinTimeout=ELECTION_TIMEOUT[0],
             raftMaxTimeout=ELECTION_TIMEOUT[1],
@@ -162,7 +164,7 @@ class ReplicatedLog(SyncObj):
             commandsWaitLeader=False,
             useFork=False,
         )
-        super().__init__(name, list(peers), conf, nodeClass=Node, transportClass=LeaseTransport)
+        super().__init__(name, list(peers), self._conf, nodeClass=Node, transportClass=LeaseTransport)
         # Members that are not in this node's NODES have no entry.
         self._SyncObj__raftMatchIndex: dict[Node, int] = defaultdict(int)
         self._SyncObj__lastResponseTime: dict[Node, float] = defaultdict(float)
@@ -210,6 +212,12 @@ class ReplicatedLog(SyncObj):
         members = {Node(name) for name in names if name != self.selfNode.id}
         self._SyncObj__readonlyNodes = (self.otherNodes | self.readonlyNodes) - members
         self._SyncObj__otherNodes = members
+
+    def set_distances(self, to_leader: float | None, farthest: float) -> None:
+        """Extend the timeouts by these round trips, in seconds. So a near node campaigns before a far one."""
+        extra = 2 * farthest if to_leader is None else _ROUND_TRIPS * to_leader
+        self._conf.raftMinTimeout, self._conf.raftMaxTimeout = (each + extra for each in ELECTION_TIMEOUT)
+        self._conf.leaderFallbackTimeout = ELECTION_TIMEOUT[1] + _ROUND_TRIPS * farthest
 
     def stop_leading(self, term: int = 0) -> None:
         """End this node's leadership or campaign. Continue in `term`, if that is higher."""

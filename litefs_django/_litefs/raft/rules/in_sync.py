@@ -30,8 +30,8 @@ class InSync:
     """The record. Positions are "TXID/checksum" by database name.
 
     - `version`: of several records, the one with the highest version is valid
-    - `nodes`: the primary, and with SYNCHRONOUS_MODE its standby, otherwise the nodes that follow it closely. Empty if
-      unknown: then all may become the primary.
+    - `nodes`: the primary, and with SYNCHRONOUS_MODE its standbys, otherwise the nodes that follow it closely. Empty
+      if unknown: then all may become the primary.
     - `settled`: positions that all of them have
     - `final`: where the last primary stopped; None while there is one, and if it failed
     - `out_of_sync_since`: Unix time since which each other node with data has not been in sync

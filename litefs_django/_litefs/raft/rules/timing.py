@@ -45,14 +45,13 @@ class LeaseTimes:
         """
         return self.ttl + self.margin
 
-    @property
-    def confirmation(self) -> float:
-        """Seconds in which an acquired lease must be confirmed.
+    def confirmation(self, commit_time: float = 0.0) -> float:
+        """Return the seconds in which an acquired lease must be confirmed. That takes two commands.
 
         LiteFS sends its first renewal TTL/2 after the answer (store.go, monitorLeaseAsPrimary), and that must be before
         `renewal_cutoff`.
         """
-        return min(ANSWER, self.ttl / 2 - 2 * self.margin)
+        return min(ANSWER + 2 * commit_time, self.ttl / 2 - 2 * self.margin)
 
     @property
     def commit_lock_margin(self) -> float:
@@ -62,6 +61,10 @@ class LeaseTimes:
     def renewal_cutoff(self, deadline: float) -> float:
         """Return the time at which an unconfirmed renewal is refused, so that LiteFS steps down before the deadline."""
         return deadline - 2 * self.margin
+
+    def is_quiet(self, since_change: float, *, is_held: bool) -> bool:
+        """Return True if no command is likely in progress, this many seconds after the last change of the state."""
+        return since_change > self.ttl / 6 and (not is_held or since_change < self.ttl / 3)
 
 
 class ExpiryTimer:

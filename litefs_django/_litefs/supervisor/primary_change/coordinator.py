@@ -7,12 +7,14 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
+from functools import partial
 
 from litefs_django._litefs.errors import LiteFSApiError, SupervisorError
 from litefs_django._litefs.peers.control import CATCH_UP_TIMEOUT, ask_primary
+from litefs_django._litefs.raft.rules.layout import Layout, is_clearly_less
 from litefs_django._litefs.supervisor.commit_locks import CommitLocks
 from litefs_django._litefs.supervisor.primary_change import HOW_TO_CHANGE_FIXED_PRIMARY
-from litefs_django._litefs.supervisor.primary_change.switchover import Switchover, SwitchoverTimeouts
+from litefs_django._litefs.supervisor.primary_change.switchover import REQUEST_TRIPS, Switchover, SwitchoverTimeouts
 from litefs_django._litefs.supervisor.processes.lease_process import LeaseProcess
 from litefs_django._litefs.supervisor.processes.on_primary import OnPrimaryCommands
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
@@ -54,12 +56,13 @@ class SwitchoverCoordinator:
         report: Callable[[str], None],
         *,
         is_forwarded: bool = False,
+        is_automatic: bool = True,
         catch_up: float = CATCH_UP_TIMEOUT,
     ) -> str:
         """Make node `name` the primary. Return a message, or raise SupervisorError.
 
         Wait up to `catch_up` seconds for a node that lags. If another node is the primary, forward the request to its
-        supervisor (Raft only).
+        supervisor (Raft only), with `is_automatic` False if an admin has chosen the node.
         """
         this, names = self._config.name, self._config.peers.urls
         if name not in names:
@@ -74,7 +77,7 @@ class SwitchoverCoordinator:
         if primary != this:
             if not self._config.has_relay or is_forwarded:
                 raise SupervisorError(f'{this} is not the primary. Run "manage.py litefs_promote {name}" on {primary}.')
-            return ask_primary(self._config.peers, primary, name, report, catch_up)
+            return ask_primary(self._config.peers, primary, name, report, catch_up, is_automatic=is_automatic)
         if self.is_stopping:
             raise SupervisorError(f"{this} is stopping.")
         return self._switch_over(name, report, catch_up)
@@ -85,6 +88,7 @@ class SwitchoverCoordinator:
         if not self._switchover_lock.acquire(blocking=False):
             raise SupervisorError("Another switchover is in progress.")
         timeouts = replace(WITH_CONSUL if self._config.lease is None else SwitchoverTimeouts(), catch_up=catch_up)
+        timeouts = timeouts.at_distance(self._layout().distance(self._config.name, name, 0.0))
         switchover = Switchover(self._config, self._commit_locks, timeouts, report, lambda: self.is_stopping)
         try:
             if self._config.on_primary:
@@ -108,7 +112,7 @@ class SwitchoverCoordinator:
         )
 
     def step_down(self, timeout: float) -> None:
-        """Make the most advanced replica the primary before this node stops.
+        """Make the best replica the primary before this node stops.
 
         Try again if that fails, for instance because a node answers slowly. Raise SupervisorError after `timeout`
         seconds, unless LiteFS is already handing over, or if no node can become the primary.
@@ -123,9 +127,10 @@ class SwitchoverCoordinator:
             self._switchover_lock.release()
 
     def _try_to_step_down(self, deadline: float) -> bool:
-        name = self.most_advanced(self._members(self._config.others))
+        name = self.best_successor(self._members(self._config.others))
         left = deadline - time.monotonic()
-        timeouts = SwitchoverTimeouts(catch_up=left, arrive=left)
+        timeouts = SwitchoverTimeouts().at_distance(self._layout().distance(self._config.name, name, 0.0))
+        timeouts = replace(timeouts, catch_up=left, arrive=left)
         switchover = Switchover(
             self._config, self._commit_locks, timeouts, logger.info, lambda: time.monotonic() > deadline
         )
@@ -147,17 +152,31 @@ class SwitchoverCoordinator:
         status = self._lease.status() if self._lease is not None else None
         return [name for name in names if status is None or name in status.members]
 
-    def most_advanced(self, names: Sequence[str]) -> str:
-        """Return the replica with the most transactions. Raise SupervisorError if none can become the primary."""
-        counts = call_for_each(names, self._count_transactions, 2 * _ANSWER_TIMEOUT)
-        best = max(counts, key=lambda name: counts[name], default=None)
-        if best is None or counts[best] < 0:
-            raise SupervisorError("No other node can become the primary now.")
-        return best
+    def _layout(self) -> Layout:
+        status = self._lease.status() if self._lease is not None else None
+        return status.layout if status else Layout()
 
-    def _count_transactions(self, name: str) -> int:
+    def best_successor(self, names: Sequence[str]) -> str:
+        """Return a preferred replica, of these a near one, and of these the one with the most transactions.
+
+        Raise SupervisorError if none can become the primary.
+        """
+        status = self._lease.status() if self._lease is not None else None
+        layout = status.layout if status else Layout()
+        behind = status.in_sync.out_of_sync_since if status and status.in_sync else {}
+        timeout = _ANSWER_TIMEOUT + REQUEST_TRIPS * layout.farthest(self._config.name)
+        best = layout.best_primaries([name for name in names if name in layout.candidates and name not in behind])
+        distances = {name: layout.distance(self._config.name, name) for name in best}
+        near = [name for name in best if not is_clearly_less(min(distances.values()), distances[name])]
+        for group in (near, [name for name in names if name not in near]):
+            counts = call_for_each(group, partial(self._count_transactions, timeout=timeout), 2 * timeout)
+            if able := [name for name in counts if counts[name] >= 0]:
+                return max(able, key=counts.__getitem__)
+        raise SupervisorError("No other node can become the primary now.")
+
+    def _count_transactions(self, name: str, timeout: float) -> int:
         """Return the sum of the TXIDs of all databases; -1 if the node cannot become the primary."""
-        client = self._config.peers.client(name, _ANSWER_TIMEOUT)
+        client = self._config.peers.client(name, timeout)
         try:
             info = client.info()
             if info.candidate and info.primary == self._config.name:

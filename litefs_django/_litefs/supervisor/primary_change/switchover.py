@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TypeVar
 
 from litefs_django._litefs import unfinished_requests
@@ -23,6 +23,8 @@ from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.synchronous.received_file import ReceivedFile, ReceivedFileWriter
 
 T = TypeVar("T")
+
+REQUEST_TRIPS = 3  # round trips of a request to another node: TCP, TLS and HTTP
 
 _MAX_DELAY = 0.25  # seconds of replication delay with which the target counts as nearly caught up
 _POLL_INTERVAL = 0.002
@@ -44,6 +46,12 @@ class SwitchoverTimeouts:
     # LiteFS first renews its lease, then takes up to 5 s (store.go, processHandoff).
     leave: float = 6.0
     arrive: float = 2.0
+    delay: float = _MAX_DELAY
+
+    def at_distance(self, distance: float) -> SwitchoverTimeouts:
+        """Return the timeouts for a target to which a round trip takes this many seconds."""
+        names = ("answer", "connect", "rest", "arrive", "delay")
+        return replace(self, **{name: getattr(self, name) + 2 * REQUEST_TRIPS * distance for name in names})
 
 
 class Switchover:
@@ -78,10 +86,11 @@ class Switchover:
     def to(self, name: str) -> None:
         """Return when node `name` is the primary. Raise SupervisorError with the reason and the resulting state."""
         self.wait_until_ready(name)
+        node_id = self._info(name).node_id
         self._block_commits()
         self._wait_until_caught_up(name)
         with self._complete_grant():
-            self._hand_off(name)
+            self._hand_off(name, node_id)
             self._wait_until_replica()
         self._wait_until_primary(name)
 
@@ -119,7 +128,9 @@ class Switchover:
         elif info.is_primary:
             problem = "is a primary too. Run litefs_status to see the state of the cluster"
         elif not info.candidate:
-            problem = 'cannot become the primary: its LITEFS["LITEFS_YML"] has "lease": {"candidate": False}'
+            problem = (
+                'cannot become the primary: its "PRIORITY" is 0, or its LITEFS["LITEFS_YML"] has "candidate": False'
+            )
         else:
             return
         raise SupervisorError(f"{name} {problem}. {self._unchanged}")
@@ -134,7 +145,7 @@ class Switchover:
                 return gap
             delay = time.monotonic() - start
             positions, start = self._positions(self._this), time.monotonic()
-            return "" if delay < _MAX_DELAY else f"replication is {delay:.1f} s behind"
+            return "" if delay < self._timeouts.delay else f"replication is {delay:.1f} s behind"
 
         self.wait_while(problem, self._timeouts.catch_up, f"{name} to catch up")
 
@@ -172,8 +183,7 @@ class Switchover:
             time.sleep(_POLL_INTERVAL)
         return False
 
-    def _hand_off(self, name: str) -> None:
-        node_id = self._info(name).node_id
+    def _hand_off(self, name: str, node_id: str) -> None:
         self._check_canceled()
         self._report(f"handing the lease to {name}")
         self.is_undecided = True

@@ -36,9 +36,9 @@ class SwitchoverWatch(Watch):
         return self._litefs.mount_report.is_primary and not self._switchovers.is_stopping
 
     def _switch_over(self, problem: str, find_nodes: Callable[[], Sequence[str]]) -> bool:
-        """Make the most advanced of these nodes the primary. Return False, and log the reason, if that fails."""
+        """Make the best of these nodes the primary. Return False, and log the reason, if that fails."""
         try:
-            name = self._switchovers.most_advanced(find_nodes())
+            name = self._switchovers.best_successor(find_nodes())
             self._log_once(f"{problem}, making {name} the primary")
             self._log_once(self._switchovers.promote(name, self._log_once))
         except (LiteFSError, OSError, RuntimeError) as error:  # OSError, RuntimeError: out of descriptors or threads

@@ -11,7 +11,7 @@ from contextlib import closing
 from litefs_django._litefs.databases.transaction_files import is_end_of_wal
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
-from litefs_django._litefs.system.file_lock import commit_lock_path
+from litefs_django._litefs.system.file_lock import commit_lock_path, has_green_threads
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.backends.sqlite3.write_locks import open_lock
 
@@ -29,9 +29,9 @@ class NotOnStandby(Exception):
     """The standby will not confirm the transaction. The argument is the reason."""
 
 
-def pauses(database_file: DatabaseFile) -> Iterator[float]:
+def pauses(database_file: DatabaseFile, first: float = _SHORTEST_PAUSE) -> Iterator[float]:
     """Yield the seconds to sleep after each check that has failed."""
-    pause, warn_at = _SHORTEST_PAUSE, time.monotonic() + _SLOW_STANDBY
+    pause, warn_at = first, time.monotonic() + _SLOW_STANDBY
     while True:
         if time.monotonic() > warn_at:
             warn_at = math.inf
@@ -46,6 +46,14 @@ def wait(database_file: DatabaseFile, is_received: Callable[[], bool]) -> None:
         if is_received():
             return
         time.sleep(pause)
+
+
+def wait_for_commit(database_file: DatabaseFile, received: ReceivedFile, grant: int, txid: int) -> None:
+    """Return once `is_received` returns True. The lease process wakes this thread, except in earlier releases."""
+    for pause in pauses(database_file, first=_SHORTEST_PAUSE if has_green_threads() else _LONGEST_PAUSE):
+        if is_received(database_file, received, grant, txid):
+            return
+        received.sleep(database_file.path.name, txid, pause)
 
 
 def is_received(database_file: DatabaseFile, received: ReceivedFile, grant: int, txid: int) -> bool:

@@ -271,7 +271,7 @@ class LockingConnection(CancelableConnection):
             return
         file = self.database_file
         try:
-            standby_wait.wait(file, partial(standby_wait.is_received, file, self._received_file, self._grant, txid))
+            standby_wait.wait_for_commit(file, self._received_file, self._grant, txid)
         except (standby_wait.NotOnStandby, LiteFSUnavailable) as error:
             why = (
                 str(error) if isinstance(error, standby_wait.NotOnStandby) else "the state of the standby is unreadable"

@@ -1,0 +1,61 @@
+"""The distance of each node to the primary, and why it has its role. Only with Raft."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from litefs_django._litefs.diagnosis.results import RoleReason
+from litefs_django._litefs.raft.lease_status import LeaseStatus
+from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync
+from litefs_django._litefs.raft.rules.layout import Layout, is_clearly_less
+
+
+def distances(supervisor: Mapping[str, Any]) -> Mapping[str, float]:
+    """Return the seconds of a round trip from a node to each other one. `supervisor` is its answer to "status"."""
+    lease = LeaseStatus.read(supervisor.get("lease"))
+    return lease.layout.distances.get(supervisor.get("node", ""), {}) if lease else {}
+
+
+def role_reasons(supervisor: Mapping[str, Any]) -> dict[str, RoleReason]:
+    """Return the reason for each connected node with data. Empty unless `supervisor` is the primary's answer."""
+    lease = LeaseStatus.read(supervisor.get("lease"))
+    primary = supervisor.get("node", "")
+    if lease is None or lease.holder != primary or primary not in lease.layout.priorities:
+        return {}
+    layout, record = lease.layout, lease.in_sync or NO_RECORD
+    reasons = {name: _of_replica(name, primary, layout, record) for name in lease.reachable if name != primary}
+    return {primary: _of_primary(primary, layout, supervisor), **reasons}
+
+
+def _of_primary(name: str, layout: Layout, supervisor: Mapping[str, Any]) -> RoleReason:
+    if supervisor.get("is_chosen"):
+        return RoleReason.CHOSEN
+    if any(layout.prefers(other, name) for other in layout.candidates):
+        return RoleReason.STANDS_IN
+    if any(layout.priority(other) < layout.priority(name) for other in layout.candidates):
+        return RoleReason.HIGH_PRIORITY
+    return RoleReason.NONE_BETTER
+
+
+def _of_replica(name: str, primary: str, layout: Layout, record: InSync) -> RoleReason:
+    def compare(one: str, other: str) -> RoleReason | None:
+        """Return why `one` would be the worse standby."""
+        if layout.priority(one) != layout.priority(other):
+            return RoleReason.LOW_PRIORITY if layout.priority(one) < layout.priority(other) else None
+        is_farther = is_clearly_less(layout.distance(primary, other), layout.distance(primary, one))
+        return RoleReason.FARTHER if is_farther else None
+
+    if name in record.receivers:
+        others = [other for other in layout.candidates if other != primary and other not in record.receivers]
+        if any(compare(name, other) for other in others):
+            return RoleReason.STANDS_IN
+        is_by_priority = any(compare(other, name) is RoleReason.LOW_PRIORITY for other in others)
+        return RoleReason.HIGH_PRIORITY if is_by_priority else RoleReason.NONE_NEARER
+    if not layout.priority(name):
+        return RoleReason.ONLY_READS
+    if name not in layout.candidates or name in record.out_of_sync_since:
+        return RoleReason.NOT_READY
+    if layout.prefers(name, primary):
+        return RoleReason.NEXT_PRIMARY
+    return next(filter(None, (compare(name, standby) for standby in record.receivers)), RoleReason.NOT_NEEDED)

@@ -1,0 +1,92 @@
+"""The distances between the nodes, and the best node for each role. Pure (../../DESIGN.md, "Distances").
+
+A distance is the time of a round trip, in seconds. No guarantee depends on it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+
+# The distance from which a node is far. Smaller differences can be the load of a machine.
+FAR = 0.01
+# As in config/settings.py. Workers of earlier releases import this module late, beside their own version of that one.
+DEFAULT_PRIORITY = 1
+
+
+def is_clearly_less(one: float, other: float, share: float = 0.75) -> bool:
+    """Return True if both times are known, and `one` is less than `share` of `other` by more than the noise."""
+    return one < share * other - FAR / 2 < math.inf
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Layout:
+    """The nodes that one node is connected to, and that node itself.
+
+    - `distances`: what each node has measured, by the names of both nodes
+    - `priorities`: the PRIORITY of each node. Nodes with an earlier release are in neither.
+    - `members`: the names of all nodes that vote
+    - `candidates`: the members that could become the primary now
+    """
+
+    distances: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
+    priorities: Mapping[str, int] = field(default_factory=dict)
+    members: Sequence[str] = field(default_factory=list)
+    candidates: Sequence[str] = field(default_factory=list)
+
+    def distance(self, one: str, other: str, unknown: float = math.inf) -> float:
+        return 0.0 if one == other else self.distances.get(one, {}).get(other, unknown)
+
+    def priority(self, name: str) -> int:
+        return self.priorities.get(name, DEFAULT_PRIORITY)
+
+    def farthest(self, name: str) -> float:
+        """Return the largest known distance from this node to a member."""
+        return max((self.distance(name, other, 0.0) for other in self.members), default=0.0)
+
+    # The standbys and the primary.
+
+    @property
+    def standby_count(self) -> int:
+        """The number of standbys with which every majority of the members has a node with all writes."""
+        return max(1, (len(self.members) - 1) // 2)
+
+    def write_time(self, primary: str) -> float:
+        """Return the distance for which each write would wait with this primary."""
+        others = [(-self.priority(name), self.distance(primary, name)) for name in self.candidates if name != primary]
+        return max((distance for _, distance in sorted(others)[: self.standby_count]), default=math.inf)
+
+    def prefers(self, name: str, other: str) -> bool:
+        """Return True if the first node is clearly the better primary: by its priority, or else for faster writes."""
+        if name not in self.priorities:
+            return False
+        if self.priority(name) != self.priority(other):
+            return self.priority(name) > self.priority(other)
+        return is_clearly_less(self.write_time(name), self.write_time(other), share=0.5)
+
+    def best_primaries(self, names: Collection[str]) -> list[str]:
+        """Return those of these nodes to which none of the others is preferred."""
+        return [name for name in names if not any(self.prefers(other, name) for other in names)]
+
+    # Raft's leader.
+
+    def to_majority(self, name: str) -> float:
+        """Return the distance within which a majority of the members is from this node."""
+        found = sorted(self.distance(name, other) for other in self.members)
+        return found[len(found) // 2] if found else math.inf
+
+    def commit_time(self, name: str, leader: str) -> float:
+        """Return the seconds that a command of this node spends on the network; 0.0 for parts that are unknown."""
+        parts = self.distance(name, leader), self.to_majority(leader)
+        return sum(part for part in parts if part < math.inf)
+
+    def better_leader(self, leader: str, primary: str | None) -> str | None:
+        """Return a member that is clearly nearer than the leader to a majority, and to the current or next primary."""
+
+        def cost(name: str) -> float:
+            # The majority counts twice, so that the leader is not where a far primary is about to hand over.
+            return 2 * self.to_majority(name) + (self.distance(name, primary) if primary else 0.0)
+
+        best = min(self.members, key=cost, default=leader)
+        return best if is_clearly_less(cost(best), cost(leader)) else None

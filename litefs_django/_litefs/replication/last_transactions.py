@@ -1,0 +1,123 @@
+"""Passes the last primary's final transactions from a replica that has them to the next primary.
+
+Otherwise that replica would be ahead, and LiteFS would replace its whole database (DESIGN.md, "A replica is ahead").
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import secrets
+import time
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+
+from litefs_django._litefs.databases.positions import Position, Positions, Txids, format_positions, parse_positions
+from litefs_django._litefs.databases.transaction_files import checksum_before, file_name
+from litefs_django._litefs.errors import LiteFSApiError
+from litefs_django._litefs.peers.litefs_api import LiteFSClient
+from litefs_django._litefs.replication.connection import Connection
+from litefs_django._litefs.system.paths import exists
+
+logger = logging.getLogger(__name__)
+
+# Bytes. More would delay the failover for too long.
+MAX_SIZE = 32 << 20
+# Seconds that a replica waits for its LiteFS to store what it has received, and between two checks.
+_STORE_TIMEOUT, _PAUSE = 0.3, 0.01
+# Seconds to send the files, to wait for readers, and for LiteFS to apply one file.
+_SEND_TIMEOUT, _LOCK_TIMEOUT, _APPLY_TIMEOUT = 5.0, 0.5, 10.0
+
+
+async def serve(data_path: Path, history: Callable[[], int], peer: Connection) -> None:
+    """Answer `fetch`. `history` returns the number of the last grant whose history this node's databases share."""
+    async with asyncio.timeout(_SEND_TIMEOUT):
+        request = json.loads(await peer.reader.readuntil(b"\n"))
+        positions = parse_positions(request["positions"])
+        # Transactions of an earlier primary have been given up, even if nothing was written since.
+        if request["grant"] == history():
+            for database, content in await asyncio.to_thread(_read_files, data_path, positions, request["txids"]):
+                peer.writer.write(json.dumps([database, len(content)]).encode() + b"\n" + content)
+        peer.writer.write(b"\n")
+        await peer.reader.read(1)  # until the other node has everything, and closes the connection
+
+
+def _read_files(data_path: Path, positions: Positions, txids: Txids) -> list[tuple[str, bytes]]:
+    found, size, until = [], 0, time.monotonic() + _STORE_TIMEOUT
+    for database, position in positions.items():
+        for file in _following_files(data_path / "dbs" / database / "ltx", position, txids.get(database, 0), until):
+            if (size := size + file.stat().st_size) > MAX_SIZE:
+                return []
+            found.append((database, file.read_bytes()))
+    return found
+
+
+def _following_files(directory: Path, position: Position, last: int, until: float) -> Iterator[Path]:
+    """Yield the files that continue this position. Wait for those up to the TXID `last`."""
+    txid = position.txid + 1
+    while True:
+        file = directory / file_name(txid)
+        while not exists(file) and txid <= last and time.monotonic() < until:
+            time.sleep(_PAUSE)
+        if not exists(file) or (txid == position.txid + 1 and checksum_before(file) != position.checksum):
+            return
+        yield file
+        txid += 1
+
+
+async def fetch(
+    connect: Callable[[str], Awaitable[Connection]],
+    litefs_url: str,
+    node: str,
+    *,
+    grant: int,
+    positions: Positions,
+    txids: Txids,
+    timeout: float,
+) -> None:
+    """Apply the transactions after `positions` that `node` has from this grant. It has announced `txids`.
+
+    Call this only while LiteFS waits for the lease. Errors are logged: the failover is correct without this.
+    """
+    request = {"grant": grant, "positions": format_positions(positions), "txids": txids}
+    until = time.monotonic() + timeout
+    try:
+        async with asyncio.timeout(timeout):
+            files = await _download(await connect(node), request)
+        for database in positions.keys() & files.keys():
+            count = await asyncio.to_thread(_apply, litefs_url, database, files[database], until + timeout)
+            logger.info("Fetched the last primary's final transactions of %s from %s: %d", database, node, count)
+    except (OSError, EOFError, ValueError, TypeError, LiteFSApiError) as error:
+        logger.warning("Cannot fetch the last primary's final transactions from %s: %r", node, error)
+
+
+async def _download(peer: Connection, request: Mapping[str, object]) -> dict[str, list[bytes]]:
+    files = defaultdict(list)
+    try:
+        peer.writer.write(json.dumps(request).encode() + b"\n")
+        while line := (await peer.reader.readuntil(b"\n")).strip():
+            database, size = json.loads(line)
+            files[database].append(await peer.reader.readexactly(size))
+    finally:
+        peer.cut()
+    return files
+
+
+def _apply(litefs_url: str, database: str, files: Sequence[bytes], until: float) -> int:
+    """Apply these files, or as many as time allows, and return their number. Raise LiteFSApiError."""
+    litefs, lock, count, is_applying = LiteFSClient(litefs_url, _APPLY_TIMEOUT), 1 + secrets.randbits(62), 0, False
+    try:
+        LiteFSClient(litefs_url, _LOCK_TIMEOUT).lock_database(database, lock)
+        while count < len(files) and time.monotonic() < until:
+            is_applying = True
+            litefs.apply_transaction(database, files[count])
+            count, is_applying = count + 1, False
+    except LiteFSApiError as error:
+        is_applying &= error.status is None
+        raise
+    finally:
+        if not is_applying:  # otherwise LiteFS may still be writing, and the lock has to expire
+            litefs.unlock_database(database, lock)
+    return count

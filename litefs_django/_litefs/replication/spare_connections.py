@@ -1,0 +1,67 @@
+"""Connections to far nodes that are opened before they are needed: TCP and TLS take a round trip each."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+
+from litefs_django._litefs.replication.connection import Connection
+from litefs_django._litefs.system.async_tasks import BackgroundTasks
+
+# Seconds between two checks for missing connections, and after an attempt that has failed.
+_INTERVAL = 0.1
+_RETRY = 1.0
+
+
+class SpareConnections:
+    """Used in the event loop. `dial` returns a new connection to a node, or raises OSError."""
+
+    def __init__(self, dial: Callable[[str], Awaitable[Connection]]) -> None:
+        self._dial = dial
+        self._wanted: Mapping[str, int] = {}
+        self._idle: dict[str, list[Connection]] = {}
+        self._refilling: dict[str, asyncio.Task[None]] = {}
+        self._tasks = BackgroundTasks()
+
+    def __contains__(self, node: str) -> bool:
+        return node in self._wanted
+
+    def keep(self, wanted: Mapping[str, int]) -> None:
+        """Keep this number of connections open to each node, and close those to other nodes."""
+        self._wanted = wanted
+        for node in self._refilling.keys() - wanted.keys():
+            self._refilling.pop(node).cancel()
+            for connection in self._idle.pop(node):
+                connection.cut()
+        for node in wanted.keys() - self._refilling.keys():
+            self._idle[node] = []
+            self._refilling[node] = self._tasks.start(self._refill(node))
+
+    async def take(self, node: str, protocol: str) -> Connection:
+        """Return a connection for this protocol, a new one if there is no spare one. Raise OSError."""
+        idle = self._find_open(node)
+        connection = idle.pop(0) if idle else await self._dial(node)
+        connection.writer.write(f"{protocol}\n".encode())
+        return connection
+
+    def _find_open(self, node: str) -> list[Connection]:
+        idle = self._idle.get(node, [])
+        for connection in idle.copy():
+            if connection.writer.is_closing() or connection.reader.at_eof() or len(idle) > self._wanted[node]:
+                idle.remove(connection)
+                connection.cut()
+        return idle
+
+    async def _refill(self, node: str) -> None:
+        while True:
+            missing = self._wanted[node] - len(self._find_open(node))
+            results = await asyncio.gather(*(self._try_to_add(node) for _ in range(missing)))
+            await asyncio.sleep(_INTERVAL if all(results) else _RETRY)
+
+    async def _try_to_add(self, node: str) -> bool:
+        idle = self._idle[node]
+        with suppress(OSError):
+            idle.append(await self._dial(node))
+            return True
+        return False

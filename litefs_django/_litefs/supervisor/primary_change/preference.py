@@ -1,0 +1,38 @@
+"""Decides when the primary hands its role to a better node. Pure: the caller provides the time, in seconds."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection
+
+# Seconds for which a node must be better and ready, by the number of times that it has lost the role within MEMORY.
+WAITS = (10.0, 20.0, 180.0, 1800.0, 5 * 3600.0)
+MEMORY = 24 * 3600.0
+
+
+class Preference:
+    """One node's memory of the others. A node that keeps losing the role must be stable for longer each time."""
+
+    def __init__(self) -> None:
+        self._primary: str | None = None
+        self._losses: dict[str, list[float]] = defaultdict(list)
+        self._better_since: dict[str, float] = {}
+
+    def observe_primary(self, name: str, now: float) -> None:
+        if self._primary not in (None, name):
+            self.count_loss(self._primary, now)
+        self._primary = name
+
+    def count_loss(self, name: str, now: float) -> None:
+        """Count that this node has lost the role, or has failed to take it."""
+        self._losses[name] = [*self._losses[name][1 - len(WAITS) :], now]
+        self._better_since.pop(name, None)
+
+    def waits(self, better: Collection[str], now: float) -> dict[str, float]:
+        """Return the seconds until each of these nodes may get the role. Pass all that are better and ready now."""
+        self._better_since = {name: self._better_since.get(name, now) for name in better}
+        return {name: max(0.0, since + self._wait(name, now) - now) for name, since in self._better_since.items()}
+
+    def _wait(self, name: str, now: float) -> float:
+        losses = sum(at > now - MEMORY for at in self._losses[name])
+        return WAITS[min(losses, len(WAITS) - 1)]

@@ -1,0 +1,83 @@
+"""Switchover to a node with a higher PRIORITY, or with which writes are much faster (Raft only)."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from http.client import HTTPException
+
+from litefs_django._litefs.peers.applications import health_check
+from litefs_django._litefs.peers.control import ask_status
+from litefs_django._litefs.raft.lease_status import LeaseStatus
+from litefs_django._litefs.supervisor.primary_change.coordinator import SwitchoverCoordinator
+from litefs_django._litefs.supervisor.primary_change.preference import Preference
+from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
+from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django._litefs.supervisor.watches.switchover_watch import SwitchoverWatch
+from litefs_django._litefs.system.file_lock import is_migrating
+from litefs_django._litefs.system.threads import call_for_each
+
+_ANSWER_TIMEOUT = 3.0  # seconds
+
+
+class BetterPrimaryWatch(SwitchoverWatch):
+    """Runs on each node, to remember which nodes have lost the role.
+
+    `waits` are the seconds until each better node may get it, while this node is the primary.
+    """
+
+    name = "better-primary-watch"
+
+    def __init__(self, config: SupervisorConfig, switchovers: SwitchoverCoordinator, litefs: LiteFSProcess) -> None:
+        super().__init__(config, switchovers, litefs)
+        self.waits: dict[str, float] = {}
+        self._preference = Preference()
+        self._chosen_at: float | None = None
+
+    @property
+    def is_chosen(self) -> bool:
+        return self._chosen_at is not None
+
+    def keep_role(self) -> None:
+        """Keep the role until another node has it: an admin has chosen this node."""
+        self._chosen_at = time.monotonic()
+
+    def check(self) -> None:
+        report = self._litefs.mount_report
+        if report.has_primary and (primary := self._config.name if report.is_primary else report.primary):
+            self._preference.observe_primary(primary, time.monotonic())
+            if not report.is_primary and self._chosen_at is not None and report.time > self._chosen_at:
+                self._chosen_at = None
+        status = self._litefs.lease.status() if self._litefs.lease and self._may_hand_over() else None
+        self.waits = self._preference.waits(self._find_better(status) if status else (), time.monotonic())
+        if not self.waits:
+            self._logged.clear()
+        if status is None or not (due := [name for name, wait in self.waits.items() if not wait]):
+            return
+        name = status.layout.best_primaries(due)[0]
+        has_priority = status.layout.priority(name) > status.layout.priority(self._config.name)
+        reason = f"{name} has a higher PRIORITY" if has_priority else f"writes are faster with {name}"
+        if self._may_hand_over() and not self._switch_over(reason, lambda: [name]):
+            self._preference.count_loss(name, time.monotonic())
+
+    def _may_hand_over(self) -> bool:
+        config = self._config
+        return self._may_switch_over and not self.is_chosen and not is_migrating(config.run_path, config.databases)
+
+    def _find_better(self, status: LeaseStatus) -> list[str]:
+        """Return the nodes that are better and ready."""
+        layout, behind = status.layout, status.in_sync.out_of_sync_since if status.in_sync else {}
+        names = [name for name in layout.candidates if layout.prefers(name, self._config.name) and name not in behind]
+        is_ready = call_for_each(names, self._is_ready, 2 * _ANSWER_TIMEOUT)
+        return [name for name in names if is_ready.get(name)]
+
+    def _is_ready(self, name: str) -> bool:
+        status = ask_status(self._config.peers, name, _ANSWER_TIMEOUT)
+        if not status.get("application") or any(status.get(key) for key in ("stopping", "damaged", "problems")):
+            return False
+        if (url := self._config.applications.get(name)) is None:
+            return True
+        asking = health_check(url, "readiness", _ANSWER_TIMEOUT, self._config.https_identity)
+        with suppress(OSError, HTTPException), asking as response:
+            return response.status < 500  # without LiteFSMiddleware, it is 404
+        return False

@@ -1,0 +1,46 @@
+"""Lets a process sleep until another one changes a word in shared memory (futex(2))."""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import mmap
+import platform
+import sys
+import time
+
+from litefs_django._litefs.system.file_lock import has_green_threads
+
+# The number of the system call, on the architectures that LiteFS is built for. Both are little-endian.
+_NUMBER = {"x86_64": 202, "aarch64": 98}.get(platform.machine()) if sys.maxsize > 1 << 32 else None
+_WAIT, _WAKE = 0, 1
+_ALL = (1 << 31) - 1
+_WORD = 8  # bytes; the kernel compares the first four
+
+_Timespec = ctypes.c_long * 2
+_system_call = ctypes.CDLL(None, use_errno=True).syscall
+_system_call.argtypes = ctypes.c_long, ctypes.c_void_p, ctypes.c_long, ctypes.c_long, ctypes.c_void_p
+
+
+class Futexes:
+    """The 64-bit words of a shared mapping, which may be read-only. It must not be closed."""
+
+    def __init__(self, mapping: mmap.mmap) -> None:
+        view = (ctypes.c_void_p * 10)()  # a Py_buffer, whose first field is the address
+        ctypes.pythonapi.PyObject_GetBuffer(ctypes.py_object(mapping), view, 0)
+        self._address: int = view[0]
+        ctypes.pythonapi.PyBuffer_Release(view)
+        self._mapping = mapping
+
+    def wait(self, word: int, seen: int, seconds: float) -> None:
+        """Sleep for less than a second, or until `wake`. Return at once if the word is no longer `seen`."""
+        if _NUMBER is not None and not has_green_threads():
+            timeout = _Timespec(0, int(seconds * 1e9))
+            result = _system_call(_NUMBER, self._address + _WORD * word, _WAIT, seen & 0xFFFF_FFFF, timeout)
+            if result == 0 or ctypes.get_errno() in (errno.EAGAIN, errno.EINTR, errno.ETIMEDOUT):
+                return
+        time.sleep(seconds)
+
+    def wake(self, word: int) -> None:
+        if _NUMBER is not None:
+            _system_call(_NUMBER, self._address + _WORD * word, _WAKE, _ALL, None)
