@@ -38,8 +38,10 @@ _WITHOUT_DJANGO = (
     *(f"backup/test_{name}.py" for name in ("bucket", "damage", "random_events", "retention", "takeover")),
     *(f"cluster/{name}" for name in ("raft", "test_harness.py", "test_lease.py", "test_relay.py")),
     # Django takes no part in what these test.
-    *("cluster/backup/test_accidents.py", "cluster/run/test_refusals.py", "cluster/test_kill_points.py"),
+    *("cluster/run/test_refusals.py", "cluster/test_kill_points.py"),
     *(f"cluster/run/test_{name}.py" for name in ("broken_node", "control", "damage", "failures", "primary", "stop")),
+    *(f"cluster/run/test_{name}.py" for name in ("joining", "raft", "raft_check", "temporary_files", "threads")),
+    *("cluster/backup", "cluster/test_check_command.py", "cluster/test_status.py", "test_litefs_install.py"),
 )
 
 

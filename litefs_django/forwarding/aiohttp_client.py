@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import socket
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -111,6 +112,8 @@ async def _prevent_retry(request: aiohttp.ClientRequest, handler: aiohttp.Client
     except _NOT_CONNECTED:
         raise
     except (ClientOSError, ServerDisconnectedError) as error:
+        if getattr(error, "errno", None) == errno.ENOTCONN:  # asyncio takes a full Unix socket for a connected one
+            raise NotSent(str(error)) from error
         raise _Disconnected(str(error)) from error
 
 

@@ -125,7 +125,7 @@ class _Pool:
 
 
 def _destination(outgoing: OutgoingRequest) -> str:
-    return outgoing.tunnel.token if outgoing.tunnel else outgoing.url
+    return outgoing.tunnel.address if outgoing.tunnel else outgoing.url
 
 
 def _is_closed(connection: HTTPConnection) -> bool:

@@ -30,8 +30,8 @@ from litefs_django.forwarding.waiting import OldPrimaryTimeout, Wait
 
 # Seconds to connect that each attempt has at least, even if FORWARDING_TIMEOUT has passed.
 MIN_CONNECT_TIMEOUT = 0.1
-# Bytes. A larger body takes many round trips anyway, and would keep the primary's lease process busy.
-MAX_TUNNELED = 1 << 20
+# Bytes. A larger body takes several round trips anyway, and the tunnel could lose a response that comes before its end.
+MAX_TUNNELED = 64 << 10
 
 # Names of nodes to which something on the way changes headers or the path.
 _changed_on_way: set[str] = set()
@@ -179,7 +179,10 @@ class Forwarder:
             if body.length or parts.method not in read_or_write.SAFE_METHODS
             else []
         )
-        may_tunnel = body.length <= MAX_TUNNELED and node.is_holder(primary.name)
+        # After a failure, connect directly: the primary may be unable to reach its own URL.
+        may_tunnel = (
+            body.length <= MAX_TUNNELED and primary.name not in self.wait.unreachable and node.is_holder(primary.name)
+        )
         return hop, OutgoingRequest(
             url=primary.url.rstrip("/"),
             method=parts.method,

@@ -115,7 +115,7 @@ def run() -> list[dict[str, Any]]:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="litefs-bench-")))
         if (server := stack.enter_context(postgresql(standbys=2))) is None:
             raise SystemExit("PostgreSQL is missing. Install Debian's package postgresql.")
-        primary, alone = (_start(stack, directory / str(count), count) for count in (3, 1))
+        primary, alone = (primary_of(start_nodes(stack, directory / str(count), count)) for count in (3, 1))
         os.environ.update(LITEFS_TEST_LITEFS="{}", LITEFS_TEST_DATABASE="")  # to import the site
         file = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(directory / "plain.sqlite3")}
         file_options = {"init_command": "PRAGMA journal_mode = WAL", "transaction_mode": "IMMEDIATE", "timeout": 20}
@@ -134,9 +134,9 @@ def run() -> list[dict[str, Any]]:
         return [row for load in LOADS for row in _measure(sides, load)]
 
 
-def _start(stack: ExitStack, directory: Path, count: int) -> SupervisedNode:
+def start_nodes(stack: ExitStack, directory: Path, count: int, **settings: Any) -> list[SupervisedNode]:
     directory.mkdir()
-    nodes = [stack.enter_context(node) for node in raft_nodes(count, directory, litefs())]
+    nodes = [stack.enter_context(node) for node in raft_nodes(count, directory, litefs(), **settings)]
     for node, port in zip(nodes, free_ports(count), strict=True):
         node.litefs["NODES"][node.name]["URL"] = f"http://127.0.0.1:{port}"
     for node in nodes:
@@ -144,7 +144,7 @@ def _start(stack: ExitStack, directory: Path, count: int) -> SupervisedNode:
         node.start()
     primary = primary_of(nodes)
     primary.wait_for(lambda: count == 1 or primary.has_standby(), "there is a standby")
-    return primary
+    return nodes
 
 
 def _measure(sides: dict[str, Side], load: str) -> Iterator[dict[str, Any]]:

@@ -29,9 +29,9 @@ STARTS = 5  # of each process, because some are 5% slower than others until they
 ROUNDS = 30  # for each start, on a quiet site and again after a write
 BATCH = 4  # pages
 PLAIN, PRIMARY, REPLICA, POSTGRESQL = "plain SQLite file", "LiteFS, primary", "LiteFS, replica", "PostgreSQL"
-PAGES = ("/2/", "/20/")
+PAGES = ("/2/", "/20/", "/20-ATOMIC_REQUESTS/", "/20-atomic/")
 QUIET, WRITTEN = "quiet", "written"
-MAXIMUM = {("wsgi", "/2/"): 1.1, ("wsgi", "/20/"): 1.2, ("asgi", "/2/"): 1.2, ("asgi", "/20/"): 1.2}
+MAXIMUM = dict(zip(PAGES, (1.1, 1.12, 1.15, 1.15), strict=True))
 
 
 class _Side:
@@ -136,7 +136,7 @@ def _compare(interface: str, sites: dict[str, dict[str, Any]]) -> Iterator[dict[
                 "median_ms": middle,
                 "ratio": middle / medians[PLAIN],
                 "p25_ratio": quantiles(each[name], n=4)[0] / quantiles(each[PLAIN], n=4)[0],
-                "target": MAXIMUM[interface, path] if name in (PRIMARY, REPLICA) else None,
+                "target": MAXIMUM[path] if name in (PRIMARY, REPLICA) else None,
             }
 
 

@@ -24,6 +24,7 @@ def main(interface: str) -> None:
         _fill()
         return
     from django.contrib.auth.models import User
+    from django.db import connections
 
     serve = _wsgi() if interface == "wsgi" else _asgi()
     for line in sys.stdin:
@@ -32,6 +33,7 @@ def main(interface: str) -> None:
             print(flush=True)
             continue
         path, count = line.split()
+        connections.settings["default"]["ATOMIC_REQUESTS"] = "ATOMIC_REQUESTS" in path
         began = time.perf_counter()
         for _ in range(int(count)):
             serve(path)

@@ -1,8 +1,9 @@
-"""The example's page with 2 queries, and the same page with 20."""
+"""The example's page with 2 queries, and the same page with 20, also in a transaction."""
 
 from __future__ import annotations
 
 from django.core.paginator import Paginator
+from django.db import transaction
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import render
 from django.urls import path
@@ -19,4 +20,10 @@ def many_queries(request: HttpRequest) -> HttpResponse:
     return render(request, "board/message_list.html", {"page": page, "form": MessageForm()})
 
 
-urlpatterns = [path("2/", views.message_list), path("20/", many_queries), *board_urls]
+urlpatterns = [
+    path("2/", views.message_list),
+    path("20/", many_queries),
+    path("20-ATOMIC_REQUESTS/", many_queries),
+    path("20-atomic/", transaction.atomic(many_queries)),
+    *board_urls,
+]

@@ -242,7 +242,7 @@ def test_the_admin_through_replicas(nodes: list[Node], browser: Browser, tmp_pat
     browser.expect_messages(primary)
 
 
-@pytest.mark.ci_variants("gunicorn")
+@pytest.mark.exhaustive
 def test_cluster_page_without_static_files(nodes: list[Node], browser: Browser) -> None:
     browser.log_in(nodes[0])
     browser.chrome.execute_cdp_cmd("Network.enable", {})

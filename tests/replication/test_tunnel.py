@@ -13,9 +13,10 @@ from pathlib import Path
 import pytest
 
 from litefs_django._litefs.peers.identity import TUNNEL
-from litefs_django._litefs.peers.tunnel_socket import NOT_SENT, find_tunnel
+from litefs_django._litefs.peers.tunnel_socket import NOT_SENT, Tunnel, find_tunnel
 from litefs_django._litefs.replication.tunnel import TunnelEntrance, serve_tunnel
-from litefs_django.forwarding.transport import ConnectionLost, NotSent
+from litefs_django.forwarding import aiohttp_client
+from litefs_django.forwarding.transport import ConnectionLost, NotSent, OutgoingRequest
 from tests.forwarding.test_clients import OK, Client, Got, Server, client, empty_pool, in_memory
 from tests.machine import free_ports, wait_until
 from tests.relays import no_litefs, relays
@@ -92,3 +93,16 @@ def test_a_request_without_a_response_may_have_been_processed(through: Callable[
 
 def test_a_view_cannot_have_its_request_sent_again(through: Callable[..., Send]) -> None:
     assert through(OK.replace(b"Connection: keep-alive", f"{NOT_SENT}: 1".encode()))().body == b"ok"
+
+
+def test_a_burst_of_requests_has_no_unknown_outcome(tmp_path: Path) -> None:
+    async def send(tunnel: Tunnel | None) -> None:
+        options = {"method": "POST", "target": "/", "headers": [], "body": in_memory(b""), "tunnel": tunnel}
+        with pytest.raises(NotSent):
+            await aiohttp_client.send(OutgoingRequest(url="http://x", timeout=60, connect_timeout=60, **options))  # type: ignore[arg-type]
+
+    async def run() -> None:
+        await asyncio.gather(*(send(find_tunnel(tmp_path, "web2")) for _ in range(200)))
+
+    with running_tunnel(tmp_path, "http://127.0.0.1:1", is_relay_down=True):
+        asyncio.run(run())

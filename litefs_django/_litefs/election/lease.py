@@ -177,8 +177,10 @@ class LeaseService:
         state = member.state
         if state.lease or session in self._ended or self._cluster_id != member.cluster_id or candidacy.gives_way():
             return Outcome.REFUSED
-        record = await candidacy.find_record()
-        if record is None or await candidacy.wait_for_better() or member.state.lease or session in self._ended:
+        if await candidacy.find_record() is None or await candidacy.wait_for_better():
+            return Outcome.REFUSED
+        record = await candidacy.find_record()  # the record and the positions may have changed
+        if record is None or member.state.lease or session in self._ended:
             return Outcome.REFUSED
         positions = format_positions(candidacy.positions or {})
         return await self._get_lease(

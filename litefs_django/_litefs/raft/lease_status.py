@@ -36,6 +36,12 @@ class LeaseStatus:
         """Name of the node that holds the lease."""
         return self.state.lease.node if self.state.lease else None
 
+    @property
+    def successors(self) -> list[str]:
+        """Names of the candidates that are not known to be behind."""
+        behind = self.in_sync.out_of_sync_since if self.in_sync else {}
+        return [name for name in self.layout.candidates if name not in behind]
+
     @classmethod
     def read(cls, content: Mapping[str, Any] | None) -> LeaseStatus | None:
         """Return the status that JSON contains. A supervisor sends {} if its lease process does not answer."""

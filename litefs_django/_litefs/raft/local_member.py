@@ -423,9 +423,8 @@ class LocalMember:
         is_held = lease is not None and lease.node in {self.name, *self.peers}
         if not self._raft.is_leader or not self.times.is_quiet(steady_time() - self._changed_at, is_held=is_held):
             return
-        primary = (
-            lease.node if lease and is_held else next(iter(self.in_sync.receivers.keys() & layout.distances), None)
-        )
+        successors = self.in_sync.receivers.keys() & layout.distances
+        primary = lease.node if lease and is_held else min(successors, default=None)
         if (better := layout.better_leader(self.name, primary)) and self._is_retry_due(ReplicatedLog, self.times.ttl):
             self._raft.hand_over(better)
 

@@ -116,6 +116,7 @@ def _apply(litefs_url: str, database: str, files: Sequence[bytes], until: float)
             count, is_applying = count + 1, False
     except LiteFSApiError as error:
         is_applying &= error.status is None
+        time.sleep(_LOCK_TIMEOUT / 2)  # LiteFS may be taking the lock just now
         raise
     finally:
         if not is_applying:  # otherwise LiteFS may still be writing, and the lock has to expire

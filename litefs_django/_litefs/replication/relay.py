@@ -42,6 +42,8 @@ logger = logging.getLogger(__name__)
 SILENCE = 2.5
 # Seconds for a client's first message, and for the TLS handshake after it.
 HANDSHAKE = 2.0
+# Seconds for the other node to read the rest of a connection that is closed: a visitor may pause a download.
+_LAST_DATA = 3600.0
 # Number of connections that may wait for a first message. Above it, the oldest one is closed.
 MAX_UNVERIFIED = 256
 # Bytes of the first message that contain the token (OpenSSL sends it at offset 123).
@@ -205,7 +207,9 @@ class Relay:
             accepted.close()
             return
         try:
-            peer = await accept(accepted, ssl=self._listening, ssl_handshake_timeout=HANDSHAKE)
+            peer = await accept(
+                accepted, ssl=self._listening, ssl_handshake_timeout=HANDSHAKE, ssl_shutdown_timeout=_LAST_DATA
+            )
         except ConnectionResetError:
             return  # the other node has just ended
         except OSError as error:
@@ -304,6 +308,8 @@ class Relay:
         """Connect to the relay of `node`. Raise OSError."""
         host, port = _host_and_port(self._nodes[node])
         peer = await connect_by_name(host, port, self._silence, ssl=self._connecting[protocol], server_hostname="")
+        if peer.writer.is_closing():
+            raise ConnectionResetError("closed after the handshake")
         if peer.node != node:
             peer.cut()
             self._warn('The address of %s in LITEFS["NODES"] is the address of %s.', node, peer.node)

@@ -22,7 +22,7 @@ logger = logging.getLogger(__name__)
 
 # Seconds to connect to a relay, and to the application server.
 _CONNECT_TIMEOUT = 2.0
-# Seconds for a side to read the last data.
+# Seconds for a client to read that no server was reached.
 _LINGER = 30.0
 # Seconds until the next attempt to accept a connection.
 _RETRY = 0.1
@@ -68,22 +68,24 @@ class TunnelEntrance:
             logger.warning("Cannot create %s, so forwarded requests take longer: %s", path, error)
             return
 
-        def serve(accepted: socket.socket) -> None:
-            self._tasks.start(self._serve(node, accepted, own_token), is_vital=False)
+        def accept_all() -> None:
+            with suppress(BlockingIOError):
+                while True:
+                    self._tasks.start(self._serve(node, listener.accept()[0], own_token), is_vital=False)
 
         with listener:
+            listener.listen(socket.SOMAXCONN)  # after a failover, all waiting requests come at once
             listener.setblocking(False)
             try:
                 while True:
                     await wait_until_readable(listener)
                     try:
-                        serve(listener.accept()[0])
+                        accept_all()
                     except OSError:
                         await asyncio.sleep(_RETRY)
             finally:
                 with suppress(OSError):  # clients that are connected may have sent their requests
-                    while True:
-                        serve(listener.accept()[0])
+                    accept_all()
 
     async def _serve(self, node: str, accepted: socket.socket, own_token: str) -> None:
         client = await accept(accepted)
@@ -174,7 +176,6 @@ async def _pump_response(server: Connection, client: Connection) -> None:
     while chunk := await server.reader.read(CHUNK):
         client.writer.write(chunk)
         await client.writer.drain()
-    async with asyncio.timeout(_LINGER):
-        if not client.writer.is_closing():
-            client.writer.close()
-        await client.writer.wait_closed()
+    if not client.writer.is_closing():
+        client.writer.close()
+    await client.writer.wait_closed()  # for as long as a visitor needs to read the rest

@@ -69,7 +69,7 @@ class ControlRequests:
         if self.litefs.lease is not None:
             handlers |= {
                 "members": self.litefs.lease.change_members,
-                "accept_data_loss": self.litefs.lease.accept_data_loss,
+                "accept_data_loss": self._accept_data_loss,
             }
         return handlers
 
@@ -124,16 +124,26 @@ class ControlRequests:
             logger.error(str(error))
             raise
         logger.info(result)
+        if request.get("migrates"):
+            self.better_primary.exclude_running_nodes()
         if not is_automatic and self.config.has_relay:
-            self._let_keep_role(name)
+            self._let_keep_role(name, report)
         return result
 
-    def _let_keep_role(self, name: str) -> None:
+    def _accept_data_loss(self, request: Mapping[str, Any], report: ProgressCallback) -> str:
+        assert self.litefs.lease is not None
+        result = self.litefs.lease.accept_data_loss(request, report)
+        self._let_keep_role(str(request["node"]), report)
+        return result
+
+    def _let_keep_role(self, name: str, report: ProgressCallback) -> None:
         if name == self.config.name:
             self.better_primary.keep_role()
             return
-        with suppress(SupervisorError):  # its release keeps the role anyway, or it is down
+        try:
             ask_node(self.config.peers, name, "keep_role", timeout=2 * _REPORT_INTERVAL)
+        except SupervisorError:
+            report(f"{name} has not confirmed that it keeps the role. If it is upgraded, it may prefer another node.")
 
     def _refuse_damaged(self, name: str, report: ProgressCallback) -> None:
         """On the primary, let this node check its databases: as the primary, it could replicate their damage."""

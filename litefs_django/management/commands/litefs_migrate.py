@@ -109,7 +109,9 @@ class Command(LiteFSCommand):
         self.log(f"{primary.name} serves a release without these migrations, so this node takes the primary role.")
         try:
             name = settings.cluster.this_name
-            self.log(ask(settings.run_path, "promote", timeout=PROMOTE_TIMEOUT, node=name, automatic=True))
+            self.log(
+                ask(settings.run_path, "promote", timeout=PROMOTE_TIMEOUT, node=name, automatic=True, migrates=True)
+            )
         except SupervisorError as error:
             self.log(f"Waiting: {error}")
         return True

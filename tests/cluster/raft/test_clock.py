@@ -31,7 +31,7 @@ HOUR = 3600
 
 @pytest.mark.parametrize("moved", [HOUR, -HOUR])
 @pytest.mark.parametrize("role", ["primary", "replica"])
-@pytest.mark.ci_variants("replica-3600", "primary--3600")
+@pytest.mark.ci_variants("primary--3600")
 def test_wall_clock_jumps(make_cluster: MakeCluster, tmp_path: Path, role: str, moved: int) -> None:
     cluster = make_cluster()
     clocks = Clocks(cluster.nodes, tmp_path)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import subprocess
 from collections.abc import Sequence
 from typing import Any
 
@@ -13,11 +14,17 @@ from litefs_django._litefs.peers.tunnel_socket import socket_path
 from tests.cluster.raft.cluster import RaftCluster
 from tests.cluster.raft.conftest import MakeCluster
 from tests.cluster.raft.test_members import run
-from tests.cluster.raft.writers import Outcome, now
+from tests.cluster.raft.writers import PORT, Outcome, Write, now
 from tests.cluster.run.nodes import DATABASE, SupervisedNode
 from tests.machine import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.raft]
+
+OWN_URL_REFUSED = f"""
+add table ip test
+add chain ip test input {{ type filter hook input priority 0; }}
+add rule ip test input iif lo tcp dport {PORT} reject with tcp reset
+"""
 
 
 def wait_for_roles(
@@ -38,7 +45,7 @@ def reasons(node: SupervisedNode) -> dict[str, Any]:
     return {each["name"]: each["reason"] for each in status["nodes"]}
 
 
-def failed_since(cluster: RaftCluster, began: float) -> list[object]:
+def failed_since(cluster: RaftCluster, began: float) -> list[Write]:
     return [
         write for write in cluster.all_writes() if write.began > began and write.outcome is not Outcome.ACKNOWLEDGED
     ]
@@ -55,6 +62,13 @@ def test_two_near_nodes_and_a_far_one(make_cluster: MakeCluster, asgi: bool) -> 
         assert not socket_path(standby.run_path, primary.name).exists()
         assert reasons(far) == {primary.name: "none_better", standby.name: "none_nearer", far.name: "farther"}
         assert f"{far.name} replica, 16" in primary.run_command("litefs_status").stdout
+
+        # If the primary cannot reach its own URL, as behind NAT, the far node connects directly.
+        began = now()
+        subprocess.run([*primary.prefix, "nft", "-f", "-"], input=OWN_URL_REFUSED, text=True, check=True)
+        cluster.wait_for_writes([far], now())
+        subprocess.run([*primary.prefix, "nft", "flush", "ruleset"], check=True)
+        assert not [write for write in failed_since(cluster, began) if write.asked == far.name]
 
         # The far node stands in for the standby.
         standby.stop()
@@ -96,6 +110,11 @@ def test_priorities(make_cluster: MakeCluster) -> None:
         assert waits[preferred.name] > 10
         began = now()
         wait_for_roles(cluster, [preferred], [usual])
+        # A node that takes the role for its migrations does not give it back to one with the old code.
+        ask(usual.run_path, "promote", timeout=30, node=usual.name, automatic=True, migrates=True)
+        wait_for_roles(cluster, [usual], [preferred])
+        assert reasons(usual)[usual.name] == "stands_in"
+        assert not ask(usual.run_path, "status", timeout=30)["hands_over_in"]
         assert not failed_since(cluster, began)
         print(cluster.finish())
 

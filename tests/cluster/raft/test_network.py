@@ -124,6 +124,7 @@ def test_former_primary_with_another_history(cluster: RaftCluster) -> None:
 
 
 @pytest.mark.raft
+@pytest.mark.exhaustive
 def test_isolated_replica(cluster: RaftCluster) -> None:
     primary, (replica, other) = cluster.primary, cluster.replicas
     failed = cluster.fails_now()

@@ -38,7 +38,7 @@ def test_stop_on_the_primary(cluster: RaftCluster, part: str, times: int) -> Non
 
 @pytest.mark.raft
 @pytest.mark.parametrize("part", PARTS)
-@pytest.mark.ci_variants("all")
+@pytest.mark.exhaustive
 def test_stop_on_a_replica(cluster: RaftCluster, part: str) -> None:
     replica, primary = cluster.replicas[0], cluster.primary
     others = [node for node in cluster.nodes if node is not replica]

@@ -88,6 +88,7 @@ def test_the_standby_reads_while_the_primary_fails(cluster: RaftCluster) -> None
 
 
 @pytest.mark.raft
+@pytest.mark.exhaustive
 def test_the_standby_fails(cluster: RaftCluster) -> None:
     """Another replica takes its place."""
     primary, first = cluster.primary, standby(cluster)
@@ -143,6 +144,7 @@ def test_a_slow_network(cluster: RaftCluster) -> None:
 
 @pytest.mark.raft
 @long_lease
+@pytest.mark.exhaustive
 def test_an_import_of_100_mb(cluster: RaftCluster, tmp_path: Path) -> None:
     primary, file = cluster.primary, tmp_path / "large.sqlite3"
     standby(cluster)

@@ -162,6 +162,7 @@ def test_nodes_upgrade_one_by_one_and_go_back(
 
 
 @pytest.mark.slow
+@pytest.mark.ci_variants("3248435")
 def test_old_supervisor_runs_new_code(make_site: MakeSite, released: Path, under_test: Path) -> None:
     """A release is installed while litefs_run runs: its new processes load the new code. One node goes back."""
     site = make_site(2, "gunicorn")

@@ -89,6 +89,7 @@ def test_switchovers_under_load(three_consul_nodes: list[SupervisedNode], tmp_pa
         assert len(node.found("LiteFS exited: exit code 0")) == 1, node.output()
 
 
+@pytest.mark.exhaustive
 def test_clean_restarts_of_the_primary_under_load(three_consul_nodes: list[SupervisedNode], tmp_path: Path) -> None:
     nodes = three_consul_nodes
     primary = start(nodes)
@@ -275,6 +276,7 @@ def test_target_killed_during_the_handoff(two: Two) -> None:
 
 
 @pytest.mark.parametrize("moment", ["catch up", "handing the lease"])
+@pytest.mark.ci_variants("handing the lease")
 def test_primary_killed_during_a_switchover(two: Two, moment: str) -> None:
     primary, replica = two
     write(primary, "before")

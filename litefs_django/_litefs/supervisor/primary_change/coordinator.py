@@ -88,7 +88,7 @@ class SwitchoverCoordinator:
         if not self._switchover_lock.acquire(blocking=False):
             raise SupervisorError("Another switchover is in progress.")
         timeouts = replace(WITH_CONSUL if self._config.lease is None else SwitchoverTimeouts(), catch_up=catch_up)
-        timeouts = timeouts.at_distance(self._layout().distance(self._config.name, name, 0.0))
+        timeouts = timeouts.at_distance(self._distance(name))
         switchover = Switchover(self._config, self._commit_locks, timeouts, report, lambda: self.is_stopping)
         try:
             if self._config.on_primary:
@@ -129,7 +129,7 @@ class SwitchoverCoordinator:
     def _try_to_step_down(self, deadline: float) -> bool:
         name = self.best_successor(self._members(self._config.others))
         left = deadline - time.monotonic()
-        timeouts = SwitchoverTimeouts().at_distance(self._layout().distance(self._config.name, name, 0.0))
+        timeouts = SwitchoverTimeouts().at_distance(self._distance(name))
         timeouts = replace(timeouts, catch_up=left, arrive=left)
         switchover = Switchover(
             self._config, self._commit_locks, timeouts, logger.info, lambda: time.monotonic() > deadline
@@ -152,9 +152,9 @@ class SwitchoverCoordinator:
         status = self._lease.status() if self._lease is not None else None
         return [name for name in names if status is None or name in status.members]
 
-    def _layout(self) -> Layout:
+    def _distance(self, name: str) -> float:
         status = self._lease.status() if self._lease is not None else None
-        return status.layout if status else Layout()
+        return status.layout.distance(self._config.name, name, 0.0) if status else 0.0
 
     def best_successor(self, names: Sequence[str]) -> str:
         """Return a preferred replica, of these a near one, and of these the one with the most transactions.
@@ -162,10 +162,9 @@ class SwitchoverCoordinator:
         Raise SupervisorError if none can become the primary.
         """
         status = self._lease.status() if self._lease is not None else None
-        layout = status.layout if status else Layout()
-        behind = status.in_sync.out_of_sync_since if status and status.in_sync else {}
+        layout, successors = (status.layout, status.successors) if status else (Layout(), [])
         timeout = _ANSWER_TIMEOUT + REQUEST_TRIPS * layout.farthest(self._config.name)
-        best = layout.best_primaries([name for name in names if name in layout.candidates and name not in behind])
+        best = layout.best_primaries([name for name in names if name in successors])
         distances = {name: layout.distance(self._config.name, name) for name in best}
         near = [name for name in best if not is_clearly_less(min(distances.values()), distances[name])]
         for group in (near, [name for name in names if name not in near]):

@@ -26,7 +26,6 @@ T = TypeVar("T")
 
 REQUEST_TRIPS = 3  # round trips of a request to another node: TCP, TLS and HTTP
 
-_MAX_DELAY = 0.25  # seconds of replication delay with which the target counts as nearly caught up
 _POLL_INTERVAL = 0.002
 _ACKNOWLEDGEMENT_TIMEOUT = 0.5
 _REPORT_INTERVAL = 1.0
@@ -46,7 +45,7 @@ class SwitchoverTimeouts:
     # LiteFS first renews its lease, then takes up to 5 s (store.go, processHandoff).
     leave: float = 6.0
     arrive: float = 2.0
-    delay: float = _MAX_DELAY
+    delay: float = 0.25  # of replication, with which the target counts as nearly caught up
 
     def at_distance(self, distance: float) -> SwitchoverTimeouts:
         """Return the timeouts for a target to which a round trip takes this many seconds."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from contextlib import suppress
 from http.client import HTTPException
@@ -33,6 +34,7 @@ class BetterPrimaryWatch(SwitchoverWatch):
         self.waits: dict[str, float] = {}
         self._preference = Preference()
         self._chosen_at: float | None = None
+        self._migrated_at = -math.inf
 
     @property
     def is_chosen(self) -> bool:
@@ -41,6 +43,10 @@ class BetterPrimaryWatch(SwitchoverWatch):
     def keep_role(self) -> None:
         """Keep the role until another node has it: an admin has chosen this node."""
         self._chosen_at = time.monotonic()
+
+    def exclude_running_nodes(self) -> None:
+        """Hand the role only to nodes that restart after now: this one has taken it for migrations that they lack."""
+        self._migrated_at = time.monotonic()
 
     def check(self) -> None:
         report = self._litefs.mount_report
@@ -66,14 +72,15 @@ class BetterPrimaryWatch(SwitchoverWatch):
 
     def _find_better(self, status: LeaseStatus) -> list[str]:
         """Return the nodes that are better and ready."""
-        layout, behind = status.layout, status.in_sync.out_of_sync_since if status.in_sync else {}
-        names = [name for name in layout.candidates if layout.prefers(name, self._config.name) and name not in behind]
+        names = [name for name in status.successors if status.layout.prefers(name, self._config.name)]
         is_ready = call_for_each(names, self._is_ready, 2 * _ANSWER_TIMEOUT)
         return [name for name in names if is_ready.get(name)]
 
     def _is_ready(self, name: str) -> bool:
         status = ask_status(self._config.peers, name, _ANSWER_TIMEOUT)
         if not status.get("application") or any(status.get(key) for key in ("stopping", "damaged", "problems")):
+            return False
+        if time.monotonic() - status["uptime"] < self._migrated_at:
             return False
         if (url := self._config.applications.get(name)) is None:
             return True

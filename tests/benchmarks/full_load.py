@@ -1,0 +1,85 @@
+"""The delay of replicas and backup, and the memory, while two processes with 32 threads write without a pause.
+
+The reference is a single writer on the same cluster. The delay of a transaction is the time between LiteFS's events
+on the primary and on a replica.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import threading
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from statistics import median, quantiles
+from typing import Any
+
+import psutil
+
+from litefs_django._litefs.backup.status_file import read_json
+from litefs_django._litefs.config.parse import parse_settings
+from litefs_django._litefs.diagnosis.backup_report import backup_reports
+from litefs_django._litefs.replication.pending_transactions import litefs_events
+from litefs_django.conf import ENGINE
+from tests.benchmarks import commits
+from tests.cluster.run.nodes import DATABASE, SupervisedNode, primary_of, wait_equal
+from tests.machine import fuse_problem
+
+TURNS = 5  # of commits.SECONDS
+
+table = commits.table
+
+
+def run() -> list[dict[str, Any]]:
+    if problem := fuse_problem():
+        raise SystemExit(problem)
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="litefs-bench-")))
+        (directory / "backup").mkdir()
+        nodes = commits.start_nodes(stack, directory / "nodes", 3, BACKUP=(directory / "backup").as_uri())
+        os.environ.update(LITEFS_TEST_LITEFS="{}", LITEFS_TEST_DATABASE="")  # to import the site
+        side = commits.Side(stack, primary_of(nodes))
+        side.prepare()
+        return [_measure(side, nodes, load) for load in ("1x1", "2x32")]
+
+
+def _measure(side: commits.Side, nodes: Sequence[SupervisedNode], load: str) -> dict[str, Any]:
+    primary, events, behind = primary_of(nodes), {node: _follow(node) for node in nodes}, []
+    settings = parse_settings(primary.litefs, {"default": {"ENGINE": ENGINE, "NAME": DATABASE}})
+    with ThreadPoolExecutor(1) as pool:
+        writing = pool.submit(lambda: [side.write("create", load)[0] for _ in range(TURNS)])
+        while not writing.done():
+            behind += [
+                it.behind
+                for it in backup_reports(settings, {"node": primary.name, "backup": read_json(primary.run_path)})
+            ]
+            time.sleep(0.2)
+    wait_equal(nodes)
+    sent = dict(events.pop(primary))
+    delays = [1000 * (at - sent[txid]) for found in events.values() for txid, at in dict(found).items() if txid in sent]
+    memory = sum(process.memory_info().rss for process in (psutil.Process(primary.pid), *primary.children()))
+    return {
+        "load": load,
+        "per second": median(writing.result()),
+        "replicas p50 ms": median(delays),
+        "replicas p99 ms": quantiles(delays, n=100)[98],
+        "backup behind, at most s": max(behind),
+        "memory of the primary MB": memory / 1e6,
+    }
+
+
+def _follow(node: SupervisedNode) -> dict[str, float]:
+    """Return the time of each TXID on this node. A thread adds them until LiteFS ends."""
+    times = {}
+
+    def follow() -> None:
+        with suppress(OSError):
+            for event in litefs_events(f"http://{node.node_file.litefs_address()}"):
+                if event["type"] == "tx":
+                    times[event["data"]["txID"]] = time.monotonic()
+
+    threading.Thread(target=follow, daemon=True).start()
+    return times
