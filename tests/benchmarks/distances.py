@@ -199,7 +199,7 @@ def _with_loss(layout: str) -> list[Figure]:
     with _cluster(layout) as cluster, cluster:
         _settle(cluster)
         for writer in cluster.writers.values():
-            writer.pause = 1.0
+            writer.pause = 3.0
         before, began = counters(cluster), now()
         cluster.network.spread(layout, jitter=0.25, loss=0.01)
         time.sleep(60 * MINUTES)
@@ -265,31 +265,44 @@ def _stream(cluster: RaftCluster, sender: SupervisedNode, receiver: SupervisedNo
 
 
 def sizes() -> Iterator[Figure]:
-    """Five nodes can be the primary, and ten more only read. Nothing is written while the CPU is measured."""
-    found = {count: _measure_size(count) for count in (5, 10, 15)}
+    """Five nodes can be the primary. Ten more only read, and join later. CPU and traffic are of an idle site."""
+    found = {}
+    with _cluster("AAAAA" + "C" * 10) as cluster:
+        voters, everyone = cluster.nodes[:5], cluster.nodes[0].litefs["NODES"]
+        for node in cluster.nodes[5:]:
+            everyone[node.name]["PRIORITY"] = 0
+        cluster.starting = voters
+        cluster.use_members(voters)
+        with cluster:
+            while cluster.writers:
+                cluster.writers.popitem()[1].stop()
+            for node in voters:
+                node.stop()
+                node.litefs["NODES"] = everyone
+                cluster.restart(node)
+                node.wait_for_line("This node votes.")
+            for count, node in enumerate(cluster.nodes[4:], 5):
+                if node not in voters:
+                    cluster.start_nodes([node])
+                node.wait_for_line("Booting worker")
+                if not count % 5:
+                    found[count] = _measure_size(cluster, cluster.nodes[:count])
     for count in (10, 15):
         for name, (value, unit) in found[count].items():
             yield f"{count} nodes: {name}", value, unit, "5 nodes", found[5][name][0]
 
 
-def _measure_size(count: int) -> dict[str, tuple[float, str]]:
-    with _cluster("AAAAA" + "C" * (count - 5)) as cluster:
-        for node in cluster.nodes[5:]:
-            node.litefs["NODES"][node.name]["PRIORITY"] = 0
-        with cluster:
-            cluster.finish()
-            primary = cluster.primary
-            for node in cluster.nodes[5:]:
-                assert not primary.run_command("litefs_members", "--remove", node.name).returncode
-            _settle(cluster)
-            lease = [process for node in cluster.nodes for process in node.lease_processes()]
-            cpu, sent = _cpu(lease), _sent(primary)
-            time.sleep(10)
-            cpu, sent = _cpu(lease) - cpu, _sent(primary) - sent
-            write = median(_visit(cluster, primary)[0] for _ in range(5))
+def _measure_size(cluster: RaftCluster, nodes: Sequence[SupervisedNode]) -> dict[str, tuple[float, str]]:
+    primary = wait_until(cluster.mounted_primary, "there is a primary")
+    assert primary is not None
+    write = median(_visit(cluster, primary)[0] for _ in range(5))
+    lease = [process for node in nodes for process in node.lease_processes()]
+    cpu, sent = _cpu(lease), sum(map(_sent, nodes))
+    time.sleep(10)
+    cpu, sent = _cpu(lease) - cpu, sum(map(_sent, nodes)) - sent
     return {
-        "CPU of each lease process": (100 * cpu / 10 / count, "%"),
-        "traffic of the primary": (sent / 10 / 1000, "kB/s"),
+        "CPU of each lease process": (100 * cpu / 10 / len(nodes), "%"),
+        "traffic of each node": (sent / 10 / 1000 / len(nodes), "kB/s"),
         "a write on the primary": (1000 * write, "ms"),
     }
 

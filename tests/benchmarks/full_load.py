@@ -23,7 +23,6 @@ from litefs_django._litefs.backup.status_file import read_json
 from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.diagnosis.backup_report import backup_reports
 from litefs_django._litefs.replication.pending_transactions import litefs_events
-from litefs_django.conf import ENGINE
 from tests.benchmarks import commits
 from tests.cluster.run.nodes import DATABASE, SupervisedNode, primary_of, wait_equal
 from tests.machine import fuse_problem
@@ -48,7 +47,7 @@ def run() -> list[dict[str, Any]]:
 
 def _measure(side: commits.Side, nodes: Sequence[SupervisedNode], load: str) -> dict[str, Any]:
     primary, events, behind = primary_of(nodes), {node: _follow(node) for node in nodes}, []
-    settings = parse_settings(primary.litefs, {"default": {"ENGINE": ENGINE, "NAME": DATABASE}})
+    settings = parse_settings(primary.litefs, {"default": DATABASE})
     with ThreadPoolExecutor(1) as pool:
         writing = pool.submit(lambda: [side.write("create", load)[0] for _ in range(TURNS)])
         while not writing.done():

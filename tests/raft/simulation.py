@@ -219,3 +219,8 @@ class _Connections:
     def send(self, node: str, message: Message) -> None:
         if node in self._cluster.nodes:
             self._cluster._links[self._name, node].append(json.loads(json.dumps(message, default=bytes.decode)))
+
+    def send_to_all(self, message: Message) -> None:
+        for node in self._cluster.nodes:
+            if node != self._name:
+                self.send(node, message)

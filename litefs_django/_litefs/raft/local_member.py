@@ -85,7 +85,7 @@ class LocalMember:
         self._announced: tuple[Txids | None, int, bool] = None, -1, False
         self._priority = priority
         self._distances = DistanceMeter(name)
-        self._changed_at = steady_time()  # the state
+        self._renewed_at = steady_time()  # the last time at which a holder renewed the lease
         self._retry_at: dict[type, float] = {}
         self._logged_status: VoteStatus | None = None
         self._is_stopping = False
@@ -143,18 +143,7 @@ class LocalMember:
     @property
     def layout(self) -> Layout:
         """The distances and priorities of this node and of those that are connected to it."""
-        peers, members = self.peers, self.member_list.names
-        current = {name: hello for name, hello in peers.items() if hello.priority is not None}
-        priorities = {name: hello.priority or 0 for name, hello in current.items()} | {self.name: self._priority}
-        # Before the first primary, LiteFS may not have reported its positions yet.
-        able = {name for name, hello in peers.items() if hello.copies is not None or not self.state.grants}
-        return Layout(
-            distances={name: hello.distances for name, hello in current.items()}
-            | {self.name: self._distances.measured},
-            priorities=priorities,
-            members=members,
-            candidates=[name for name in members if name in {self.name, *able} and priorities.get(name) != 0],
-        )
+        return self._distances.layout(self._priority, self.peers, self.member_list.names, is_new=not self.state.grants)
 
     @property
     def commit_time(self) -> float:
@@ -389,8 +378,9 @@ class LocalMember:
             self._raft.hand_over()  # the next leader removes this node
 
     def _on_state_change(self, *, is_restored: bool) -> None:
-        self._changed_at = steady_time()
-        self._timer.observe(self.state, self._changed_at, is_restored=is_restored)
+        if self.state.lease and self.state.lease.renewals:
+            self._renewed_at = steady_time()
+        self._timer.observe(self.state, steady_time(), is_restored=is_restored)
         self._store_cluster_id(self.state.cluster_id)
         self._on_change()
 
@@ -415,15 +405,15 @@ class LocalMember:
             self.propose(SetClusterId(cluster_id=cluster_id))
 
     def _adapt_to_distances(self) -> None:
-        """Set Raft's timeouts, and hand the leadership to a nearer member while no command is expected."""
+        """Set Raft's timeouts, and hand the leadership to a nearer member between two renewals."""
         layout, lease, leader = self.layout, self.state.lease, self.raft_leader
         self._raft.set_distances(
             layout.distance(self.name, leader, 0.0) if leader else None, layout.farthest(self.name)
         )
         is_held = lease is not None and lease.node in {self.name, *self.peers}
-        if not self._raft.is_leader or not self.times.is_quiet(steady_time() - self._changed_at, is_held=is_held):
+        if not self._raft.is_leader or not self.times.is_quiet(steady_time() - self._renewed_at, is_held=is_held):
             return
-        successors = self.in_sync.receivers.keys() & layout.distances
+        successors = self.in_sync.receivers.keys() & layout.distances or layout.best_primaries(layout.candidates)
         primary = lease.node if lease and is_held else min(successors, default=None)
         if (better := layout.better_leader(self.name, primary)) and self._is_retry_due(ReplicatedLog, self.times.ttl):
             self._raft.hand_over(better)

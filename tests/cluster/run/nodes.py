@@ -203,12 +203,14 @@ class SupervisedNode:
 
     def _the_child(self, *, of_litefs: bool) -> psutil.Process:
         def found() -> list[psutil.Process]:
-            direct = [process for process in self.children() if process.ppid() == self.pid]
-            leases = self.lease_processes()
-            return [it for it in direct if it not in leases and self._is_litefs(it) == of_litefs]
+            with suppress(psutil.NoSuchProcess):  # a starting node runs short commands
+                direct = [process for process in self.children() if process.ppid() == self.pid]
+                leases = self.lease_processes()
+                such = [it for it in direct if it not in leases and self._is_litefs(it) == of_litefs]
+                return such if len(such) == 1 else []
+            return []
 
-        wait_until(lambda: len(found()) == 1, "one such child", context=self.output)
-        return found()[0]
+        return wait_until(found, "one such child", context=self.output)[0]
 
     def _is_litefs(self, process: psutil.Process) -> bool:
         with suppress(psutil.NoSuchProcess):

@@ -75,6 +75,7 @@ def test_the_role_never_moves_in_a_circle(distances: list[float], priorities: li
         (layout("A1 A2 C1"), "C1", "C1", "A1"),
         (layout("A1 A2 C1", down="A1"), "C1", "A2", "A2"),
         (layout("A1 A2 C1", down="A1"), "A2", "A2", None),
+        (layout("A1 A2 C1 C2", C1=0, C2=0), "C1", "A1", "A1"),
         (layout("A1 A2 C1", down="A1 A2"), "C1", None, None),
     ],
 )

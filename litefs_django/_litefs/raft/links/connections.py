@@ -110,6 +110,16 @@ class NodeConnections:
         with suppress(RuntimeError):  # the loop is closed
             self._loop.call_soon_threadsafe(self._write, node, _encode(message))
 
+    def send_to_all(self, message: Message) -> None:
+        """Do the same as `send` for each node."""
+        if self._loop is not None:
+            with suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(self._write_to_all, _encode(message))
+
+    def _write_to_all(self, data: bytes) -> None:
+        for node in self._writers:
+            self._write(node, data)
+
     def send_now(self, node: str, message: Message) -> None:
         """Do the same as `send` in the event loop, before its other work."""
         self._write(node, _encode(message))

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Mapping, Sequence
 
 from litefs_django._litefs.raft.links.hello import Hello
+from litefs_django._litefs.raft.rules.layout import Layout
 
 # The distance is the shortest of this many round trips (8 seconds), so that jitter, loss and load do not change it.
 _SAMPLES = 32
 
 
 class DistanceMeter:
-    """The distances from node `name`. Times are seconds of the caller's clock. Only `measured` is thread-safe.
+    """The distances from node `name`. Times are seconds of the caller's clock. Only one thread may call `on_...`.
 
     A hello returns the time at which the last hello of each other node was sent, plus the time since it arrived. So
     no node compares its clock with another one.
@@ -22,6 +24,16 @@ class DistanceMeter:
         self._name = name
         self._offsets: dict[str, float] = {}  # `Hello.sent` of each node, less the time of its arrival
         self._samples: dict[str, deque[float]] = {}
+
+    def layout(self, priority: int, peers: Mapping[str, Hello], members: Sequence[str], *, is_new: bool) -> Layout:
+        """Combine this node's distances and priority with those of its peers. A cluster `is_new` without any grant."""
+        current = {name: hello for name, hello in peers.items() if hello.priority is not None}
+        distances = {name: hello.distances for name, hello in current.items()} | {self._name: self.measured}
+        priorities = {name: hello.priority or 0 for name, hello in current.items()} | {self._name: priority}
+        # In a new cluster, LiteFS may not have reported its positions yet.
+        able = {self._name, *(name for name, hello in peers.items() if is_new or hello.copies is not None)}
+        candidates = [name for name in members if name in able and priorities.get(name) != 0]
+        return Layout(distances=distances, priorities=priorities, members=members, candidates=candidates)
 
     def echoes(self, now: float) -> dict[str, float]:
         """Return `Hello.echoes` for a hello that is sent now."""

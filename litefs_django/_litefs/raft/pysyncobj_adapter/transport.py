@@ -140,9 +140,7 @@ class LeaseTransport(Transport):
                 self._on_message(self._nodes[name], message)
         if monotonic() >= self._next_hello:
             self._next_hello = monotonic() + KEEPALIVE
-            hello = asdict(self._owner.hello())
-            for name in self._nodes:
-                self._owner.connections.send(name, hello)
+            self._owner.connections.send_to_all(asdict(self._owner.hello()))
 
     @property
     def disagreements(self) -> dict[str, str]:

@@ -62,9 +62,9 @@ class LeaseTimes:
         """Return the time at which an unconfirmed renewal is refused, so that LiteFS steps down before the deadline."""
         return deadline - 2 * self.margin
 
-    def is_quiet(self, since_change: float, *, is_held: bool) -> bool:
-        """Return True if no command is likely in progress, this many seconds after the last change of the state."""
-        return since_change > self.ttl / 6 and (not is_held or since_change < self.ttl / 3)
+    def is_quiet(self, since_renewal: float, *, is_held: bool) -> bool:
+        """Return True if no renewal is likely in progress, this many seconds after the last one."""
+        return since_renewal > self.ttl / 6 and not (is_held and self.ttl / 3 < since_renewal < self.ttl)
 
 
 class ExpiryTimer:

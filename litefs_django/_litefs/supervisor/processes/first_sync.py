@@ -79,7 +79,9 @@ class _SyncProgress(Watch):
         else:
             status = self._lease.status() if self._lease is not None else None
             refused = status.refused if status else {}
-            self.missing = describe_no_primary(self._config.peers, self._config.others, refused)
+            # If each node asked all that only read, a large cluster would be busy with TLS handshakes.
+            others = [name for name in self._config.others if status is None or status.layout.priority(name)]
+            self.missing = describe_no_primary(self._config.peers, others, refused)
             self.old_data_since = (self.old_data_since or time.monotonic()) if status and status.has_old_data else None
 
 

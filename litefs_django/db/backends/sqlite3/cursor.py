@@ -234,7 +234,7 @@ def _run_preparation(
     """
     pragma = parse_pragma(sql) if classify_sql(sql) is StatementKind.PRAGMA else None
     if pragma is not None and pragma.name in _OPTIONAL:
-        with suppress(sqlite3.OperationalError, NotPrimaryError), connection.locks.without_waiting():
+        with suppress(sqlite3.OperationalError, NotPrimaryError), connection.locks.waiting_at_most(0):
             connection.run(kind, statement)
         return True
     try:

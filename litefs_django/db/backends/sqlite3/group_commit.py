@@ -176,11 +176,8 @@ def _begin(database: Any, place: Hashable, begin: Callable[[], object]) -> None:
     current_request.raise_if_forwarding()
     waited = _wait_for_group(database, place) if database.connection.prepare_for_groups() else 0.0
     locks = database.connection.locks
-    timeout, locks.timeout = locks.timeout, max(locks.timeout - waited, 0.0)
-    try:
+    with locks.waiting_at_most(locks.timeout - waited):
         begin()
-    finally:
-        locks.timeout = timeout
     database.measured = place, time.monotonic()
 
 

@@ -75,9 +75,9 @@ class WriteLocks:
         return self._commit_lock.has_waited
 
     @contextmanager
-    def without_waiting(self) -> Iterator[None]:
-        """Raise OperationalError in the `with` block immediately if a lock is taken."""
-        timeout, self.timeout = self.timeout, 0
+    def waiting_at_most(self, seconds: float) -> Iterator[None]:
+        """Raise OperationalError in the `with` block if a lock is taken for this long."""
+        timeout, self.timeout = self.timeout, max(seconds, 0.0)
         try:
             yield
         finally:
