@@ -19,9 +19,9 @@ from typing import Any
 
 import psutil
 
-from litefs_django._litefs.backup.status_file import read_json
 from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.diagnosis.backup_report import backup_reports
+from litefs_django._litefs.peers.control import ask
 from litefs_django._litefs.replication.pending_transactions import litefs_events
 from tests.benchmarks import commits
 from tests.cluster.run.nodes import DATABASE, SupervisedNode, primary_of, wait_equal
@@ -51,11 +51,8 @@ def _measure(side: commits.Side, nodes: Sequence[SupervisedNode], load: str) -> 
     with ThreadPoolExecutor(1) as pool:
         writing = pool.submit(lambda: [side.write("create", load)[0] for _ in range(TURNS)])
         while not writing.done():
-            behind += [
-                it.behind
-                for it in backup_reports(settings, {"node": primary.name, "backup": read_json(primary.run_path)})
-            ]
-            time.sleep(0.2)
+            time.sleep(0.5)
+            behind += [it.behind for it in backup_reports(settings, ask(primary.run_path, "status", timeout=30))]
     wait_equal(nodes)
     sent = dict(events.pop(primary))
     delays = [1000 * (at - sent[txid]) for found in events.values() for txid, at in dict(found).items() if txid in sent]
