@@ -105,7 +105,7 @@ def _rows(status: ClusterStatus, *, can_promote: bool) -> list[dict[str, Any]]:
             "is_healthy": each.name not in problems,
             "start_time": None if each.uptime is None else now - timedelta(seconds=each.uptime),
             "milliseconds": None if each.distance is None else each.distance * 1000,
-            "can_promote": can_promote and each.role not in ("primary", "witness"),
+            "can_promote": can_promote and each.role not in ("primary", "witness") and each.is_candidate is not False,
         }
         for each in status.nodes
     ]

@@ -164,6 +164,8 @@ def promote(name: str, report: Callable[[str], None] = lambda text: None, catch_
         raise SupervisorError(
             f"{name!r} is a witness and cannot be the primary, since it has no data. Choose another node."
         )
+    if found and not found.priority:
+        raise SupervisorError(f'{name!r} cannot be the primary, since its "PRIORITY" is 0. Choose another node.')
     arguments = {"node": name, "catch_up": catch_up}
     return str(ask(settings.run_path, "promote", report, timeout=PROMOTE_TIMEOUT, **arguments))
 

@@ -33,9 +33,9 @@ def check_settings(is_enabled: bool) -> Iterator[CheckMessage]:
 
 @check("settings", valid_settings)
 def check_voters(configured: LiteFSSettings) -> Iterator[CheckMessage]:
-    """Warn about an even number of Raft nodes (W040)."""
+    """Warn about an even number of Raft nodes (W040). Nodes that only read need not vote."""
     count = len(configured.cluster.nodes)
-    if configured.has_lease_process and count % 2 == 0:
+    if configured.has_lease_process and count % 2 == 0 and all(node.priority for node in configured.cluster.data_nodes):
         yield Warning(
             f'LITEFS["NODES"]: Raft needs a majority, so {count} nodes tolerate no more failures ({count // 2 - 1}) '
             f"than {count - 1}.",

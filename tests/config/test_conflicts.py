@@ -172,3 +172,7 @@ def test_priority_0_overrides_litefs_yml(lease: dict[str, Any]) -> None:
     nodes = {"web1": {"ADDRESS": "10.0.0.1", "PRIORITY": 0}, "web2": {"ADDRESS": "10.0.0.2"}}
     settings = parse_settings({**RAFT, **lease, "NODES": nodes, "LITEFS_YML": {"lease": {"candidate": True}}}, {})
     assert ConfigGenerator(settings).config["lease"]["candidate"] is False
+
+
+def test_priority_outside_of_nodes() -> None:
+    assert 'Set it for a node in LITEFS["NODES"]' in str(only(problems({**RAFT, "PRIORITY": 2})))

@@ -113,3 +113,10 @@ def test_too_few_standbys(candidates: int, expected: list[str]) -> None:
     layout = {"members": names, "candidates": names[:candidates]}
     found["web1"]["lease"] |= {"members": names, "reachable": names, "layout": layout}
     assert [problem.message[:25] for problem in in_sync_problems(settings(5), found)] == expected
+
+
+def test_a_node_that_only_reads_is_not_reported() -> None:
+    """It never sends the positions from which the primary concludes that a node is in sync."""
+    nodes = {f"web{number}": {"ADDRESS": f"10.0.0.{number}", "PRIORITY": int(number < 3)} for number in (1, 2, 3)}
+    record = InSync(nodes=("web1", "web2"), receivers={"web2": "07"}, out_of_sync_since={"web3": SINCE})
+    assert out_of_sync_times(settings(3, NODES=nodes), supervisors(record)) == {"web1": None, "web2": None}

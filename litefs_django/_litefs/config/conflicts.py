@@ -154,7 +154,7 @@ def _check_priorities(settings: LiteFSSettings) -> Iterator[SettingProblem]:
     needed = 2 if settings.synchronous_mode == "strict" and len(nodes) > 1 else 1
     if nodes and len(candidates) < needed and not settings.has_fixed_primary:
         role = "the standby that SYNCHRONOUS_MODE 'strict' requires" if candidates else "the primary"
-        message = f'have no node that can be {role}: "PRIORITY" is 0.'
+        message = f'have "PRIORITY" 0, so there is no node that can be {role}.'
         yield SettingProblem("E006", 'LITEFS["NODES"]', message, 'Remove "PRIORITY" from a node with data.')
 
 

@@ -165,4 +165,6 @@ class _Section:
             if key not in self._keys:
                 near = difflib.get_close_matches(str(key).upper(), self._keys, n=1)
                 hint = f"Did you mean {near[0]!r}?" if near else f"The keys are: {', '.join(self._keys)}."
+                if key == "PRIORITY":
+                    hint = 'Set it for a node in LITEFS["NODES"].'
                 self.problems.append(SettingProblem("E002", f'{self.path}["{key}"]', "is not a known key.", hint))

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from typing import Any
 
-from litefs_django._litefs.config.settings import LiteFSSettings
+from litefs_django._litefs.config.settings import LiteFSSettings, Node
 from litefs_django._litefs.diagnosis.results import Problem
 from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync
@@ -18,17 +18,22 @@ Supervisors = Mapping[str, Mapping[str, Any]]
 
 
 def out_of_sync_times(settings: LiteFSSettings, supervisors: Supervisors) -> dict[str, datetime | None]:
-    """Return since when each member with data has not been in sync; None if it is. Empty while this is unknown."""
+    """Return since when each member that can be the primary has not been in sync; None if it is. Empty if unknown."""
     lease, record = _read(settings, supervisors)
     if lease is None or not record.nodes:
         return {}
     times = {}
-    for name in (node.name for node in settings.cluster.data_nodes if node.name in lease.members):
+    for name in (node.name for node in settings.cluster.data_nodes if node.name in lease.members and _may_lead(node)):
         # While the primary writes alone, no other node can take over, even if nothing has been written yet.
         alone = record.alone_since if name not in record.nodes else None
         since = record.out_of_sync_since.get(name) or alone
         times[name] = datetime.fromtimestamp(since, UTC) if since else None
     return times
+
+
+def _may_lead(node: Node) -> bool:
+    # Workers of earlier releases import this module late, and their settings lack `priority`.
+    return getattr(node, "priority", 1) > 0
 
 
 def find_standbys(settings: LiteFSSettings, supervisors: Supervisors) -> tuple[str, ...]:
@@ -95,7 +100,7 @@ def _wanted_standbys(settings: LiteFSSettings, supervisors: Supervisors, primary
     lease = LeaseStatus.read(supervisors.get(primary, {}).get("lease"))
     if lease is None or not lease.layout.members:
         return 0
-    able = [node for node in settings.cluster.data_nodes if node.priority and node.name in lease.members]
+    able = [node for node in settings.cluster.data_nodes if _may_lead(node) and node.name in lease.members]
     # A connected node can also be excluded by its LITEFS_YML.
     able = [node for node in able if node.name in lease.layout.candidates or node.name not in lease.reachable]
     return min(lease.layout.standby_count, len(able) - 1)

@@ -36,7 +36,7 @@ logger = logging.getLogger(__name__)
 
 # Ended sessions that are remembered.
 _SESSIONS = 1000
-# Seconds on the network above which a lost packet could make a renewal late. Then one more comes between LiteFS's.
+# If a Raft command takes more seconds than this, renew once more between LiteFS's requests, in case of packet loss.
 _SLOW_COMMIT = 0.05
 
 

@@ -48,6 +48,10 @@ class _Protocol(asyncio.StreamReaderProtocol, asyncio.BufferedProtocol):
     def buffer_updated(self, nbytes: int) -> None:
         self._reader.feed_data(self._read[:nbytes])
 
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        self._read = memoryview(b"")  # with TLS, this object is in a cycle, which Python frees late
+
 
 async def open_connection(
     open_with: Callable[[Callable[[], _Protocol]], Awaitable[tuple[Any, _Protocol]]],

@@ -88,9 +88,9 @@ async def fetch(
             files = await _download(await connect(node), request)
         for database in positions.keys() & files.keys():
             count = await asyncio.to_thread(_apply, litefs_url, database, files[database], until + timeout)
-            logger.info("Fetched the last primary's final transactions of %s from %s: %d", database, node, count)
+            logger.info("Fetched %d missing transaction(s) of %s from %s before taking over", count, database, node)
     except (OSError, EOFError, ValueError, TypeError, LiteFSApiError) as error:
-        logger.warning("Cannot fetch the last primary's final transactions from %s: %r", node, error)
+        logger.warning("Cannot fetch missing transactions from %s: %r", node, error)
 
 
 async def _download(peer: Connection, request: Mapping[str, object]) -> dict[str, list[bytes]]:

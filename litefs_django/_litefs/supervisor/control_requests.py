@@ -143,7 +143,7 @@ class ControlRequests:
         try:
             ask_node(self.config.peers, name, "keep_role", timeout=2 * _REPORT_INTERVAL)
         except SupervisorError:
-            report(f"{name} has not confirmed that it keeps the role. If it is upgraded, it may prefer another node.")
+            report(f"{name} did not confirm that it will keep the role. Unless it runs an earlier release, try again.")
 
     def _refuse_damaged(self, name: str, report: ProgressCallback) -> None:
         """On the primary, let this node check its databases: as the primary, it could replicate their damage."""

@@ -156,7 +156,7 @@ def test_a_replica_is_ahead_of_the_standby(cluster: RaftCluster) -> None:
     cluster.kill(primary, "all")
     cluster.wait_for_writes([standby, replica], now())
     assert cluster.primary is standby
-    assert standby.found(f"final transactions of {DATABASE} from {replica.name}")
+    assert standby.found(f"missing transaction(s) of {DATABASE} from {replica.name}")
     assert len(replica.found("snapshot received")) == snapshots
     cluster.network.heal()
     cluster.restart(primary)

@@ -127,9 +127,7 @@ class Switchover:
         elif info.is_primary:
             problem = "is a primary too. Run litefs_status to see the state of the cluster"
         elif not info.candidate:
-            problem = (
-                'cannot become the primary: its "PRIORITY" is 0, or its LITEFS["LITEFS_YML"] has "candidate": False'
-            )
+            problem = 'cannot become the primary: its LITEFS["LITEFS_YML"] has "lease": {"candidate": False}'
         else:
             return
         raise SupervisorError(f"{name} {problem}. {self._unchanged}")
