@@ -258,7 +258,7 @@ def _stream(cluster: RaftCluster, sender: SupervisedNode, receiver: SupervisedNo
         with socket.create_connection(listener.getsockname()) as sending, listener.accept()[0] as receiving:
             began, left, buffer = now(), MEGABYTES * 10**6, bytearray(1 << 20)
             with ThreadPoolExecutor(1) as pool:
-                pool.submit(lambda: [sending.sendall(bytes(10**6)) for _ in range(MEGABYTES)])
+                pool.map(sending.sendall, [bytes(10**6)] * MEGABYTES)
                 while left:
                     left -= receiving.recv_into(buffer)
             return MEGABYTES / (now() - began)

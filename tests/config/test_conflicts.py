@@ -150,7 +150,7 @@ def test_witness_without_raft(mode: str) -> None:
 @pytest.mark.parametrize(
     ("changes", "web1", "web2", "expected"),
     [
-        ({}, {}, {"PRIORITY": -1}, '["web2"]["PRIORITY"]: -1 is negative'),
+        ({}, {}, {"PRIORITY": -1}, '["web2"]["PRIORITY"]: -1 is less than 0'),
         ({}, {}, {"PRIORITY": "2"}, """["web2"]["PRIORITY"]: '2' is not an int"""),
         ({}, {}, {"PRIORITY": False}, '["web2"]["PRIORITY"]: False is not an int'),
         ({}, {}, {"PRIORITY": 2, "WITNESS": True}, "is 2, but a witness cannot be the primary"),

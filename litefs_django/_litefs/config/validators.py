@@ -50,20 +50,16 @@ def synchronous_mode(value: object) -> Literal[True, False, "strict"]:
     return "strict"
 
 
-def count(value: object) -> int:
+def count(value: object, least: int = 1) -> int:
     if not isinstance(value, int) or isinstance(value, bool):
         raise TypeError("is not an int")
-    if value < 1:
-        raise ValueError("is less than 1")
+    if value < least:
+        raise ValueError(f"is less than {least}")
     return value
 
 
 def priority(value: object) -> int:
-    if not isinstance(value, int) or isinstance(value, bool):
-        raise TypeError("is not an int")
-    if value < 0:
-        raise ValueError("is negative")
-    return value
+    return count(value, least=0)
 
 
 def port(value: object) -> int:

@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 
 # Seconds that an acquire waits for the positions of other nodes, at most.
 MAX_WAIT = 0.2
-# Seconds, and round trips, for which a node leaves the free lease to a preferred one, or fetches transactions.
+# Seconds and round trips that a node waits for a preferred one, or for missing transactions.
 _PATIENCE, _PATIENCE_TRIPS = 1.0, 4
 # Seconds that a node with a full disk waits before it takes the free lease.
 FULL_DISK_WAIT = 2.0
@@ -139,7 +139,7 @@ class Candidacy:
     async def wait_for_better(self) -> bool:
         """Wait for a moment while another node should get the free lease. Return True if it should still get it.
 
-        If this node is to get it, fetch the transactions that other nodes have and this one lacks.
+        Otherwise, fetch the transactions that other nodes have and this one lacks.
         """
         member, until = self._member, now() + MAX_WAIT
         while member.state.lease is None:

@@ -239,7 +239,7 @@ class LeaseService:
             until = member.times.renewal_cutoff(local_lease.deadline)
             outcome = await self._propose_renewal(session, local_lease.grant, until)
             if outcome is Outcome.DONE and member.commit_time > _SLOW_COMMIT:
-                asyncio.get_running_loop().call_later(member.times.ttl / 3, self.renew_now)
+                asyncio.get_running_loop().call_later(member.times.ttl / 4, self.renew_now)
             if outcome is not Outcome.UNKNOWN:
                 return outcome
             self._end_for_good(session)

@@ -28,7 +28,7 @@ class Futexes:
     def __init__(self, mapping: mmap.mmap) -> None:
         view = (ctypes.c_void_p * 10)()  # a Py_buffer, whose first field is the address
         ctypes.pythonapi.PyObject_GetBuffer(ctypes.py_object(mapping), view, 0)
-        self._address: int = view[0]
+        self._address = view[0] or 0
         ctypes.pythonapi.PyBuffer_Release(view)
         self._mapping = mapping
 

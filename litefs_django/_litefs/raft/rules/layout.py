@@ -53,7 +53,7 @@ class Layout:
         return max(1, (len(self.members) - 1) // 2)
 
     def write_time(self, primary: str) -> float:
-        """Return the distance for which each write would wait with this primary."""
+        """Return the distance from this node to the farthest standby that it would have as the primary."""
         others = [(-self.priority(name), self.distance(primary, name)) for name in self.candidates if name != primary]
         return max((distance for _, distance in sorted(others)[: self.standby_count]), default=math.inf)
 
@@ -66,7 +66,7 @@ class Layout:
         return is_clearly_less(self.write_time(name), self.write_time(other), share=0.5)
 
     def best_primaries(self, names: Collection[str]) -> list[str]:
-        """Return those of these nodes to which none of the others is preferred."""
+        """Return the best of these nodes: no other one is clearly better."""
         return [name for name in names if not any(self.prefers(other, name) for other in names)]
 
     # Raft's leader.

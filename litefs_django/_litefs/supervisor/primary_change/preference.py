@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection
 
-# Seconds for which a node must be better and ready, by the number of times that it has lost the role within MEMORY.
+# Seconds that a better node must have been ready, after 0, 1, 2, ... losses of the role within MEMORY.
 WAITS = (10.0, 20.0, 180.0, 1800.0, 5 * 3600.0)
 MEMORY = 24 * 3600.0
 
