@@ -226,6 +226,7 @@ class _Services:
 
     async def _send_heartbeats(self) -> None:
         """Return when the process has to end."""
+        self._node_file.beat()  # even if a task has failed already: without one, the supervisor would not restart it
         while not self._ended.done():
             self._node_file.beat()
             self._node_file.set_confirmed(self._pause_guard.is_confirmed)

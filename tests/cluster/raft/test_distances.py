@@ -11,6 +11,7 @@ import pytest
 
 from litefs_django._litefs.peers.control import ask
 from litefs_django._litefs.peers.tunnel_socket import socket_path
+from litefs_django.forwarding.transport import MAX_IDLE
 from tests.cluster.raft.cluster import RaftCluster
 from tests.cluster.raft.conftest import MakeCluster
 from tests.cluster.raft.test_members import run
@@ -23,7 +24,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.raft]
 OWN_URL_REFUSED = f"""
 add table ip test
 add chain ip test input {{ type filter hook input priority 0; }}
-add rule ip test input iif lo tcp dport {PORT} reject with tcp reset
+add rule ip test input iif lo tcp dport {PORT} tcp flags syn reject with tcp reset
 """
 
 
@@ -66,7 +67,11 @@ def test_two_near_nodes_and_a_far_one(make_cluster: MakeCluster, asgi: bool) -> 
         # If the primary cannot reach its own URL, as behind NAT, the far node connects directly.
         began = now()
         subprocess.run([*primary.prefix, "nft", "-f", "-"], input=OWN_URL_REFUSED, text=True, check=True)
-        cluster.wait_for_writes([far], now())
+        writer, usual_pause = cluster.writers[far.name], cluster.writers[far.name].pause
+        writer.pause = MAX_IDLE + 0.2  # so that each write needs a new connection
+        for _ in range(3):
+            cluster.wait_for_writes([far], now())
+        writer.pause = usual_pause
         subprocess.run([*primary.prefix, "nft", "flush", "ruleset"], check=True)
         assert not [write for write in failed_since(cluster, began) if write.asked == far.name]
 

@@ -89,4 +89,5 @@ class Layout:
             return 2 * self.to_majority(name) + (self.distance(name, primary) if primary else 0.0)
 
         best = min(self.members, key=cost, default=leader)
-        return best if is_clearly_less(cost(best), cost(leader)) else None
+        # The load of a machine must not cause an election, and it counts several times here.
+        return best if is_clearly_less(cost(best) + 2 * FAR, cost(leader)) else None
