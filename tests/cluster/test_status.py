@@ -280,10 +280,8 @@ def test_watching(cluster: Cluster) -> None:
         wait_until(lambda: "\x1b[31;1mNot healthy:\x1b[0m" in watching.printed, "it notices")
         cluster.nodes[2].start()
         wait_until(lambda: "Healthy." in watching.printed.split("Not healthy:")[-1], "it notices again")
-        code = watching.interrupt()
-    assert "Traceback" not in watching.printed
-    # On a busy machine, the restarted node can miss another answer.
-    assert code == ("Not healthy:" in watching.printed.split(CLEAR)[-1])
+        assert watching.interrupt() == 0
+        assert "Traceback" not in watching.printed
 
 
 def test_watching_exits_with_the_last_status(cluster: Cluster) -> None:
