@@ -56,7 +56,7 @@ def primary() -> Node | None:
         return None
     settings = conf.get_settings()
     cluster = settings.cluster
-    holder = _database_file(settings).node_file.holder() if settings.has_lease_process else None
+    holder = _holder()
     if holder and (other := next((node for node in cluster.others if name_digest(node.name) == holder), None)):
         return other
     if is_primary():

@@ -25,6 +25,7 @@ from typing import Any
 
 import psutil
 
+from litefs_django._litefs.diagnosis.results import RoleReason
 from tests.cluster.raft.cluster import RaftCluster
 from tests.cluster.raft.network import network_problem
 from tests.cluster.raft.test_large import WRITE
@@ -95,7 +96,8 @@ def _settle(cluster: RaftCluster) -> None:
         primary = cluster.mounted_primary()
         status = primary.run_command("litefs_status").stdout if primary else ""
         are_voting = all(node.node_file.is_voting() for node in cluster.nodes)
-        return are_voting and "STANDBY" in status and "standbys" not in status and "stands in" not in status
+        has_standbys = "STANDBY" in status and "standbys" not in status
+        return are_voting and has_standbys and RoleReason.STANDS_IN.value not in status
 
     wait_until(is_settled, "the roles are settled", timeout=400, context=cluster.output)
 

@@ -12,12 +12,7 @@ from litefs_django._litefs.databases.positions import Positions, Txids, is_behin
 from litefs_django._litefs.raft.links.hello import Hello
 from litefs_django._litefs.raft.local_member import LocalMember, now
 from litefs_django._litefs.raft.proposals import propose
-from litefs_django._litefs.raft.rules.in_sync import (
-    VERSIONS_OF_OTHERS,
-    InSync,
-    Receipt,
-    refusal_without_record,
-)
+from litefs_django._litefs.raft.rules.in_sync import VERSIONS_OF_OTHERS, InSync, Receipt, refusal_without_record
 from litefs_django._litefs.raft.rules.layout import FAR, Layout
 from litefs_django._litefs.raft.rules.state import AcceptDataLoss
 from litefs_django._litefs.raft.rules.timing import ANSWER, RETRY
@@ -148,12 +143,12 @@ class Candidacy:
             has_better = self._seconds_free() < patience and any(map(self._is_preferred, layout.candidates))
             if not has_better and await self._fetch_from_next(patience):
                 continue
-            if now() >= until or not (has_better or self._should_wait(layout)):
+            if now() >= until or not (has_better or self._may_be_behind(layout)):
                 return has_better
             await self._wait_for_change(until - now())
         return True
 
-    def _should_wait(self, layout: Layout) -> bool:
+    def _may_be_behind(self, layout: Layout) -> bool:
         """Return True if a node may be ahead. A far one's positions would take too long, unless it is a rival."""
         member = self._member
         rivals, grants = member.in_sync.nodes or member.member_list.names, member.state.grants

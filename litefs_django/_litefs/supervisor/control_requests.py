@@ -115,11 +115,13 @@ class ControlRequests:
             report(text)
 
         name, is_automatic = str(request.get("node")), bool(request.get("automatic"))
-        options = {"is_forwarded": bool(request.get("forwarded")), "is_automatic": is_automatic}
+        is_forwarded = bool(request.get("forwarded"))
         try:
             catch_up = float(request.get("catch_up", CATCH_UP_TIMEOUT))
             self._refuse_damaged(name, report)
-            result = self.switchovers.promote(name, log_and_report, catch_up=catch_up, **options)
+            result = self.switchovers.promote(
+                name, log_and_report, catch_up=catch_up, is_forwarded=is_forwarded, is_automatic=is_automatic
+            )
         except LiteFSError as error:
             logger.error(str(error))
             raise

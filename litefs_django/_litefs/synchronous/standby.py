@@ -215,10 +215,8 @@ class Standby:
 
         def rank(name: str) -> tuple[bool, int, float, int, str]:
             report, distance = self._reports[name], layout.distance(this, name, FAR)
-            is_current, txids = (
-                record.receivers.get(name) == report.id,
-                sum(it.txid for it in report.positions.values()),
-            )
+            is_current = record.receivers.get(name) == report.id
+            txids = sum(it.txid for it in report.positions.values())
             return is_current, layout.priority(name), 0.0 if distance < FAR / 2 else -distance, txids, name
 
         names.sort(key=rank, reverse=True)

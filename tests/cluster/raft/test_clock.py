@@ -18,7 +18,6 @@ from tests.cluster.raft.clock import Clocks
 from tests.cluster.raft.conftest import MakeCluster
 from tests.cluster.raft.writers import Outcome, now
 from tests.cluster.run.nodes import DATABASE
-from tests.cluster.run.test_full_voter import lease_status
 
 pytestmark = [
     pytest.mark.cluster,
@@ -56,12 +55,12 @@ def test_other_clocks_jump_forward(make_cluster: MakeCluster, tmp_path: Path, ro
     clocks = Clocks(cluster.nodes, tmp_path)
     with cluster:
         primary = cluster.primary
-        while role == "leader" and lease_status(primary)["leader"] in (primary.name, None):
+        while role == "leader" and primary.lease_status()["leader"] in (primary.name, None):
             replica = cluster.replicas[0]
             assert not replica.run_command("litefs_promote", replica.name).returncode
             cluster.is_repaired()
             primary = cluster.primary
-        before = lease_status(primary)
+        before = primary.lease_status()
         node = next(node for node in cluster.replicas if (node.name == before["leader"]) is (role == "leader"))
         began, ahead = now(), 0
         for seconds in [2, 5, HOUR, 20] * 5:
@@ -69,7 +68,7 @@ def test_other_clocks_jump_forward(make_cluster: MakeCluster, tmp_path: Path, ro
             clocks.move(node, 0, boottime=ahead, monotonic=ahead)
             for _ in range(3):
                 cluster.wait_for_writes(cluster.nodes, now())
-        after = lease_status(primary)
+        after = primary.lease_status()
         print(cluster.finish())
         assert after["state"]["grants"] == before["state"]["grants"]
         assert after["term"] == before["term"]

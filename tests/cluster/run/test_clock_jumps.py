@@ -13,7 +13,6 @@ import pytest
 from tests.cluster.raft.clock import Clocks
 from tests.cluster.run.nodes import SupervisedNode, primary_of, raft_nodes
 from tests.cluster.run.test_full_disk import create
-from tests.cluster.run.test_full_voter import lease_status
 from tests.cluster.run.test_raft import others
 
 pytestmark = [
@@ -37,7 +36,7 @@ def runs_fast(seconds: float) -> float:
 
 
 def renewals(primary: SupervisedNode, grant: int) -> int:
-    lease = lease_status(primary)["state"]["lease"]
+    lease = primary.lease_status()["state"]["lease"]
     assert lease, primary.output()
     assert lease["grant"] == grant, primary.output()
     return int(lease["renewals"])
@@ -57,7 +56,7 @@ def test_primary_keeps_its_grant(tmp_path: Path, litefs_binary: Path, offset: Of
             node.wait_for_line("app | ")
         primary = primary_of(nodes[:2])
         primary.wait_for(primary.has_standby, "there is a standby")
-        before = lease_status(primary)
+        before = primary.lease_status()
         grant, started = before["state"]["grants"], time.monotonic()
         enough = renewals(primary, grant) + 4
 

@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from litefs_django._litefs.peers.control import ask
 from litefs_django._litefs.raft.raft_file import RaftFile
 from tests.cluster.run.nodes import SupervisedNode, primary_of, raft_nodes, wait_equal
 from tests.cluster.run.test_full_disk import create
@@ -53,11 +52,6 @@ def start(tmp_path: Path, litefs_binary: Path) -> Iterator[Start]:
         yield start
 
 
-def lease_status(node: SupervisedNode) -> dict[str, Any]:
-    status: dict[str, Any] = ask(node.run_path, "status", timeout=30)["lease"]
-    return status
-
-
 def restart_lease_process(node: SupervisedNode) -> None:
     votes = len(node.found("This node votes."))
     node.lease_processes()[0].kill()
@@ -67,7 +61,7 @@ def restart_lease_process(node: SupervisedNode) -> None:
 def assert_takes_over(free: SupervisedNode, full: SupervisedNode) -> None:
     free.wait_for(free.is_primary, "the node with free space is the primary", timeout=30)
     create(free, "after the failover")
-    assert RaftFile(full.data / "raft").record.term == lease_status(free)["term"]
+    assert RaftFile(full.data / "raft").record.term == free.lease_status()["term"]
     assert not full.found("cannot vote")
     assert not full.found("Cannot write")
 
@@ -114,9 +108,9 @@ def test_full_witness_votes(start: Start) -> None:
 def test_node_with_space_wins(start: Start) -> None:
     """Both replicas are in sync, and have the same data."""
     primary, full, free = start(disk_with_few_inodes, SYNCHRONOUS_MODE=False)
-    primary.wait_for(lambda: len(lease_status(primary)["in_sync"]["nodes"]) == 3, "all nodes are in sync")
-    grants = lease_status(primary)["state"]["grants"]
+    primary.wait_for(lambda: len(primary.lease_status()["in_sync"]["nodes"]) == 3, "all nodes are in sync")
+    grants = primary.lease_status()["state"]["grants"]
     exhaust_disk(full.data)
     primary.kill_all()
     assert_takes_over(free, full)
-    assert lease_status(free)["state"]["grants"] == grants + 1
+    assert free.lease_status()["state"]["grants"] == grants + 1

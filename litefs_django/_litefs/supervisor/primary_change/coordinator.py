@@ -11,6 +11,7 @@ from functools import partial
 
 from litefs_django._litefs.errors import LiteFSApiError, SupervisorError
 from litefs_django._litefs.peers.control import CATCH_UP_TIMEOUT, ask_primary
+from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.raft.rules.layout import Layout, is_clearly_less
 from litefs_django._litefs.supervisor.commit_locks import CommitLocks
 from litefs_django._litefs.supervisor.primary_change import HOW_TO_CHANGE_FIXED_PRIMARY
@@ -147,13 +148,16 @@ class SwitchoverCoordinator:
         logger.info("%s is the primary now", name)
         return True
 
+    def _lease_status(self) -> LeaseStatus | None:
+        return self._lease.status() if self._lease is not None else None
+
     def _members(self, names: Iterable[str]) -> list[str]:
         """Return the members among these nodes. Without Raft, return all."""
-        status = self._lease.status() if self._lease is not None else None
+        status = self._lease_status()
         return [name for name in names if status is None or name in status.members]
 
     def _distance(self, name: str) -> float:
-        status = self._lease.status() if self._lease is not None else None
+        status = self._lease_status()
         return status.layout.distance(self._config.name, name, 0.0) if status else 0.0
 
     def best_successor(self, names: Sequence[str]) -> str:
@@ -161,7 +165,7 @@ class SwitchoverCoordinator:
 
         Raise SupervisorError if none can become the primary.
         """
-        status = self._lease.status() if self._lease is not None else None
+        status = self._lease_status()
         layout, successors = (status.layout, status.successors) if status else (Layout(), [])
         timeout = _ANSWER_TIMEOUT + REQUEST_TRIPS * layout.farthest(self._config.name)
         best = layout.best_primaries([name for name in names if name in successors])

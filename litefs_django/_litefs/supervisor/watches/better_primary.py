@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from contextlib import suppress
-from http.client import HTTPException
 
-from litefs_django._litefs.peers.applications import health_check
 from litefs_django._litefs.peers.control import ask_status
 from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.supervisor.primary_change.coordinator import SwitchoverCoordinator
@@ -82,9 +79,7 @@ class BetterPrimaryWatch(SwitchoverWatch):
             return False
         if time.monotonic() - status["uptime"] < self._migrated_at:
             return False
-        if (url := self._config.applications.get(name)) is None:
+        if name not in self._config.applications:
             return True
-        asking = health_check(url, "readiness", _ANSWER_TIMEOUT, self._config.https_identity)
-        with suppress(OSError, HTTPException), asking as response:
-            return response.status < 500  # without LiteFSMiddleware, it is 404
-        return False
+        answer = self._ask(name, "readiness", _ANSWER_TIMEOUT)
+        return answer is not None and answer < 500  # without LiteFSMiddleware, it is 404

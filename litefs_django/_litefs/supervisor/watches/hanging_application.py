@@ -18,11 +18,9 @@ import logging
 import os
 import time
 from contextlib import suppress
-from http.client import HTTPException
 
 from litefs_django._litefs import unfinished_requests
 from litefs_django._litefs.errors import SupervisorError
-from litefs_django._litefs.peers.applications import health_check
 from litefs_django._litefs.supervisor.primary_change.coordinator import SwitchoverCoordinator
 from litefs_django._litefs.supervisor.processes.application import ApplicationProcess
 from litefs_django._litefs.supervisor.processes.children import ChildProcess
@@ -113,10 +111,3 @@ class ApplicationWatch(SwitchoverWatch):
         if not names:
             raise SupervisorError("No other node's application is ready.")
         return names
-
-    def _ask(self, name: str, check: str, timeout: float) -> int | None:
-        """Return the status of a node's health check, or None if its server does not answer."""
-        url, identity = self._config.applications[name], self._config.https_identity
-        with suppress(OSError, HTTPException), health_check(url, check, timeout, identity) as response:
-            return response.status
-        return None

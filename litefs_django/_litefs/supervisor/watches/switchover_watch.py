@@ -5,10 +5,13 @@ from __future__ import annotations
 import logging
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from http.client import HTTPException
 from typing import ClassVar
 
 from litefs_django._litefs.config.directories import is_disk_full, is_full
 from litefs_django._litefs.errors import LiteFSError, SupervisorError
+from litefs_django._litefs.peers.applications import health_check
 from litefs_django._litefs.peers.control import ask_status
 from litefs_django._litefs.supervisor.primary_change.coordinator import SwitchoverCoordinator
 from litefs_django._litefs.supervisor.processes.database_repair import reports_no_damage
@@ -45,6 +48,13 @@ class SwitchoverWatch(Watch):
             self._log_once(f"{problem}, still the primary: {error}")
             return False
         return True
+
+    def _ask(self, name: str, check: str, timeout: float) -> int | None:
+        """Return the status of a node's health check, or None if its server does not answer."""
+        url, identity = self._config.applications[name], self._config.https_identity
+        with suppress(OSError, HTTPException), health_check(url, check, timeout, identity) as response:
+            return response.status
+        return None
 
     def _log_once(self, text: str) -> None:
         if text not in self._logged:
