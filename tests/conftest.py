@@ -37,7 +37,7 @@ _WITHOUT_DJANGO = (
     *("config", "election", "install", "raft", "replication", "supervisor", "synchronous", "test_verdicts.py"),
     *(f"backup/test_{name}.py" for name in ("bucket", "damage", "random_events", "retention", "takeover")),
     *(f"cluster/{name}" for name in ("raft", "test_harness.py", "test_lease.py", "test_relay.py")),
-    # Django takes no part in what these test.
+    # These use Django, but what they test depends little on its version.
     *("cluster/run/test_refusals.py", "cluster/test_kill_points.py"),
     *(f"cluster/run/test_{name}.py" for name in ("broken_node", "control", "damage", "failures", "primary", "stop")),
     *(f"cluster/run/test_{name}.py" for name in ("joining", "raft", "raft_check", "temporary_files", "threads")),

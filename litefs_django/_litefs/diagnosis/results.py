@@ -21,7 +21,7 @@ class RoleReason(Enum):
     HIGH_PRIORITY = "it has a high PRIORITY"
     NONE_BETTER = "no other node would write much faster"
     NONE_NEARER = "no other replica is clearly nearer"
-    STANDS_IN = "it stands in until a better node is ready"
+    STANDS_IN = "it has the role until a better node is ready"
     NEXT_PRIMARY = "it is preferred as the primary"
     ONLY_READS = "its PRIORITY is 0"
     NOT_READY = "it cannot take over now"

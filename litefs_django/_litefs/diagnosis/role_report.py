@@ -18,7 +18,7 @@ def distances(supervisor: Mapping[str, Any]) -> Mapping[str, float]:
 
 
 def role_reasons(supervisor: Mapping[str, Any]) -> dict[str, RoleReason]:
-    """Return the reason for each connected node with data. Empty unless `supervisor` is the primary's answer."""
+    """Return the reason for each connected node. Empty unless `supervisor` is the primary's answer."""
     lease = LeaseStatus.read(supervisor.get("lease"))
     primary = supervisor.get("node", "")
     if lease is None or lease.holder != primary or primary not in lease.layout.priorities:

@@ -21,7 +21,7 @@ MESSAGE = "received"
 
 # Seconds between two messages while a large transaction arrives.
 _PROGRESS_INTERVAL = 0.5
-# Seconds for which a node that is not a standby collects transactions for one message.
+# A node that is not a standby collects transactions for this many seconds, and reports them in one message.
 _COLLECT = 0.02
 # Seconds until LiteFS's positions are read again: at first, and at most.
 _RETRY, _MAX_RETRY = 0.01, 0.5

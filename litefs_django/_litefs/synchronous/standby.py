@@ -28,7 +28,7 @@ _MAX_LAG = 3.0
 _MIN_SILENCE = 2.5
 # Seconds, besides two round trips, that commits may wait for a node that is about to become a standby.
 _ENTRY_TIMEOUT = 0.5
-# Seconds for which a node must be the better standby before it replaces one that works.
+# A node replaces a working standby only after it has been the better choice for this many seconds.
 _LASTING = 2.0
 
 

@@ -48,7 +48,7 @@ class SwitchoverTimeouts:
     delay: float = 0.25  # of replication, with which the target counts as nearly caught up
 
     def at_distance(self, distance: float) -> SwitchoverTimeouts:
-        """Return the timeouts for a target to which a round trip takes this many seconds."""
+        """Return longer timeouts for a far target. `distance` is the round trip in seconds."""
         names = ("answer", "connect", "rest", "arrive", "delay")
         return replace(self, **{name: getattr(self, name) + 2 * REQUEST_TRIPS * distance for name in names})
 
