@@ -14,6 +14,8 @@ from pathlib import Path
 import pytest
 
 from litefs_django._litefs.backup.catalog import Catalog
+from litefs_django._litefs.backup.litestream_format import SECOND
+from litefs_django._litefs.backup.plan import plan
 from litefs_django._litefs.backup.records import read_mark
 from litefs_django._litefs.backup.status_file import BackupStatus, read
 from litefs_django._litefs.backup.store import BackupStore
@@ -210,7 +212,9 @@ def test_heir_continues_without_a_stored_transaction(make_nodes: MakeNodes, tmp_
             reader.execute("SELECT * FROM t").fetchall()
         write([primary], "received")
         write([primary], "lost")
-        moment = store([primary], "also lost")
+        write([primary], "also lost")
+        wait_until_stored([primary])
+        moment = plan(Catalog(backup)).end.time / SECOND  # the primary may die before it confirms a later one
         primary.kill_all()
         for node in others:
             node.litefs_process().kill()
