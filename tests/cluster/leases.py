@@ -44,6 +44,11 @@ class LeaseProcess:
         """A path of the socket that is short enough for LiteFS."""
         return f"/proc/{os.getpid()}/fd/{self._run_path}/lease"
 
+    @property
+    def pid(self) -> int:
+        assert self._process is not None
+        return self._process.pid
+
     def start(self) -> None:
         """Start the process and wait until its API answers."""
         self.description.write(self._file)

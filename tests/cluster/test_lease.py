@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
 import sqlite3
+import subprocess
 import time
 from base64 import b64decode
 from collections.abc import Iterator
@@ -12,11 +14,14 @@ from contextlib import closing
 from ipaddress import ip_address
 from pathlib import Path
 
+import psutil
 import pytest
 
+from litefs_django._litefs.raft.raft_file import RaftFile
 from tests.cluster.leases import KEY, LeaseCluster, stopped
 from tests.cluster.nodes import LiteFSNode
 from tests.machine import wait_until
+from tests.requirements import require
 from tests.verdicts import check_duration
 
 pytestmark = pytest.mark.cluster
@@ -213,6 +218,24 @@ def test_what_litefs_asks_is_answered_as_consul_does(cluster: LeaseCluster) -> N
     for method, path in (("DELETE", f"/v1/kv/{KEY}"), ("GET", "/v1/kv/more"), ("PUT", "/v1/catalog/register")):
         assert lease.call(method, path)[0] == 400
     assert cluster.primary is primary
+
+
+def test_the_leader_hands_over_before_it_stops(cluster: LeaseCluster) -> None:
+    status = cluster.lease(cluster.primary).status()
+    leader = cluster.leases[status["leader"]]
+    assert leader.stop() == 0
+    record = RaftFile(leader.description.directory).record
+    assert record.term > status["term"]
+    assert record.vote in cluster.leases.keys() - {status["leader"]}
+
+
+def test_the_lease_process_runs_before_others(cluster: LeaseCluster) -> None:
+    refusal = subprocess.run(["nice", "-n", "-10", "true"], capture_output=True, text=True, check=True).stderr
+    require(refusal.strip())
+    pid, niceness = cluster.lease(cluster.primary).pid, max(os.nice(0) - 10, -20)
+    assert {os.getpriority(os.PRIO_PROCESS, thread.id) for thread in psutil.Process(pid).threads()} == {niceness}
+    if (group := Path(f"/proc/{pid}/autogroup")).exists():
+        assert int(group.read_text().split()[-1]) == niceness
 
 
 def test_a_lease_process_ends_after_sigterm(cluster: LeaseCluster) -> None:

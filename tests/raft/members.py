@@ -22,6 +22,7 @@ from litefs_django._litefs.raft import add_or_remove
 from litefs_django._litefs.raft.local_member import LocalMember
 from litefs_django._litefs.raft.rules.state import Acquire, Barrier, Command, CommandResult, decode, encode
 from litefs_django._litefs.replication.relay import Relay
+from litefs_django._litefs.system.priority import add_niceness
 from tests.machine import SECRET, CleanedUp, free_ports, wait_until
 
 TTL = 1.3  # so a restarted member votes after 1.5 s
@@ -51,6 +52,7 @@ class Member:
                 stdout=subprocess.PIPE,
                 stderr=log,
                 text=True,
+                start_new_session=True,
             )
 
     @property
@@ -205,6 +207,7 @@ def _propose(member: LocalMember, text: str, timeout: float) -> dict[str, Any] |
 
 if __name__ == "__main__":
     logging.basicConfig(level=logging.INFO, format="%(created).3f %(name)s %(message)s")
+    add_niceness(-10)  # as the lease process
     try:
         asyncio.run(_run(json.loads(sys.argv[1])))
     except LiteFSError as error:

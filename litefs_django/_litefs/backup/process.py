@@ -12,7 +12,6 @@ import time
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 
 from litefs_django._litefs.backup.bucket import endpoint_variable
 from litefs_django._litefs.backup.cluster_memory import ClusterMemory, place_of
@@ -31,6 +30,7 @@ from litefs_django._litefs.errors import LiteFSError, MountError
 from litefs_django._litefs.peers.peers import Peers
 from litefs_django._litefs.system.log_format import LevelFormatter
 from litefs_django._litefs.system.node_file import NodeFile
+from litefs_django._litefs.system.priority import add_niceness
 from litefs_django._litefs.system.threads import Loop
 
 logger = logging.getLogger("litefs_django.backup")
@@ -41,7 +41,7 @@ _MAX_PAUSE = 4.0  # seconds between two attempts while the storage fails: LiteFS
 _CLUSTER_INTERVAL = 2.0  # seconds between two looks at the other nodes
 _ABORT_TIME = 2.0  # seconds for a running upload to be aborted
 _LAST_UPLOAD = 10  # seconds after SIGTERM
-_NICENESS = 10
+_NICENESS = 10  # LiteFS and the application run first
 _M_MMAP_THRESHOLD, _M_ARENA_MAX = -3, -8
 
 _RIVAL = (
@@ -55,7 +55,7 @@ def run(config: BackupConfig) -> int:
     handler = logging.StreamHandler(sys.stdout)
     handler.setFormatter(LevelFormatter("%(message)s"))
     logging.basicConfig(handlers=[handler], level=logging.INFO)
-    _lower_priority()
+    add_niceness(_NICENESS)
     _limit_memory()
     stop = threading.Event()
 
@@ -89,14 +89,6 @@ def _exit_after_error(arguments: threading.ExceptHookArgs) -> None:
         logger.error("internal error, restarting", exc_info=arguments.exc_value)
     finally:
         os._exit(1)
-
-
-def _lower_priority() -> None:
-    """Let LiteFS and the application run first."""
-    os.nice(_NICENESS)
-    # If the kernel groups processes by session, the line above has no effect on other sessions (sched(7), autogroup).
-    with suppress(OSError):
-        Path("/proc/self/autogroup").write_text(str(_NICENESS))
 
 
 def _limit_memory() -> None:

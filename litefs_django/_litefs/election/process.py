@@ -31,6 +31,7 @@ from litefs_django._litefs.peers.litefs_api import LiteFSClient
 from litefs_django._litefs.peers.peers import Peers
 from litefs_django._litefs.raft.in_sync_tracker import InSyncTracker
 from litefs_django._litefs.raft.local_member import LocalMember
+from litefs_django._litefs.raft.proposals import hand_over_leadership
 from litefs_django._litefs.raft.rules.layout import FAR
 from litefs_django._litefs.replication import last_transactions
 from litefs_django._litefs.replication.pending_transactions import PendingTransactions
@@ -43,6 +44,7 @@ from litefs_django._litefs.synchronous.standby import Standby
 from litefs_django._litefs.system.async_tasks import BackgroundTasks, on_task_error
 from litefs_django._litefs.system.log_format import LevelFormatter
 from litefs_django._litefs.system.node_file import LEASE_HEARTBEAT, NodeFileLeaseWriter
+from litefs_django._litefs.system.priority import add_niceness
 
 logger = logging.getLogger(__name__)
 
@@ -52,6 +54,8 @@ EXIT_RESTART = 3
 _POSITIONS_TIMEOUT = 0.3
 # Open connections to a far primary, for that many forwarded requests at the same time.
 _SPARES_TO_PRIMARY = 6
+# Renewals must not wait for a busy application (DESIGN.md, "A busy machine").
+_NICENESS = -10
 
 
 def run(config: LeaseProcessConfig, options: LeaseProcessOptions, synchronous_mode: SynchronousMode = False) -> int:
@@ -60,6 +64,7 @@ def run(config: LeaseProcessConfig, options: LeaseProcessOptions, synchronous_mo
     handler.setFormatter(LevelFormatter())
     logging.basicConfig(level=logging.INFO, handlers=[handler])
     logging.getLogger("pysyncobj").setLevel(logging.CRITICAL)
+    add_niceness(_NICENESS)
 
     async def run_services() -> int:
         return await _Services(config, options, synchronous_mode).run()
@@ -199,6 +204,8 @@ class _Services:
             if self._litefs is not None:
                 self._start(stack, self._activate_saver())
             await self._send_heartbeats()
+            if not self._ended.exception():
+                await hand_over_leadership(self._member)
         if error := self._ended.exception():
             logger.error("%s", error, exc_info=None if isinstance(error, LiteFSError) else error)
             return EXIT_RESTART

@@ -71,6 +71,7 @@ class LocalMember:
         self.copies: Mapping[str, str] | None = None
         self.is_disk_full = False
         self.own_deadline = 0.0  # of this node's last lease, by `now`; set by LeaseService
+        self.is_leaving = False  # then it hands the leadership over
         self._file = RaftFile(directory)
         self._on_change = on_change
         self._timer = ExpiryTimer()
@@ -86,7 +87,7 @@ class LocalMember:
         self._priority = priority
         self._distances = DistanceMeter(name)
         self._renewed_at = steady_time()  # the last time at which a holder renewed the lease
-        self._retry_at: dict[type, float] = {}
+        self._retry_at: dict[str, float] = {}
         self._logged_status: VoteStatus | None = None
         self._is_stopping = False
         self._is_bootstrap = is_bootstrap
@@ -251,8 +252,11 @@ class LocalMember:
                 self._raft.tick(TICK)
                 self._log_vote_status()
                 self._propose_due_commands()
-                if self._is_retry_due(Layout):
+                if self._is_retry_due("distances"):
                     self._adapt_to_distances()
+                if self.is_leaving and self._raft.is_leader and self._is_retry_due("leave"):
+                    # The primary votes for certain. Another member may have just started.
+                    self._raft.hand_over(self.holder if self.holder in self.peers else None)
         finally:
             self._is_stopping = True
             self._raft.close()
@@ -356,7 +360,7 @@ class LocalMember:
         current, wanted = self.member_list, self._wanted_list
         if current.term < self._raft.term:
             self._store_list(replace(current, term=self._raft.term))
-        elif wanted is not None and self._is_retry_due(MemberList):
+        elif wanted is not None and self._is_retry_due("members"):
             self.propose(Barrier(), lambda result: self._change_list(wanted) if result else None)
 
     def _change_list(self, wanted: MemberList) -> None:
@@ -398,10 +402,10 @@ class LocalMember:
             self._update_list()
         if expire := self._timer.expire_command(self.state, steady_time()):
             self.propose(expire)
-        if self._vote_permission.needs_catch_up and self._is_retry_due(Barrier):
+        if self._vote_permission.needs_catch_up and self._is_retry_due("catch up"):
             self.propose(Barrier(), self._on_caught_up)
         cluster_id = self._file.record.cluster_id
-        if cluster_id and not self.state.cluster_id and self._raft.is_leader and self._is_retry_due(SetClusterId):
+        if cluster_id and not self.state.cluster_id and self._raft.is_leader and self._is_retry_due("cluster id"):
             self.propose(SetClusterId(cluster_id=cluster_id))
 
     def _adapt_to_distances(self) -> None:
@@ -415,15 +419,15 @@ class LocalMember:
             return
         successors = self.in_sync.receivers.keys() & layout.distances or layout.best_primaries(layout.candidates)
         primary = lease.node if lease and is_held else min(successors, default=None)
-        if (better := layout.better_leader(self.name, primary)) and self._is_retry_due(ReplicatedLog, self.times.ttl):
+        if (better := layout.better_leader(self.name, primary)) and self._is_retry_due("better leader", self.times.ttl):
             self._raft.hand_over(better)
 
     def _on_caught_up(self, result: CommandResult | None) -> None:
         if result:
             self._vote_permission.on_caught_up()
 
-    def _is_retry_due(self, command: type, interval: float = RETRY) -> bool:
-        if monotonic() < self._retry_at.get(command, 0.0):
+    def _is_retry_due(self, task: str, interval: float = RETRY) -> bool:
+        if monotonic() < self._retry_at.get(task, 0.0):
             return False
-        self._retry_at[command] = monotonic() + interval
+        self._retry_at[task] = monotonic() + interval
         return True

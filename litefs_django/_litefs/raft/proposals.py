@@ -20,6 +20,16 @@ async def wait_for_leader(member: LocalMember, timeout: float = ANSWER / 2) -> N
         await asyncio.sleep(_PAUSE)
 
 
+async def hand_over_leadership(member: LocalMember, timeout: float = ANSWER / 2) -> None:
+    """Let another member lead before this one stops. An election afterwards could take too long for a renewal."""
+    if member.raft_leader != member.name or member.peers.keys().isdisjoint(member.member_list.names):
+        return
+    member.is_leaving = True
+    until = now() + timeout
+    while member.raft_leader not in member.peers and now() < until:
+        await asyncio.sleep(_PAUSE)
+
+
 async def propose(member: LocalMember, command: Command, until: float) -> CommandResult | None:
     """Propose a command, and return its result; None if it is unknown at `until`."""
     loop = asyncio.get_running_loop()
