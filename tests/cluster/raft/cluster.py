@@ -19,7 +19,7 @@ import psutil
 from litefs_django._litefs.errors import MountError
 from tests.cluster.raft.history import judge, longest_pause
 from tests.cluster.raft.network import Network
-from tests.cluster.raft.writers import PORT, TIMEOUT, Outcome, Write, Writer, now
+from tests.cluster.raft.writers import PAUSE, PORT, TIMEOUT, Outcome, Write, Writer, now
 from tests.cluster.run.applications import web_server
 from tests.cluster.run.nodes import DATABASE, SupervisedNode, raft_nodes
 from tests.machine import CleanedUp, wait_until
@@ -56,6 +56,8 @@ class RaftCluster(CleanedUp):
     `ttl` is LEASE_TTL in seconds, `litefs` are other settings. `regions` has a letter for each node (Network.spread).
     `start` returns once writes succeed through each node.
     """
+
+    pause = PAUSE  # of the writers
 
     def __init__(
         self,
@@ -133,7 +135,7 @@ class RaftCluster(CleanedUp):
         host = self.host(node)
         self._writers += 1
         self.writers[node.name] = Writer(
-            node.name, self._writers, self.network.address(host), lambda: self.network.enter(host)
+            node.name, self._writers, self.network.address(host), lambda: self.network.enter(host), pause=self.pause
         )
 
     def clean_up(self) -> None:

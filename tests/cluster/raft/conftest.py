@@ -30,6 +30,7 @@ def make_cluster(tmp_path: Path, litefs_binary: Path, requires_network: None) ->
 
     def make(count: int = 3, **options: Any) -> RaftCluster:
         clusters.append(RaftCluster(count, tmp_path, litefs_binary, **options))
+        clusters[-1].pause *= 2  # otherwise its writers need a whole core, which other tests share
         return clusters[-1]
 
     yield make

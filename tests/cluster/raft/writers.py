@@ -13,7 +13,7 @@ from urllib.parse import urlencode
 
 PORT = 8000
 TIMEOUT = 25.0  # seconds for a response
-_PAUSE = 0.05
+PAUSE = 0.05
 
 
 class Outcome(Enum):
@@ -84,7 +84,7 @@ class Writer:
     address: str
     enter: Callable[[], None]
     writes: list[Write] = field(default_factory=list)
-    pause: float = _PAUSE  # seconds between two writes
+    pause: float = PAUSE  # seconds between two writes
 
     def __post_init__(self) -> None:
         self._is_stopping = False
