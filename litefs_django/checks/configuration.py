@@ -10,12 +10,14 @@ from urllib.parse import unquote, urlsplit
 
 from django.conf import settings
 from django.core.checks import CheckMessage, Error, Warning
+from django.core.exceptions import ImproperlyConfigured
 
 from litefs_django import conf
 from litefs_django._litefs.config.directories import overlap, real_mount_path
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import SettingsError
 from litefs_django.checks.base import as_error, check, cluster_settings, is_litefs_mounted, valid_settings
+from litefs_django.db.backends.sqlite3.base import validate_options
 from litefs_django.db.backends.sqlite3.sql_parser import parse_pragma
 
 
@@ -41,6 +43,19 @@ def check_voters(configured: LiteFSSettings) -> Iterator[CheckMessage]:
             f"than {count - 1}.",
             hint='Add a node, or a witness ("WITNESS": True), which votes but stores no data.',
             id="litefs_django.W040",
+        )
+
+
+@check("settings", cluster_settings)
+def check_candidates(configured: LiteFSSettings) -> Iterator[CheckMessage]:
+    """Warn if no node can replace the primary (W042)."""
+    names = [node.name for node in configured.cluster.data_nodes if node.priority]
+    if len(names) == 1:
+        yield Warning(
+            f'LITEFS["NODES"]: all nodes with data except {names[0]!r} have "PRIORITY" 0. So there is no failover, '
+            "and commits wait for no second machine.",
+            hint=f'Remove "PRIORITY" from another node. With Raft, a "PRIORITY" of 2 prefers {names[0]!r}.',
+            id="litefs_django.W042",
         )
 
 
@@ -126,6 +141,16 @@ def other_sqlite_files() -> dict[str, dict[str, Any]]:
         if any(name in str(database.get("ENGINE", "")) for name in ("sqlite", "spatialite"))
         if not conf.uses_litefs(database) and not conf.is_in_memory(database)
     }
+
+
+@check("settings", conf.is_enabled)
+def check_options(is_enabled: bool) -> Iterator[CheckMessage]:
+    """Report OPTIONS with which a connection would fail (E021)."""
+    for alias, database in conf.databases().items():
+        try:
+            validate_options(alias, database.get("OPTIONS", {}), is_on_litefs=not conf.is_in_memory(database))
+        except ImproperlyConfigured as error:
+            yield Error(str(error), id="litefs_django.E021")
 
 
 @check("settings", conf.is_enabled)

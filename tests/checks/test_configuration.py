@@ -298,3 +298,13 @@ def test_init_command(configure: Configure, init_command: str, ignored: str) -> 
     assert all(f"on LiteFS, {ignored} no effect." in message.msg for message in messages)
     configure({"ENABLED": False}, default=OURS | {"OPTIONS": {"init_command": init_command}})
     assert configuration.check_init_commands(None) == []
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [({"group_commit": "no"}, "['group_commit'] is 'no'"), ({"autocommit": True}, "not contain ['autocommit']")],
+)
+def test_invalid_options(configure: Configure, options: dict[str, Any], text: str) -> None:
+    configure(ONE_NODE, default=OURS | {"OPTIONS": options}, other=OURS | {"NAME": "b", "OPTIONS": {"timeout": 9}})
+    (message,) = configuration.check_options(None)
+    assert (message.id, text in message.msg) == ("litefs_django.E021", True)

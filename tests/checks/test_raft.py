@@ -113,6 +113,15 @@ def test_even_number_of_voters(configure: Configure, count: int, warning: str | 
     assert configuration.check_voters(None) == []
 
 
+@pytest.mark.parametrize(("readers", "is_warned"), [(0, False), (1, False), (2, True)])
+def test_only_one_candidate(configure: Configure, readers: int, is_warned: bool) -> None:
+    litefs = raft(3)
+    for name in ["web2", "web3"][:readers]:
+        litefs["NODES"][name]["PRIORITY"] = 0
+    configure(litefs)
+    assert ["except 'web1'" in message.msg for message in configuration.check_candidates(None)] == [True] * is_warned
+
+
 def test_witness_counts_as_voter(configure: Configure) -> None:
     litefs = raft(3)
     litefs["NODES"]["web3"]["WITNESS"] = True

@@ -42,6 +42,17 @@ if TYPE_CHECKING:
     from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 
 
+def validate_options(alias: str, options: dict[str, Any], *, is_on_litefs: bool) -> None:
+    """Raise ImproperlyConfigured if this backend cannot use a database's OPTIONS."""
+    if not isinstance(value := options.get("group_commit", True), bool):
+        raise ImproperlyConfigured(f"DATABASES[{alias!r}]['OPTIONS']['group_commit'] is {value!r}. Use True or False.")
+    if is_on_litefs and (refused := {"autocommit", "factory"} & options.keys()):
+        raise ImproperlyConfigured(
+            f"DATABASES[{alias!r}]['OPTIONS'] must not contain {sorted(refused)} with this ENGINE: writes would bypass "
+            "its checks. Use Django's AUTOCOMMIT or the connection_created signal."
+        )
+
+
 class DatabaseWrapper(base.DatabaseWrapper):
     """A connection to a database on LiteFS, or to a plain one if not `is_on_litefs`."""
 
@@ -79,15 +90,8 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
     def get_connection_params(self) -> dict[str, Any]:
         params: dict[str, Any] = super().get_connection_params()
-        if not isinstance(value := params.pop("group_commit", True), bool):
-            raise ImproperlyConfigured(
-                f"DATABASES[{self.alias!r}]['OPTIONS']['group_commit'] is {value!r}. Use True or False."
-            )
-        if self.is_on_litefs and (refused := {"autocommit", "factory"} & params.keys()):
-            raise ImproperlyConfigured(
-                f"DATABASES[{self.alias!r}]['OPTIONS'] must not contain {sorted(refused)} with this ENGINE: writes "
-                "would bypass its checks. Use Django's AUTOCOMMIT or the connection_created signal."
-            )
+        validate_options(self.alias, params, is_on_litefs=self.is_on_litefs)
+        params.pop("group_commit", None)
         if self.is_on_litefs:
             # The node that forwarded a request waits for FORWARDING_TIMEOUT. Half of it is left for the view.
             params.setdefault("timeout", max(5.0, self.get_litefs_settings().forwarding_timeout / 2))
