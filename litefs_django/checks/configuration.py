@@ -52,9 +52,8 @@ def check_candidates(configured: LiteFSSettings) -> Iterator[CheckMessage]:
     names = [node.name for node in configured.cluster.data_nodes if node.priority]
     if len(names) == 1:
         yield Warning(
-            f'LITEFS["NODES"]: all nodes with data except {names[0]!r} have "PRIORITY" 0. So there is no failover, '
-            "and commits wait for no second machine.",
-            hint=f'Remove "PRIORITY" from another node. With Raft, a "PRIORITY" of 2 prefers {names[0]!r}.',
+            f'LITEFS["NODES"]: all nodes with data except {names[0]!r} have "PRIORITY" 0. So there is no failover.',
+            hint=f'Remove "PRIORITY" from another node. To prefer {names[0]!r} with Raft, set its "PRIORITY" to 2.',
             id="litefs_django.W042",
         )
 
