@@ -7,6 +7,7 @@ import socket
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from pysyncobj.node import Node
 from litefs_django._litefs.errors import LeaseError
 from litefs_django._litefs.raft.local_member import LocalMember
 from litefs_django._litefs.raft.raft_file import NAME, RaftFile
+from litefs_django._litefs.raft.rules.member_list import MemberList
 from litefs_django._litefs.raft.rules.state import Barrier, Release, Renew, SetClusterId
 from tests.machine import SECRET, wait_until
 from tests.raft.members import TTL, Member, Members
@@ -192,7 +194,7 @@ class Follower:
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         members = {f"web{number}": f"10.0.0.{number}:20204" for number in (1, 2, 3)}
-        member = LocalMember("web1", members, ttl=TTL, directory=directory)
+        self.member = member = LocalMember("web1", members, ttl=TTL, directory=directory)
         self.raft = member._raft
         self.answers: list[dict[str, Any]] = []
         monkeypatch.setattr(member.connections, "send", lambda member, message: self.answers.append(message))
@@ -252,6 +254,25 @@ def test_answer_of_another_term_is_ignored(follower: Follower) -> None:
     term = follower.raft.raftCurrentTerm
     accepts, leader = follower.raft.transport._accepts, follower.new
     assert [accepts(leader, refusal(term + later, 1)) for later in (0, 1)] == [True, False]
+
+
+def test_a_hand_over_that_it_cannot_accept_is_forgotten(follower: Follower) -> None:
+    """Otherwise heartbeats would not postpone its campaign, and it would depose the leader once it may vote."""
+    follower.append(follower.old, 1, (1, 0))
+    follower.raft.transport._on_message(follower.old, {"type": "timeout_now", "term": 1})
+    follower.raft.doTick()
+    follower.raft._SyncObj__raftElectionDeadline = 0.0
+    follower.append(follower.old, 1, (1, 0))
+    assert follower.raft._SyncObj__raftElectionDeadline > 0.0
+
+
+def test_the_next_leader_votes(follower: Follower) -> None:
+    member = follower.member
+    member._store_list(MemberList(names=("web1", "web2", "web3"), version=1))
+    for voters in (["web2"], ["web3"], []):
+        for name in ("web2", "web3"):
+            member.on_hello(name, replace(member.hello(), is_voting=name in voters))
+        assert member.next_leader == next(iter(voters), None)
 
 
 def test_refusals_are_counted_per_connection(follower: Follower) -> None:

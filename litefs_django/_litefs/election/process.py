@@ -64,7 +64,8 @@ def run(config: LeaseProcessConfig, options: LeaseProcessOptions, synchronous_mo
     handler.setFormatter(LevelFormatter())
     logging.basicConfig(level=logging.INFO, handlers=[handler])
     logging.getLogger("pysyncobj").setLevel(logging.CRITICAL)
-    add_niceness(_NICENESS)
+    if not add_niceness(_NICENESS):
+        logger.info("Running at normal CPU priority. A higher one needs CAP_SYS_NICE, or LimitNICE=-10 in systemd.")
 
     async def run_services() -> int:
         return await _Services(config, options, synchronous_mode).run()

@@ -71,7 +71,7 @@ class LocalMember:
         self.copies: Mapping[str, str] | None = None
         self.is_disk_full = False
         self.own_deadline = 0.0  # of this node's last lease, by `now`; set by LeaseService
-        self.is_leaving = False  # then it hands the leadership over
+        self.is_leaving = False  # set by hand_over_leadership
         self._file = RaftFile(directory)
         self._on_change = on_change
         self._timer = ExpiryTimer()
@@ -123,6 +123,13 @@ class LocalMember:
         """Name of the Raft leader; None if this node knows none or is not connected to it."""
         leader = self._raft.leader
         return leader if leader == self.name or leader in self.peers else None
+
+    @property
+    def next_leader(self) -> str | None:
+        """The other voting member that is nearest to the primary; None if none is connected."""
+        layout, primary = self.layout, self.holder or self.name
+        voters = [name for name, hello in self.peers.items() if hello.is_voting and name in self.member_list.names]
+        return min(voters, key=lambda name: layout.distance(primary, name), default=None)
 
     def status(self) -> LeaseStatus:
         """Return this node's view of the cluster, for litefs_status and litefs_check."""
@@ -255,8 +262,7 @@ class LocalMember:
                 if self._is_retry_due("distances"):
                     self._adapt_to_distances()
                 if self.is_leaving and self._raft.is_leader and self._is_retry_due("leave"):
-                    # The primary votes for certain. Another member may have just started.
-                    self._raft.hand_over(self.holder if self.holder in self.peers else None)
+                    self._raft.hand_over(self.next_leader)
         finally:
             self._is_stopping = True
             self._raft.close()
@@ -281,6 +287,7 @@ class LocalMember:
             cluster_id=self.cluster_id,
             term=self._file.record.term,
             has_vote_record=self._file.record.has_vote_record,
+            is_voting=self.is_voting,
             positions=txids,
             grants=grants,
             in_sync=self.stored_in_sync,

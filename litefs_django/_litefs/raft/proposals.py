@@ -22,11 +22,11 @@ async def wait_for_leader(member: LocalMember, timeout: float = ANSWER / 2) -> N
 
 async def hand_over_leadership(member: LocalMember, timeout: float = ANSWER / 2) -> None:
     """Let another member lead before this one stops. An election afterwards could take too long for a renewal."""
-    if member.raft_leader != member.name or member.peers.keys().isdisjoint(member.member_list.names):
+    if member.raft_leader != member.name:
         return
     member.is_leaving = True
     until = now() + timeout
-    while member.raft_leader not in member.peers and now() < until:
+    while member.next_leader and member.raft_leader not in member.peers and now() < until:
         await asyncio.sleep(_PAUSE)
 
 

@@ -39,6 +39,7 @@ EXPECTED: dict[type, dict[str, type | str]] = {
         "_SyncObj__readonlyNodes": set,
         "_SyncObj__serializer": Serializer,
         "_SyncObj__setCurrentTerm": "(term, votedForNodeId)",
+        "_SyncObj__transferInProgress": bool,
         "_SyncObj__transport": Transport,
         "_SyncObj__votedForNodeId": type(None),
         "_applyCommand": "(command, callback, commandType=None)",

@@ -21,6 +21,7 @@ class Hello:
 
     - `nodes`: the names in NODES; `ttl`: LEASE_TTL in seconds
     - `term`: from the Raft file; `has_vote_record`: False if that file may be lost
+    - `is_voting`: False until it may vote and campaign; True if its release does not tell
     - `positions`: of its databases; None if its LiteFS does not answer
     - `grants`: State.grants when the positions were read; -1 before that
     - `in_sync`: the newest record that it has stored; None if its release has none
@@ -40,6 +41,7 @@ class Hello:
     cluster_id: str
     term: int
     has_vote_record: bool
+    is_voting: bool = True
     positions: Txids | None = None
     grants: int = -1
     in_sync: InSync | None = None

@@ -263,5 +263,6 @@ class ReplicatedLog(SyncObj):
         is_alone = self.otherNodes and self.otherNodes.isdisjoint(self.transport.greeted)
         if was_stopped or is_alone or not self.owner.try_to_admit():
             self._SyncObj__raftElectionDeadline = steady_time() + self._SyncObj__generateRaftTimeout()
+            self._SyncObj__transferInProgress = False  # otherwise it would ignore the next leader's heartbeats
         super()._onTick(timeToWait)
         self.transport.exchange_messages()
