@@ -89,6 +89,8 @@ def test_site_with_settings_of_production(tmp_path: Path, received: tuple[str, l
     (tmp_path / "site_settings.py").write_text(SETTINGS.format(url=url))
     (tmp_path / "test_site.py").write_text(TESTS)
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(("PYTEST_", "COVERAGE_"))}
+    # At its end, pytest deletes the temporary files of earlier runs. After the cluster tests, that takes minutes.
+    inherited["TMPDIR"] = str(tmp_path)
     result = subprocess.run(
         [sys.executable, "-m", *command],
         cwd=tmp_path,

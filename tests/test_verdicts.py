@@ -60,7 +60,7 @@ def passed(directory: Path, *options: str, no_skips: str) -> tuple[set[str], str
     output = subprocess.run(
         [sys.executable, "-m", "pytest", "--continue-on-collection-errors", *options, "."],
         cwd=directory,
-        env={**inherited, "LITEFS_TEST_NO_SKIPS": no_skips},
+        env={**inherited, "LITEFS_TEST_NO_SKIPS": no_skips, "TMPDIR": str(directory)},
         capture_output=True,
         text=True,
         check=False,
