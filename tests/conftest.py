@@ -41,7 +41,9 @@ _WITHOUT_DJANGO = (
     *("cluster/run/test_refusals.py", "cluster/test_kill_points.py"),
     *(f"cluster/run/test_{name}.py" for name in ("broken_node", "control", "damage", "failures", "primary", "stop")),
     *(f"cluster/run/test_{name}.py" for name in ("joining", "raft", "raft_check", "temporary_files", "threads")),
-    *("cluster/backup", "cluster/test_check_command.py", "cluster/test_status.py", "test_litefs_install.py"),
+    *(f"cluster/run/test_{name}.py" for name in ("late_address", "metrics", "new_release", "start", "systemd")),
+    *(f"cluster/{name}" for name in ("backup", "test_check_command.py", "test_import.py", "test_status.py")),
+    *("backup/test_moments.py", "test_litefs_install.py"),
 )
 
 

@@ -295,6 +295,7 @@ default_storage.save("silence.wav", data)
 """
 
 
+@pytest.mark.ci_variants("uvicorn")
 def test_a_sound_plays_in_its_own_tab(nodes: list[Node], browser: Browser) -> None:
     """The browser makes a page for it, to which the Content-Security-Policy of the file applies."""
     nodes[0].manage("shell", "--command", STORE_SOUND)

@@ -219,6 +219,7 @@ def test_a_full_disk(cluster: StaticCluster, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM, signal.SIGINT])
+@pytest.mark.ci_variants("9", "2")
 def test_interrupted(cluster: StaticCluster, out: Path, number: int) -> None:
     grow(cluster, 25_000_000)
     node, file = cluster.nodes[1], out / "copy"

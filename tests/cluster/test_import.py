@@ -307,6 +307,7 @@ def test_data_path_that_cannot_be_written(cluster: StaticCluster, plain: Path) -
     assert f"{node.data / 'replaced'} cannot be created (File exists)" in error
 
 
+@pytest.mark.slow
 def test_during_another_write(cluster: StaticCluster, plain: Path) -> None:
     """A program without the backend has an open transaction."""
     with closing(sqlite3.connect(cluster.primary.database(), isolation_level=None)) as connection:
@@ -363,6 +364,7 @@ def test_a_disk_that_fills_up_during_the_import(on_a_small_disk: StaticCluster, 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM, signal.SIGINT])
+@pytest.mark.ci_variants("9", "2")
 def test_interrupted(cluster: StaticCluster, tmp_path: Path, number: int) -> None:
     """The signal comes while the new content is being written to the WAL."""
     node, position = cluster.primary, cluster.primary.position()

@@ -136,6 +136,7 @@ def test_checking(static_cluster: StaticCluster) -> None:
     assert lines[1].startswith("node3 was not checked: http://127.0.0.1:")
 
 
+@pytest.mark.slow
 def test_litefs_starts_during_the_wait(static_cluster: StaticCluster) -> None:
     primary, replica = static_cluster.nodes[:2]
     succeed(primary, "litefs_migrate")

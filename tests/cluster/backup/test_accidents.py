@@ -149,6 +149,7 @@ def test_invalid_option(
     assert message in node.run_command("litefs_run", "--restore", *option, "--", "true").stdout
 
 
+@pytest.mark.slow
 def test_old_disk_image(make_nodes: MakeNodes, tmp_path: Path) -> None:
     (node,) = make_nodes()
     node.start_and_wait()

@@ -47,6 +47,7 @@ def wait_until_tested(primary: SupervisedNode) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_variants("raft", "single")
 def test_primary(nodes: list[SupervisedNode]) -> None:
     primary = nodes[0]
     wait_until_tested(primary)
@@ -82,6 +83,7 @@ def test_outage(nodes: list[SupervisedNode], tmp_path: Path, monkeypatch: pytest
 
 
 @pytest.mark.slow
+@pytest.mark.ci_variants("raft")
 def test_replica(nodes: list[SupervisedNode]) -> None:
     """With Raft, each node shows the state. Otherwise only the primary does."""
     wait_until_tested(nodes[0])

@@ -83,6 +83,7 @@ def test_unknown_commit_outcome(site: Site, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_variants("uvicorn")
 def test_retries_are_rare(start_site: StartSite, server: str) -> None:
     """The supervisor reports that LiteFS is down, while LiteFS still reports that it is primary."""
     site = start_site(server, FORWARDING_TIMEOUT=2)

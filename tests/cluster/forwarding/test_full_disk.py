@@ -18,6 +18,7 @@ pytestmark = pytest.mark.cluster
 # With 0 bytes left, a new connection cannot even read.
 @pytest.mark.slow
 @pytest.mark.parametrize("left", [0, 1 << 19])
+@pytest.mark.ci_variants("gunicorn-0", "uvicorn-524288")
 def test_write_waits_for_disk_space(tmp_path: Path, litefs_binary: Path, server: str, left: int) -> None:
     cluster = StaticCluster(2, tmp_path, litefs_binary)
     with small_disk(cluster.nodes[0].data), cluster, Site(cluster, server, tmp_path, FORWARDING_TIMEOUT=2) as site:

@@ -28,7 +28,7 @@ def make_site(tmp_path: Path, litefs_binary: Path) -> Iterator[MakeSite]:
 
 
 @pytest.mark.parametrize("server", SERVERS)
-@pytest.mark.ci_variants("uvicorn")
+@pytest.mark.exhaustive  # test_upgrade restarts each node twice, and test_stopping.py has uvicorn
 def test_restart(make_site: MakeSite, server: str) -> None:
     site = make_site(server)
     site.clients.start()

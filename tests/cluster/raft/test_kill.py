@@ -22,6 +22,7 @@ LOCKING = 0.1
 @pytest.mark.parametrize(
     "part", ["litefs", "all", *(pytest.param(part, marks=pytest.mark.raft) for part in ("lease", "supervisor"))]
 )
+@pytest.mark.ci_variants("litefs", "all", "lease")  # the other processes die with the supervisor
 def test_kill_on_the_primary(cluster: RaftCluster, part: str) -> None:
     """Another node takes over. A restarted lease process may also renew the lease in time."""
     primary, replicas = cluster.primary, cluster.replicas

@@ -67,6 +67,7 @@ def test_a_lost_response_does_not_keep_its_thread() -> None:
     indirect=["cluster"],
     ids=["synchronous", "asynchronous"],
 )
+@pytest.mark.ci_variants("synchronous")  # test_former_primary_with_another_history is asynchronous
 def test_isolated_primary(cluster: RaftCluster, may_lose: bool) -> None:
     """Another node takes over. Without SYNCHRONOUS_MODE, writes are lost until the lease has expired."""
     primary, replicas = cluster.primary, cluster.replicas

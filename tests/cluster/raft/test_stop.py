@@ -24,7 +24,7 @@ pytestmark = pytest.mark.cluster
         ),
     ],
 )
-@pytest.mark.ci_variants("all-5", "litefs-1", "lease-5")
+@pytest.mark.ci_variants("litefs-1", "lease-5")  # test_clock.py pauses the whole machine
 def test_stop_on_the_primary(cluster: RaftCluster, part: str, times: int) -> None:
     """The stop lasts `times` TTLs. Afterwards the old primary acknowledges nothing."""
     primary, replicas = cluster.primary, cluster.replicas

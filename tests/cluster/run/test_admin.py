@@ -85,6 +85,7 @@ def test_promote_through_each_node(admin: Admin) -> None:
     assert count_recent_actions() == min(before + 4, 10), "the admin shows up to 10"
 
 
+@pytest.mark.slow
 def test_node_that_lags(admin: Admin) -> None:
     primary, replica = admin.roles()
     with closing(sqlite3.connect(f"file:{replica.mount / DATABASE}?mode=ro", uri=True)) as connection:

@@ -147,6 +147,7 @@ def test_commits_fail_for_an_unknown_reason(nodes: list[SupervisedNode]) -> None
     assert_all_have(nodes, "after")
 
 
+@pytest.mark.slow
 def test_a_fixed_primary_restarts_litefs_if_commits_fail(only_node: SupervisedNode) -> None:
     limit_files_of_litefs(only_node)
     assert not write(only_node, "fails")

@@ -84,6 +84,7 @@ def check_busy_replica(nodes: list[SupervisedNode]) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_variants("raft")
 def test_busy_replica(nodes: list[SupervisedNode]) -> None:
     check_busy_replica(nodes)
 
@@ -98,6 +99,7 @@ def test_busy_replica_with_consul(tmp_path: Path, litefs_binary: Path, consul_bi
 
 
 @pytest.mark.slow
+@pytest.mark.ci_variants("raft")
 def test_transaction_that_waits(nodes: list[SupervisedNode]) -> None:
     """Readers can see in the node file that a transaction waits for them."""
     primary = primary_of(nodes)
@@ -115,6 +117,7 @@ def test_transaction_that_waits(nodes: list[SupervisedNode]) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_variants("raft")
 def test_litefs_restarts(nodes: list[SupervisedNode]) -> None:
     """LiteFS applies transactions before the supervisor can follow its events again."""
     primary = primary_of(nodes)

@@ -44,6 +44,7 @@ def renewals(primary: SupervisedNode, grant: int) -> int:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("offset", [jumps, runs_fast])
+@pytest.mark.ci_variants("runs_fast")  # raft/test_clock.py has jumps
 def test_primary_keeps_its_grant(tmp_path: Path, litefs_binary: Path, offset: Offset) -> None:
     """The clocks of a replica and of a witness move at once. Each is the Raft leader in some runs."""
     with ExitStack() as stack:

@@ -115,6 +115,7 @@ def test_restart_delay_of_litefs_grows(node: SupervisedNode) -> None:
     assert node.stop() == 0
 
 
+@pytest.mark.slow
 def test_unmount_under_writers(node: SupervisedNode) -> None:
     """LiteFS is mounted again, no plain file is created, and no acknowledged write is lost."""
     node.start("--migrate", application=python(WRITERS, "4"))
