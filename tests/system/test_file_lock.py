@@ -650,6 +650,7 @@ def test_helper_thread_cannot_be_started(path: Path, monkeypatch: pytest.MonkeyP
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 def test_the_helper_thread_dies(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The next waiter starts another one."""
+    monkeypatch.setattr(file_lock, "_queues", {})  # a removed file with the same inode may still have its thread
     with closing(FileLock(path)) as holder, closing(FileLock(path)) as waiter:
         assert holder.acquire(0)
         with monkeypatch.context() as patch:
