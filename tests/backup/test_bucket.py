@@ -53,6 +53,7 @@ def node(server: Imitation, tmp_path: Path) -> Node:
 
 
 @pytest.mark.parametrize("name", SERVICES)
+@pytest.mark.slow
 def test_service(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     service = SERVICES[name]
     if not service.write_interval:

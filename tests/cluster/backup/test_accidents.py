@@ -86,7 +86,8 @@ def wait_until_refused(node: SupervisedNode) -> None:
     node.wait_for(lambda: read(node.run_path).get(DATABASE, BackupStatus()).needs_decision, "the node refuses")
 
 
-@pytest.mark.parametrize("size", [1, pytest.param(3, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [1, 3])
 def test_all_machines_are_lost(make_nodes: MakeNodes, tmp_path: Path, size: int) -> None:
     (first,) = make_nodes()
     first.start_and_wait("--restore")

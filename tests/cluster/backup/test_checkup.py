@@ -109,6 +109,7 @@ def test_certificate_of_a_proxy(node: SupervisedNode, tmp_path: Path) -> None:
         assert message.endswith("the server's certificate is not valid.")
 
 
+@pytest.mark.slow
 def test_no_server(node: SupervisedNode) -> None:
     url = "s3://site/x?endpoint=http://127.0.0.1:{}&forcePathStyle=true"
     assert check(node, url.format(free_ports(1)[0]))[1].endswith("cannot list files: connection refused.")

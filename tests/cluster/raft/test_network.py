@@ -41,6 +41,7 @@ def test_the_thread_returns_from_a_host() -> None:
 
 
 @pytest.mark.usefixtures("requires_network")
+@pytest.mark.slow
 def test_a_lost_response_does_not_keep_its_thread() -> None:
     """The primary's kernel stops sending the response of a closed connection. Only a probe shows that it is gone."""
     with Network(2) as network:

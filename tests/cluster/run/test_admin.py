@@ -97,6 +97,7 @@ def test_node_that_lags(admin: Admin) -> None:
     assert primary.is_primary()
 
 
+@pytest.mark.slow
 def test_node_that_does_not_answer(admin: Admin) -> None:
     primary, replica = admin.roles()
     litefs = replica.litefs_process()

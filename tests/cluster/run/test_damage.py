@@ -181,6 +181,7 @@ def test_primary_is_not_replaced_by_an_older_copy(tmp_path: Path, litefs_binary:
         assert execute(primary.data / "damaged" / DATABASE / "database", "SELECT value FROM t") == [0, 1]
 
 
+@pytest.mark.slow
 def test_each_kind_of_damage_on_a_replica(start_nodes: StartNodes) -> None:
     primary, replica = nodes = start_nodes(2, DRAIN_TIME=0)
     start(nodes)

@@ -65,6 +65,7 @@ def test_litefs_hangs(node: SupervisedNode) -> None:
     node.assert_nothing_left()
 
 
+@pytest.mark.slow
 def test_vacuum_without_django(node: SupervisedNode) -> None:
     """LiteFS would not replicate any later transaction."""
     node.start_and_wait()

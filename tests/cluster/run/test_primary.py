@@ -153,6 +153,7 @@ def test_clean_stop_of_the_primary_loses_nothing(consul_nodes: list[SupervisedNo
 
 
 @pytest.mark.cluster
+@pytest.mark.slow
 def test_replica_waits_for_the_primarys_migrations(start_nodes: StartNodes) -> None:
     primary, replica = start_nodes(2)
     primary.start_and_wait()

@@ -69,6 +69,7 @@ def test_two_nodes_and_a_witness(tmp_path: Path, litefs_binary: Path) -> None:
         assert check(witness)["supervisor"] == {"warning"}
 
 
+@pytest.mark.slow
 def test_suspended_node(tmp_path: Path, litefs_binary: Path) -> None:
     """The cause is litefs_run, not the lease process on RELAY_PORT or the mount."""
     (node,) = raft_nodes(1, tmp_path, litefs_binary)

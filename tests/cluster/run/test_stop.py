@@ -108,6 +108,7 @@ def test_clean_restart_under_writers(node: SupervisedNode) -> None:
     assert acknowledged <= {line.split()[-1] for line in node.found("app | has")}
 
 
+@pytest.mark.slow
 def test_writers_outside_of_litefs_run(node: SupervisedNode) -> None:
     """Their commits are blocked, then they lose the mount. No write is lost or of unknown outcome."""
     node.start_and_wait("--migrate")

@@ -68,6 +68,7 @@ def test_the_application_gets_a_directory(start_nodes: StartNodes, allow_other: 
     assert list(directory.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_other_commands(node: SupervisedNode) -> None:
     """They do not get TMPDIR from litefs_run."""
     node.environment.pop("TMPDIR", None)
