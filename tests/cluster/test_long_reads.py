@@ -6,6 +6,7 @@ import logging
 import re
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from types import ModuleType
@@ -22,6 +23,7 @@ from tests.cluster.connections import DjangoConnections
 from tests.cluster.library import authors, make_library, raw
 from tests.cluster.models import Author
 from tests.cluster.nodes import StaticCluster
+from tests.machine import wait_until
 
 pytestmark = pytest.mark.cluster
 
@@ -81,6 +83,29 @@ def test_a_running_query(cluster: StaticCluster, replica: DatabaseWrapper) -> No
         cluster.wait_equal()
         cursor.execute("SELECT 1")
         assert cursor.fetchall() == [(1,)]
+
+
+@pytest.mark.parametrize("sql", [ENDLESS, f"SELECT 1 UNION ALL SELECT * FROM ({ENDLESS})"], ids=["execute", "fetch"])
+def test_the_next_read_is_not_canceled(
+    cluster: StaticCluster, replica: DatabaseWrapper, caplog: pytest.LogCaptureFixture, sql: str
+) -> None:
+    """The watcher's thread is slow, so that the interrupted thread could be at its next query first."""
+    connection: Any = raw(replica)
+
+    def interrupt_and_pause() -> None:
+        del connection.interrupt
+        connection.interrupt()
+        time.sleep(0.2)
+
+    connection.interrupt = interrupt_and_pause
+    writer = threading.Timer(0.2, plain.write, [cluster.primary, "INSERT INTO cluster_author (name) VALUES ('new')"])
+    writer.start()
+    with pytest.raises(ReadCanceled):
+        connection.execute(sql).fetchall()
+    rows = connection.execute("SELECT 1 UNION ALL SELECT 2")
+    wait_until(lambda: "Canceled a read" in caplog.text, "the watcher has finished")
+    assert rows.fetchall() == [(1,), (2,)]
+    writer.join()
 
 
 @pytest.mark.parametrize("is_atomic", [False, True])

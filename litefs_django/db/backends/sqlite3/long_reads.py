@@ -51,6 +51,7 @@ class CancelableConnection(RoleTrackingConnection):
     - `cursors`: the time of each cursor's last statement
     - `last_transaction`: time and place (file and line) of its BEGIN
     - `canceled_transaction`: the `last_transaction` at the time of the last cancellation
+    - `cancellation`: set when the watcher has finished its last cancellation
     """
 
     last_transaction: tuple[float, str] = (0.0, "")
@@ -58,6 +59,7 @@ class CancelableConnection(RoleTrackingConnection):
     # The watcher reads this copy of `in_transaction`. With SQLite 3.54, the original blocks the whole process until a
     # running statement ends.
     was_in_transaction = False
+    cancellation: threading.Event | None = None
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self.statement_lock = threading.RLock()
@@ -110,6 +112,7 @@ class CancelableConnection(RoleTrackingConnection):
 
     def cancel_reads(self) -> None:
         """Release SQLite's locks. The next statement in the transaction, or the next fetch, raises ReadCanceled."""
+        self.cancellation = threading.Event()
         self.canceled_transaction = self.last_transaction
         self.interrupt()
         while not self.statement_lock.acquire(timeout=0.01):
@@ -126,6 +129,7 @@ class CancelableConnection(RoleTrackingConnection):
                 execute("BEGIN")
         finally:
             self.statement_lock.release()
+            self.cancellation.set()
 
     def _cancel_fetch(self, cursor: Any) -> None:
         self.interrupt()
