@@ -34,16 +34,16 @@ hypothesis.settings.load_profile("seeded")
 
 # Tests of the supervisor, the lease process, the backup process, LiteFS and the test tools, which do not use Django.
 _WITHOUT_DJANGO = (
-    *("config", "election", "install", "raft", "replication", "supervisor", "synchronous", "test_verdicts.py"),
-    *(f"backup/test_{name}.py" for name in ("bucket", "damage", "random_events", "retention", "takeover")),
+    *("config", "databases", "election", "install", "peers", "raft", "replication", "start", "supervisor"),
+    *("synchronous", "system", "test_verdicts.py"),
+    *(f"backup/test_{name}.py" for name in ("bucket", "damage", "moments", "random_events", "retention", "takeover")),
     *(f"cluster/{name}" for name in ("raft", "test_harness.py", "test_lease.py", "test_relay.py")),
     # These use Django, but what they test depends little on its version.
-    *("cluster/run/test_refusals.py", "cluster/test_kill_points.py"),
-    *(f"cluster/run/test_{name}.py" for name in ("broken_node", "control", "damage", "failures", "primary", "stop")),
-    *(f"cluster/run/test_{name}.py" for name in ("joining", "raft", "raft_check", "temporary_files", "threads")),
-    *(f"cluster/run/test_{name}.py" for name in ("late_address", "metrics", "new_release", "start", "systemd")),
-    *(f"cluster/{name}" for name in ("backup", "test_check_command.py", "test_import.py", "test_status.py")),
-    *("backup/test_moments.py", "test_litefs_install.py"),
+    *("cluster/backup", "cluster/run", "diagnosis", "test_docs.py", "test_litefs_install.py", "test_releases.py"),
+    *(f"cluster/test_{name}.py" for name in ("check_command", "damage_check", "export", "import", "status")),
+    *(f"cluster/test_{name}.py" for name in ("backend_failures", "kill_points", "large_transactions")),
+    *(f"forwarding/test_{name}.py" for name in ("clients", "envelope", "signing")),
+    "cluster/forwarding/test_security.py",
 )
 
 

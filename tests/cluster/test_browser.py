@@ -193,7 +193,7 @@ CLUSTER = "/admin/litefs_django/node/"
 TAB, ENTER = "\ue004", "\ue007"  # WebDriver's codes of the keys
 
 
-@pytest.mark.ci_variants("uvicorn")
+@pytest.mark.exhaustive  # forwarding/test_django.py uses the admin without a browser
 def test_the_admin_through_replicas(nodes: list[Node], browser: Browser, tmp_path: Path) -> None:
     primary, replica, other = nodes
     picture, note = tmp_path / "pixel.png", tmp_path / "note.txt"
@@ -295,7 +295,7 @@ default_storage.save("silence.wav", data)
 """
 
 
-@pytest.mark.ci_variants("uvicorn")
+@pytest.mark.ci_variants("gunicorn")
 def test_a_sound_plays_in_its_own_tab(nodes: list[Node], browser: Browser) -> None:
     """The browser makes a page for it, to which the Content-Security-Policy of the file applies."""
     nodes[0].manage("shell", "--command", STORE_SOUND)

@@ -88,6 +88,7 @@ def wait_until_refused(node: SupervisedNode) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 3])
+@pytest.mark.ci_variants("3")
 def test_all_machines_are_lost(make_nodes: MakeNodes, tmp_path: Path, size: int) -> None:
     (first,) = make_nodes()
     first.start_and_wait("--restore")

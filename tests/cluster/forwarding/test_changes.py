@@ -110,7 +110,7 @@ def site(
 @pytest.mark.cluster
 @pytest.mark.consul
 @pytest.mark.timeout(1200)
-@pytest.mark.ci_variants("gunicorn")
+@pytest.mark.exhaustive  # test_rolling.py and the soak test do this with Raft
 def test_mixed_requests(site: tuple[SupervisedCluster, Site]) -> None:
     """No request fails during a switchover. After a kill only requests fail that were committing."""
     cluster, pages = site

@@ -64,7 +64,7 @@ def timed(node: SiteNode, path: str, *headers: tuple[str, str]) -> tuple[Reply, 
 
 
 @pytest.mark.slow
-@pytest.mark.ci_variants("gunicorn")
+@pytest.mark.exhaustive  # the visitors of the tests with Raft read their writes, too
 def test_200_writes(site: Site) -> None:
     browser = Browser()
     for number in range(200):
@@ -77,6 +77,7 @@ def test_200_writes(site: Site) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_variants("uvicorn")
 def test_two_databases(start_site: StartSite, server: str) -> None:
     site = start_site(server, {"SECOND_DATABASE": True})
     browser = Browser()
@@ -112,6 +113,7 @@ def test_cookie(site: Site) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_variants("gunicorn")
 def test_secure_cookie(start_site: StartSite, server: str) -> None:
     site = start_site(server, {"SECURE_PROXY_SSL_HEADER": ["HTTP_X_FORWARDED_PROTO", "https"]})
     for node in site.nodes:

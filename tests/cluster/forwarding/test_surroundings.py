@@ -36,6 +36,7 @@ def assert_same(site: Site, path: str = "/who/%7e/%c3%a4%2F?q=%7e") -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_variants("uvicorn")
 def test_monitoring(start_site: StartSite, server: str) -> None:
     """Sentry adds headers in http.client and aiohttp, OpenTelemetry only in aiohttp."""
     site = start_site(server, {"TRACING": True})

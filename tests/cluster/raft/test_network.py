@@ -142,7 +142,7 @@ def test_isolated_replica(cluster: RaftCluster) -> None:
 @pytest.mark.raft
 @pytest.mark.parametrize("direction", ["sending", "receiving"])
 @pytest.mark.parametrize("role", ["primary", "replica"])
-@pytest.mark.ci_variants("primary-sending", "replica-receiving")
+@pytest.mark.ci_variants("primary-sending")
 def test_node_cut_off_in_one_direction(cluster: RaftCluster, role: str, direction: str) -> None:
     node = cluster.primary if role == "primary" else cluster.replicas[0]
     others = [other for other in cluster.nodes if other is not node]

@@ -185,6 +185,7 @@ def test_application_killed(node: SupervisedNode) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("who", ["supervisor", "application"])
+@pytest.mark.ci_variants("supervisor")  # test_kill_points.py kills the writers
 def test_killed_under_writers(node: SupervisedNode, who: str) -> None:
     """No acknowledged write is lost."""
     acknowledged: set[str] = set()

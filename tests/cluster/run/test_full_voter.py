@@ -73,6 +73,7 @@ def standby_first(primary: SupervisedNode, replicas: list[SupervisedNode]) -> li
 
 @pytest.mark.slow
 @pytest.mark.parametrize("disk", [small_disk, pytest.param(disk_with_few_inodes, marks=SLOW)])
+@pytest.mark.ci_variants("small_disk")
 def test_full_standby_is_replaced_and_votes(start: Start, disk: Disk) -> None:
     primary, *replicas = start(disk)
     full, free = standby_first(primary, replicas)
