@@ -64,7 +64,7 @@ class GuardedCursor(sqlite3.Cursor):
             connection.raise_if_stale()
         if connection.cancellation is not None:
             # Otherwise the watcher could also cancel the retry of a read. The wait needs a limit: inside an SQL
-            # function, this thread holds `statement_lock`, for which the watcher waits.
+            # function, this thread holds `statement_lock`, and the watcher needs that lock.
             connection.cancellation.wait(timeout=1)
         if self._rows is not None or self._changed is not None or self.is_canceled:
             self.__dict__.clear()
