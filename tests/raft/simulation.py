@@ -107,7 +107,7 @@ class SimulatedCluster:
             self._reconnect(one, other)
 
     def _reconnect(self, name: str, *others: str) -> None:
-        for other in others or self.names:
+        for other in others or sorted(self.names):  # the order of a set would change the run with each start
             self._links[name, other], self._links[other, name] = deque([None]), deque([None])
 
     # Time.

@@ -149,7 +149,7 @@ def test_random_faults_and_changes(start: Start, seed: int) -> None:
     cluster = start("web1", "web2", "web3", nodes=5, seed=seed)
     cluster.run_for(30, lambda: disturb(cluster, cluster.random))
     cluster.split()
-    for name in cluster.names - cluster.nodes.keys():
+    for name in sorted(cluster.names - cluster.nodes.keys()):
         cluster.start(name)
     results: dict[str, object] = {}
 
