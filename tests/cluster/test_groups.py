@@ -52,7 +52,6 @@ class Pair:
         queue = connections[ALIAS].connection.queue
 
         def lead() -> object:
-            self._connect(self.cluster.primary, alias=ALIAS, **self.options).ensure_connection()
             with transaction.atomic(ALIAS):
                 result = first()
                 has_begun.set()
@@ -60,12 +59,18 @@ class Pair:
             return result
 
         def follow() -> object:
-            self._connect(self.cluster.primary, alias=ALIAS, **self.options).ensure_connection()
             assert has_begun.wait(30)
             is_connected.set()
             return second()
 
-        return self._threads.submit(lead), self._threads.submit(follow)
+        return self.start(lead), self.start(follow)
+
+    def start(self, work: Callable[[], object]) -> Future[Any]:
+        def connect_and_work() -> object:
+            self._connect(self.cluster.primary, alias=ALIAS, **self.options).ensure_connection()
+            return work()
+
+        return self._threads.submit(connect_and_work)
 
     def names(self) -> set[str]:
         self.cluster.wait_equal()
@@ -108,6 +113,20 @@ def write() -> None:
     authors.create(name="second")
 
 
+def write_in_own_thread() -> None:
+    """No other thread runs a statement with a parameter that needs an adapter."""
+    with connections[ALIAS].cursor() as cursor:
+        cursor.execute("INSERT INTO cluster_author (name) VALUES (%s)", [Adapted()])
+
+
+class Adapted:
+    def __init__(self) -> None:
+        self._thread = threading.get_ident()
+
+    def __conform__(self, protocol: object) -> str:
+        return "second" if threading.get_ident() == self._thread else "another thread"
+
+
 def sql(text: str) -> Callable[[], object]:
     return lambda: connections[ALIAS].cursor().execute(text).fetchall()
 
@@ -116,7 +135,7 @@ def fail() -> None:
     raise KeyboardInterrupt
 
 
-@pytest.mark.parametrize("second", [write, in_block(write)], ids=["statement", "block"])
+@pytest.mark.parametrize("second", [write, write_in_own_thread, in_block(write)], ids=["statement", "adapter", "block"])
 def test_one_commit(pair: Pair, second: Callable[[], None]) -> None:
     position: Any = pair.cluster.primary.position
     before = position().txid
@@ -136,6 +155,7 @@ def test_one_commit(pair: Pair, second: Callable[[], None]) -> None:
             False,
             id="key in a block",
         ),
+        pytest.param(lambda: authors.create(name="\ud800"), UnicodeEncodeError, False, id="invalid text"),
         pytest.param(in_block(write, fail), KeyboardInterrupt, False, id="interrupt"),
         pytest.param(in_block(write, sql("/* a */ rollback transaction")), None, False, id="own ROLLBACK"),
         pytest.param(in_block(write, sql("END")), None, True, id="own COMMIT"),
@@ -217,6 +237,15 @@ def test_each_request_knows_its_own_commit(pair: Pair, step: Callable[[], object
     assert pair.run(request)[1].result() is has_written
 
 
+def test_a_request_knows_the_commit_of_its_statement_in_another_thread(pair: Pair) -> None:
+    def request() -> bool:
+        with current_request.track_request(None, skips_cache_writes=False) as state:
+            write()
+        return state.has_written
+
+    assert pair.run(request)[1].result() is True
+
+
 def test_a_request_starts_again_if_its_group_is_lost(pair: Pair, supervisor: Supervisor) -> None:
     def request() -> None:
         with current_request.track_request(None, skips_cache_writes=False):
@@ -241,7 +270,7 @@ def test_a_statement_during_which_litefs_stops(
     def second() -> None:
         monkeypatch.setattr(group_commit, "_execute", execute_and_kill)
         with pytest.raises(OperationalError):
-            write()
+            write_in_own_thread()
         supervisor.start()
         write()
 
@@ -280,9 +309,91 @@ def test_the_last_member_is_interrupted(
 
     monkeypatch.setattr(owner, name, interrupt)
     monkeypatch.setattr(group_commit, "MAX_WAIT", 1 if name == "end" else 60)
-    one, other = pair.run(write)
+    one, other = pair.run(write_in_own_thread)
     assert (one.exception() and type(one.exception()), type(other.exception())) == (first_error, TaskTimeout)
     assert pair.names() == names
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "second_error", "names"),
+    [
+        (group_queue.Result, "of", None, {"second"}),
+        (group_queue.GroupQueue, "admit", None, {"second"}),
+        (LockingConnection, "_confirm_commit", CommitOutcomeUnknown, {"first", "second"}),
+        (LockingConnection, "_wait_until_received", None, {"first", "second"}),
+    ],
+)
+def test_a_thread_is_interrupted_after_it_has_run_another_statement(
+    pair: Pair, owner: object, name: str, second_error: Any, names: set[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    original = getattr(owner, name)
+
+    def interrupt(*args: Any) -> None:
+        monkeypatch.setattr(owner, name, original)
+        if name in ("of", "admit"):
+            original(*args)
+        raise TaskTimeout
+
+    monkeypatch.setattr(owner, name, interrupt)
+    one, other = pair.run(write)
+    assert (type(one.exception()), other.exception() and type(other.exception())) == (TaskTimeout, second_error)
+    assert pair.names() == names
+
+
+def test_a_rollback_after_the_statement_of_another_thread(pair: Pair) -> None:
+    """It undoes that statement, too. So its thread must not get a success for it."""
+
+    def first() -> None:
+        connection: Any = connections[ALIAS].connection
+        connection.prepare_for_groups()
+        authors.create(name="first")
+        has_begun.set()
+        wait_until(lambda: connection.queue.first_statement, "the second one waits")
+        assert connection.can_be_continued()
+        connection.run_statements(max_age=60)
+        assert authors.filter(name="second").exists()
+        raise TaskTimeout
+
+    def second() -> None:
+        assert has_begun.wait(30)
+        write()
+
+    has_begun = threading.Event()
+    futures = pair.start(transaction.atomic(ALIAS)(first)), pair.start(second)
+    assert (type(futures[0].exception()), futures[1].exception()) == (OperationalError, None)
+    assert pair.names() == {"second"}
+
+
+def test_a_thread_stops_waiting_while_its_statement_runs(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The statement is saved once."""
+    admit = group_queue.GroupQueue.admit
+
+    def time_out_first(queue: group_queue.GroupQueue, statement: group_queue.Statement, group: Any) -> bool:
+        statement.wake.release()
+        wait_until(lambda: not queue.has_waiters, "it has left the queue")
+        return admit(queue, statement, group)
+
+    monkeypatch.setattr(group_queue.GroupQueue, "admit", time_out_first)
+    for future in pair.run(write):
+        future.result()
+    assert pair.names() == {"first", "second"}
+
+
+def test_sqlite_rolls_back_everything_in_the_statement_of_another_thread(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """SQLite may do that if the disk is full."""
+    run = group_queue.Result.of
+
+    def roll_back(cursor: sqlite3.Cursor, *args: Any) -> None:
+        monkeypatch.setattr(group_queue.Result, "of", run)
+        cursor.execute("INSERT OR ROLLBACK INTO cluster_author (name) VALUES ('first')")
+
+    monkeypatch.setattr(group_queue.Result, "of", roll_back)
+    one, other = pair.run(write)
+    with pytest.raises(OperationalError, match="Nothing was written: this transaction shared its commit"):
+        one.result()
+    assert (other.exception(), pair.names()) == (None, {"second"})
 
 
 def test_a_transaction_that_a_savepoint_has_begun_is_not_given_away(pair: Pair) -> None:

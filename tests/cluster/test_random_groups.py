@@ -24,7 +24,7 @@ from django.db.utils import ConnectionHandler
 
 from litefs_django._litefs.system.write_counters import WriteCounters
 from litefs_django.db.backends.sqlite3 import group_connection
-from litefs_django.db.backends.sqlite3.group_queue import Group
+from litefs_django.db.backends.sqlite3.group_queue import Group, GroupQueue, Statement
 from tests.cluster.connections import DjangoConnections, create_tables
 from tests.cluster.models import Author, Book, Tag
 from tests.cluster.nodes import StaticCluster
@@ -172,10 +172,26 @@ def test_random_transactions(
     current, numbers = threading.local(), itertools.count()
     order: dict[str, int] = {}
     results: dict[str, object] = {}
+    ended: set[str] = set()
+    run_by_others: list[str] = []
+    create_statement, admit = Statement.__init__, GroupQueue.admit
 
     def note_order(*args: object) -> None:
         """The backend calls this with the writer lock."""
-        order[current.name] = next(numbers)
+        if current.name not in ended:
+            order[current.name] = next(numbers)
+
+    def name_statement(statement: Any, *args: Any) -> None:
+        create_statement(statement, *args)
+        statement.name = current.name
+
+    def note_statement(queue: GroupQueue, statement: Any, group: Group) -> bool:
+        """This thread's own transaction has ended, and it has run the statement of another thread."""
+        if is_admitted := admit(queue, statement, group):
+            ended.add(current.name)
+            order[statement.name] = next(numbers)
+            run_by_others.append(statement.name)
+        return is_admitted
 
     def work(thread: int) -> None:
         django_connection(static_cluster.primary, alias=ALIAS, timeout=60)
@@ -188,6 +204,8 @@ def test_random_transactions(
         prepare()
         monkeypatch.setattr(WriteCounters, "begin_statement", note_order)
         monkeypatch.setattr(group_connection, "close_with_thread", note_order)  # for a member that only reads
+        monkeypatch.setattr(Statement, "__init__", name_statement)
+        monkeypatch.setattr(GroupQueue, "admit", note_statement)
         list(threads.map(work, range(THREADS)))
     static_cluster.wait_equal()
 
@@ -197,3 +215,4 @@ def test_random_transactions(
         assert results[name] == run(name), name
     assert dump(static_cluster.replicas[0].database()) == dump(Path(plain.settings_dict["NAME"]))
     assert sum(size * count for size, count in sizes.items()) > THREADS * TRANSACTIONS / 5, sizes
+    assert len(run_by_others) > THREADS * TRANSACTIONS / 50

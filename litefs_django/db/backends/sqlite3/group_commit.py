@@ -1,7 +1,8 @@
 """Lets threads that write at the same time share one commit (DESIGN.md, "Groups").
 
 A thread whose transaction has ended gives its connection, uncommitted, to a waiting thread, and gets that thread's idle
-connection in return. The last one commits for all. `database` is a DatabaseWrapper.
+connection in return. If that thread only has a single statement, the first one runs it instead. The last one commits
+for all. `database` is a DatabaseWrapper.
 
 A local variable that keeps a connection prevents its exchange, so these functions use `database.connection`.
 """
@@ -12,7 +13,7 @@ import sqlite3
 import sys
 import time
 from collections.abc import Callable, Hashable
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import cache, partial
 from types import SimpleNamespace
 from typing import Any
@@ -24,13 +25,15 @@ from litefs_django.db.backends.sqlite3 import group_tables
 from litefs_django.db.backends.sqlite3.cursor import DjangoCursor
 from litefs_django.db.backends.sqlite3.error_handling import GroupLost
 from litefs_django.db.backends.sqlite3.group_connection import MAX_WAIT, NOT_SAVED, error_for
-from litefs_django.db.backends.sqlite3.group_queue import Member
+from litefs_django.db.backends.sqlite3.group_queue import Member, Result, Statement
 from litefs_django.db.backends.sqlite3.long_reads import caller
 
 # Seconds after which a group takes no further member, so that other processes get their turn.
 _MAX_AGE = 0.05
 # Seconds after which a thread no longer waits for a group, but for the writer lock.
 _PATIENCE = 0.5
+# Parameters of these types are the same in each thread: they need no adapter.
+_PLAIN_TYPES = {type(None), bool, int, float, str, bytes}
 
 
 def begin_block(database: Any, begin: Callable[[], object]) -> None:
@@ -40,8 +43,9 @@ def begin_block(database: Any, begin: Callable[[], object]) -> None:
         return
     # With ATOMIC_REQUESTS or a decorator, all views have the same caller.
     request = current_request.get()
+    place = caller(), request and request.route
     try:
-        _begin(database, (caller(), request and request.route), begin)
+        _begin(database, place, begin, _wait_for_group(database, place))
     except BaseException:
         _roll_back(database)
         database.close_if_interrupted()
@@ -53,6 +57,10 @@ def end_block(database: Any) -> bool:
     note_duration(database)
     if not database.connection.queue.has_waiters or not _can_give(database):
         return False
+    if database.connection.queue.first_statement is not None:
+        database.connection.run_statements(_MAX_AGE)
+        if not database.connection.queue.has_waiters or _is_old(database):
+            return False
     member = Member(database, current_request.get(), has_written=database.connection.member_has_written)
     queue = database.connection.queue
     try:
@@ -68,10 +76,16 @@ def end_block(database: Any) -> bool:
         if not database.connection.in_transaction:  # the next thread was interrupted in the exchange
             raise GroupLost
         return False
+    _finish(database, member)
+    return True
+
+
+def _finish(database: Any, member: Member) -> None:
+    """Raise the error of the member's group, which has ended."""
+    assert member.group is not None
     if member.group.error is not None:
         raise error_for(member, member.group) from member.group.error
     database.connection.finish(member)
-    return True
 
 
 def _await_outcome(member: Member) -> None:
@@ -102,7 +116,7 @@ def run_statement(wrapper: Any, sql: str, parameters: Any) -> bool:
         if is_possible := _can_exchange(database):
             result = _run_in_group(database, sql, parameters)
     finally:
-        wrapper.cursor = database.create_cursor() if result is None else FinishedCursor(database.connection, *result)
+        wrapper.cursor = database.create_cursor() if result is None else FinishedCursor(database.connection, result)
         has_closed = is_possible and database.close_if_interrupted()
     if has_closed:
         database.ensure_connection()
@@ -123,9 +137,20 @@ def _is_simple(wrapper: Any, sql: str, parameters: Any) -> bool:
     return is_repeatable and "ROLLBACK" not in sql[:40].upper()
 
 
-def _run_in_group(database: Any, sql: str, parameters: Any) -> tuple[Any, ...] | None:
+def _is_portable(sql: str, parameters: Any) -> bool:
+    """Return True if the statement does the same in each thread."""
+    if isinstance(parameters, dict) or group_tables.reads_counters(sql):
+        return False
+    return _PLAIN_TYPES.issuperset(map(type, parameters or ()))
+
+
+def _run_in_group(database: Any, sql: str, parameters: Any) -> Result | None:
+    statement = Statement(database, current_request.get(), sql, parameters)
     try:
-        _begin(database, sql[:200], lambda: database.connection.execute("BEGIN IMMEDIATE").close())
+        waited = _wait_for_group(database, statement.place, statement if _is_portable(sql, parameters) else None)
+        if statement.group is not None:
+            return _take_result(database, statement)
+        _begin(database, statement.place, lambda: database.connection.execute("BEGIN IMMEDIATE").close(), waited)
         try:
             result = _execute(database, sql, parameters)
         except (sqlite3.Error, OperationalError):
@@ -137,8 +162,21 @@ def _run_in_group(database: Any, sql: str, parameters: Any) -> tuple[Any, ...] |
     else:
         return result
     finally:
+        if statement.group is not None:  # after an interrupt, the caller may check what is saved
+            _await_outcome(statement)
         note_duration(database)
         _roll_back(database)
+
+
+def _take_result(database: Any, statement: Statement) -> Result:
+    """Return the result of a statement that another thread has run, after the commit."""
+    _await_outcome(statement)
+    _finish(database, statement)
+    assert statement.result is not None
+    database.connection.carried["changes"] = statement.result.rowcount
+    if statement.sql.startswith("INSERT"):
+        database.connection.carried["rowid"] = statement.result.lastrowid
+    return statement.result
 
 
 def _roll_back(database: Any) -> None:
@@ -148,19 +186,17 @@ def _roll_back(database: Any) -> None:
             database.connection.rollback()
 
 
-def _execute(database: Any, sql: str, parameters: Any) -> tuple[Any, ...]:
-    with closing(database.create_cursor()) as cursor:
-        cursor.execute(sql, parameters)
-        return cursor.fetchall(), cursor.description, cursor.rowcount, cursor.lastrowid
+def _execute(database: Any, sql: str, parameters: Any) -> Result:
+    return Result.of(database.create_cursor(), sql, parameters)
 
 
 class FinishedCursor(DjangoCursor):
     """Shows the result of a statement that has run on another connection, until its own first statement."""
 
-    def __init__(self, connection: Any, rows: list[Any], description: Any, changed: int, rowid: int | None) -> None:
+    def __init__(self, connection: Any, result: Result) -> None:
         super().__init__(connection)
-        self._keep_rows(rows)
-        self.__dict__.update(_changed=changed, _description=description, _rowid=rowid)
+        self._keep_rows(result.rows)
+        self.__dict__.update(_changed=result.rowcount, _description=result.description, _rowid=result.lastrowid)
 
     @property
     def description(self) -> Any:
@@ -171,25 +207,26 @@ class FinishedCursor(DjangoCursor):
         return self.__dict__.get("_rowid", super().lastrowid)
 
 
-def _begin(database: Any, place: Hashable, begin: Callable[[], object]) -> None:
-    """Join a group, or take the writer lock."""
-    current_request.raise_if_forwarding()
-    waited = _wait_for_group(database, place) if database.connection.prepare_for_groups() else 0.0
+def _begin(database: Any, place: Hashable, begin: Callable[[], object], waited: float) -> None:
+    """Begin in the group that this thread has joined, or take the writer lock."""
     locks = database.connection.locks
     with locks.waiting_at_most(locks.timeout - waited):
         begin()
     database.measured = place, time.monotonic()
 
 
-def _wait_for_group(database: Any, place: Hashable) -> float:
+def _wait_for_group(database: Any, place: Hashable, statement: Statement | None = None) -> float:
     """Return the seconds waited."""
+    current_request.raise_if_forwarding()
     began, timeout = time.monotonic(), min(_PATIENCE, database.connection.locks.timeout)
-    if database.connection.litefs_has_stopped():
+    if not database.connection.prepare_for_groups() or database.connection.litefs_has_stopped():
         return 0.0
     database.connection.carried = group_tables.read_counters(database.connection, database.connection.carried)
     try:
-        turn = database.connection.queue.wait(place, timeout, partial(_exchange, database))
-        if database.connection.group is None:
+        turn = database.connection.queue.wait(place, timeout, partial(_exchange, database), statement)
+        if statement is not None and statement.group is not None:
+            metrics.observe(metrics.writer_lock_wait, statement.began - began, database.alias)
+        elif database.connection.group is None:
             database.connection.turn = turn
         else:
             database.connection.begin_member()
@@ -210,9 +247,13 @@ def _exchange(database: Any, giver: Member) -> None:
     busy.add_member(giver)
 
 
-def _can_give(database: Any) -> bool:
+def _is_old(database: Any) -> bool:
     group = database.connection.group
-    if group is not None and time.monotonic() > group.began + _MAX_AGE:
+    return group is not None and time.monotonic() > group.began + _MAX_AGE
+
+
+def _can_give(database: Any) -> bool:
+    if _is_old(database):
         return False
     if not (
         database.connection.in_transaction and database.connection.locks.has_writer_lock and _can_exchange(database)

@@ -9,6 +9,7 @@ import copy
 import re
 import sqlite3
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import Context
@@ -16,12 +17,13 @@ from functools import partial
 from typing import Any, TypeVar
 from weakref import ref
 
+from django.db.backends.sqlite3.base import SQLiteCursorWrapper
 from django.db.utils import OperationalError
 
 from litefs_django import current_request, metrics
 from litefs_django.db.backends.sqlite3 import group_tables
 from litefs_django.db.backends.sqlite3.error_handling import DiskFull, GroupLost, LiteFSUnavailable, StaleConnection
-from litefs_django.db.backends.sqlite3.group_queue import Group, Member, group_queue
+from litefs_django.db.backends.sqlite3.group_queue import Group, Member, Result, Statement, group_queue
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
 from litefs_django.db.backends.sqlite3.write_locks import close_with_thread
 from litefs_django.db.backends.sqlite3.write_path import LockingConnection
@@ -31,6 +33,9 @@ T = TypeVar("T")
 
 # Errors after which nothing of a transaction is saved.
 NOT_SAVED = (NotPrimaryError, LiteFSUnavailable, StaleConnection, DiskFull)
+
+# sqlite3 also raises Python's own errors, for a number that is too large or for invalid text.
+_STATEMENT_ERRORS = (sqlite3.Error, OverflowError, ValueError, Warning)
 
 # Seconds that members wait for the one after them, which may be waiting for them.
 MAX_WAIT = 30.0
@@ -55,6 +60,7 @@ class GroupConnection(LockingConnection):
         self.carried: dict[str, int] = {}
         self._committing: Group | None = None
         self._has_savepoint = False  # for the current member
+        self._must_release = False  # the savepoint of an earlier member, or of the current one
         self._schema: tuple[int, bool] | None = None  # its version, and True if it allows groups
         self._aborted: object = None  # `last_transaction` at the last call of `_abort_current`
         super().__init__(*args, **kwargs)
@@ -101,25 +107,72 @@ class GroupConnection(LockingConnection):
     def add_member(self, member: Member) -> None:
         """Record that this thread continues the transaction after `member`. Call `begin_member` next."""
         self._has_savepoint = False
-        self.group = member.group = self.group or Group(partial(_abort_current, ref(self), self.database_file.alias))
+        self.group = member.group = self.group or self._new_group()
         self.group.members.append(member)
         self.thread = self.locks.taken_by = threading.get_ident()
         self.member_has_written = False
 
+    def _new_group(self) -> Group:
+        self._must_release = False
+        return Group(partial(_abort_current, ref(self), self.database_file.alias))
+
     def begin_member(self) -> None:
-        assert self.group is not None
         close_with_thread(self)
         with self.statement_lock:
-            execute = sqlite3.Cursor(self).execute
             try:
-                if len(self.group.members) > 1:
-                    execute("RELEASE litefs_member")
-                self.spill_guard.begin_savepoint()
-                execute("SAVEPOINT litefs_member")
+                self._begin_savepoint()
             except BaseException:  # a rollback to the savepoint before would undo another member
                 self.abandon_group()
                 raise
         self.has_joined = self._has_savepoint = True
+
+    def _begin_savepoint(self) -> None:
+        self._release_savepoint()
+        self.spill_guard.begin_savepoint()
+        sqlite3.Cursor(self).execute("SAVEPOINT litefs_member")
+        self._must_release = True
+
+    def _release_savepoint(self) -> None:
+        if self._must_release:
+            sqlite3.Cursor(self).execute("RELEASE litefs_member")
+            self._must_release = False
+
+    def run_statements(self, max_age: float) -> None:
+        """Run the statements at the front of the queue. Call this after `can_be_continued` has returned True.
+
+        The current member loses its savepoint: from now on, its rollback would be that of the whole group. Raise
+        GroupLost if the transaction has ended.
+        """
+        with self.one_at_a_time, self.statement_lock:
+            self.raise_if_canceled()
+            try:
+                group, self._has_savepoint = self.group or self._new_group(), False
+                self.group = group
+                while (statement := self.queue.first_statement) and time.monotonic() < group.began + max_age:
+                    if not self._run_statement(statement, group):
+                        break
+            except BaseException as error:
+                self.abandon_group()
+                if isinstance(error, sqlite3.Error):
+                    raise GroupLost from error
+                raise
+
+    def _run_statement(self, statement: Statement, group: Group) -> bool:
+        """Return False, and undo the statement, if it fails. Then its own thread runs it, and gets the error."""
+        assert self.probe is not None
+        self._begin_savepoint()
+        statement.began, is_valid = time.monotonic(), False
+        run = partial(Result.of, SQLiteCursorWrapper(self), statement.sql, statement.parameters)
+        with suppress(*_STATEMENT_ERRORS):
+            statement.result = self._run_watched(partial(self.spill_guard.run, run))
+            with self._bookkeeping():
+                is_valid = not self.probe.may_violate(self)
+        self.queue.note_duration(statement.place, time.monotonic() - statement.began)
+        if not (is_admitted := is_valid and self.queue.admit(statement, group)):
+            self.spill_guard.roll_back_part()
+            sqlite3.Cursor(self).execute("ROLLBACK TO litefs_member")  # fails if the transaction has ended
+        self._release_savepoint()
+        return is_admitted
 
     def roll_back_member(self) -> None:
         """Undo the current member's work, and commit that of the others. Raise GroupLost if that fails."""

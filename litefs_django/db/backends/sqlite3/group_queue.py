@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import os
+import sqlite3
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Hashable
-from contextlib import suppress
-from typing import Any
+from contextlib import closing, suppress
+from typing import Any, NamedTuple
 
 from litefs_django.current_request import RequestState
 
@@ -37,6 +38,34 @@ class Member:
         self.wake = _locked()
 
 
+class Statement(Member):
+    """A write outside of a transaction, which the member before it may run. That sets `group` and `result`."""
+
+    def __init__(self, database: Any, request: RequestState | None, sql: str, parameters: Any) -> None:
+        super().__init__(database, request, has_written=True)
+        self.sql = sql
+        self.parameters = parameters
+        self.place = sql[:200]
+        self.began = 0.0
+        self.result: Result | None = None
+
+
+class Result(NamedTuple):
+    """The state of a cursor after a statement."""
+
+    rows: list[Any]
+    description: Any
+    rowcount: int
+    lastrowid: int | None
+
+    @classmethod
+    def of(cls, cursor: sqlite3.Cursor, sql: str, parameters: Any) -> Result:
+        """Run a statement, and close the cursor."""
+        with closing(cursor):
+            cursor.execute(sql, parameters)
+            return cls(cursor.fetchall(), cursor.description, cursor.rowcount, cursor.lastrowid)
+
+
 class Group:
     """The members before the current one. `error` is the reason if their transactions are not confirmed."""
 
@@ -56,10 +85,11 @@ class Group:
 
 
 class _Seat:
-    def __init__(self, place: Hashable) -> None:
+    def __init__(self, place: Hashable, statement: Statement | None) -> None:
         self.place = place
+        self.statement = statement
         self.giver: Member | None = None
-        self.wake = _locked()
+        self.wake = _locked() if statement is None else statement.wake
 
 
 class GroupQueue:
@@ -102,12 +132,32 @@ class GroupQueue:
             return self.is_quick(self._seats[0].place)
         return False
 
-    def wait(self, place: Hashable, timeout: float, take_over: Callable[[Member], None]) -> object:
+    @property
+    def first_statement(self) -> Statement | None:
+        """The statement of the first waiting thread, if another one may run it."""
+        with suppress(IndexError):
+            seat = self._seats[0]
+            return seat.statement if self.is_quick(seat.place) else None
+        return None
+
+    def admit(self, statement: Statement, group: Group) -> bool:
+        """Add a statement that has run to the group. Return False if its thread has stopped waiting."""
+        with self._mutex:
+            if not self._seats or self._seats[0].statement is not statement:
+                return False
+            self._seats.popleft()
+            group.members.append(statement)
+            statement.group = group
+            return True
+
+    def wait(
+        self, place: Hashable, timeout: float, take_over: Callable[[Member], None], statement: Statement | None = None
+    ) -> object:
         """Wait for the turn, and return it. Or call `take_over` with a member whose transaction this thread continues.
 
-        Return None after `take_over`. After `timeout` seconds, take the turn.
+        Return None after `take_over`, or if another thread has run `statement`. After `timeout` seconds, take the turn.
         """
-        seat = _Seat(place)
+        seat = _Seat(place, statement)
         try:
             with self._mutex:
                 if self._turn is None:
@@ -116,6 +166,8 @@ class GroupQueue:
                 self._seats.append(seat)
             seat.wake.acquire(timeout=timeout)
             with self._mutex:
+                if statement is not None and statement.group is not None:
+                    return None
                 if self._leave(seat) and seat.giver is not None:
                     take_over(seat.giver)
                     return None

@@ -66,10 +66,14 @@ def read_counters(connection: sqlite3.Connection, carried: dict[str, int]) -> di
     return {"rowid": rowid, "changes": changes} | carried
 
 
+def reads_counters(sql: str) -> bool:
+    lower = sql.lower()
+    return ("changes" in lower or "last_insert_rowid" in lower) and bool(_COUNTERS.search(lower))
+
+
 def prepare_counters(connection: sqlite3.Connection, carried: dict[str, int], sql: str) -> None:
     """Give SQLite the carried values if this statement reads them. Forget those that it replaces."""
-    lower = sql.lower()
-    if ("changes" in lower or "last_insert_rowid" in lower) and _COUNTERS.search(lower):
+    if reads_counters(sql):
         counters, execute = read_counters(connection, carried), sqlite3.Cursor(connection).execute
         execute("DELETE FROM temp.litefs_rows")
         execute(
