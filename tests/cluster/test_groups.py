@@ -28,6 +28,7 @@ pytestmark = pytest.mark.cluster
 
 ALIAS = "groups"
 authors = Author.objects.using(ALIAS)
+note_writer = group_queue.GroupQueue.note_writer
 
 
 class Pair:
@@ -450,6 +451,15 @@ def test_the_option(pair: Pair, django_connection: DjangoConnections) -> None:
         future.result()
     with pytest.raises(ImproperlyConfigured, match=r"'group_commit'] is 'no'. Use True or False"):
         django_connection(pair.cluster.primary, group_commit="no").ensure_connection()
+
+
+def test_threads_expect_company_after_a_slow_group(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the first one to return would commit alone, and make the next group wait even longer."""
+    queue = connections[ALIAS].connection.queue
+    monkeypatch.setattr(group_queue, "_BUSY", 3600)
+    for future in pair.run(write):
+        future.result()
+    assert note_writer(queue)
 
 
 def test_code_joins_only_after_it_has_been_quick() -> None:

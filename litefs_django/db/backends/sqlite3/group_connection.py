@@ -244,6 +244,7 @@ class GroupConnection(LockingConnection):
             raise error_for(last, group) from error
         finally:
             self._committing = None
+        self.queue.note_group()
         group.end(None)
         self.finish(last)
         return result

@@ -116,6 +116,10 @@ class GroupQueue:
         self._last_thread, self._last_write = thread, now
         return now < self._busy_until or self._turn is not None
 
+    def note_group(self) -> None:
+        """Record the end of a group. It may have waited for so long that its threads would seem to be alone."""
+        self._busy_until = time.monotonic() + _BUSY
+
     def is_quick(self, place: Hashable) -> bool:
         return self._missing_runs.get(place) == 0
 
