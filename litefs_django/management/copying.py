@@ -13,6 +13,7 @@ v0.5.14):
 from __future__ import annotations
 
 import inspect
+import os
 import sqlite3
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -34,6 +35,8 @@ from litefs_django.management.base import require_settings
 from litefs_django.management.progress import InterruptibleProgress
 
 _PAGES_PER_STEP = 4096
+# Bytes. Linux reads no more in advance from a FUSE mount (mm/readahead.c, force_page_cache_ra).
+_READ_AHEAD = 128 << 10
 
 _SCHEMA = "litefs_copy"
 
@@ -106,6 +109,22 @@ def begin_snapshot(reader: DatabaseWrapper) -> Snapshot:
     if position is None:
         raise CopyError(f"{reader.database_file.path} was removed during the copy.")
     return Snapshot(reader.connection, position)
+
+
+def read_into_cache(database: DatabaseWrapper, progress: InterruptibleProgress, suffix: str = "") -> None:
+    """Read an open database's file on the mount, or its "-wal" file, into the kernel's cache.
+
+    For SQLite's own reads, the kernel would ask LiteFS for each page separately.
+    """
+    file = database.database_file
+    descriptor = file.find_descriptor(suffix, database.connection.device)
+    if descriptor is None:
+        return
+    size = os.fstat(descriptor).st_size
+    for done in range(0, size, _READ_AHEAD):
+        os.posix_fadvise(descriptor, done, _READ_AHEAD, os.POSIX_FADV_WILLNEED)
+        os.pread(descriptor, _READ_AHEAD, done)
+        progress.step("Reading", done, size)
 
 
 def copy(source: sqlite3.Connection, path: Path, progress: InterruptibleProgress, label: str) -> None:

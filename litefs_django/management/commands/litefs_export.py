@@ -74,7 +74,7 @@ def _export(database: DatabaseWrapper, target: Path, progress: InterruptibleProg
         lag = database_file.mount.lag()
         position = copy_live(database, part.path, progress)
         if position is None:
-            _read_into_cache(database, progress)
+            copying.read_into_cache(database, progress)  # the copy blocks replication, so it has to be short
             with copying.open_reader(database) as reader:
                 with _block_commits(database):
                     source = begin_snapshot(reader)
@@ -103,19 +103,6 @@ def _block_commits(database: DatabaseWrapper) -> Iterator[None]:
             yield
         finally:
             cursor.execute("ROLLBACK")
-
-
-def _read_into_cache(database: DatabaseWrapper, progress: InterruptibleProgress) -> None:
-    """Read an open database's file on the mount into the kernel's cache.
-
-    A copy blocks replication. It runs at 500 MB/s from the cache, and at 50 MB/s from LiteFS.
-    """
-    status = database.database_file.path.stat()
-    descriptor = database.database_file.find_descriptor("", status.st_dev)
-    done = 0
-    while descriptor is not None and (read := len(os.pread(descriptor, 1 << 20, done))):
-        done += read
-        progress.step("Reading", min(done, status.st_size), status.st_size)
 
 
 def copy_live(database: DatabaseWrapper, path: Path, progress: InterruptibleProgress) -> Position | None:

@@ -56,7 +56,7 @@ class Command(LiteFSCommand):
                     done = _replace(database, source, directory if replaced else None, stack, progress)
             kept = f" The old content is kept in {done.kept}." if done.kept else ""
             with command_errors(f"{file} was imported.{kept}"), self.progress() as progress:
-                checked = _verify(content, done, progress)
+                checked = _verify(database, content, done, progress)
         self.log(f"Imported {file} ({content}) into {name}, now at {done.new.position}; {checked}.{kept}")
 
 
@@ -253,16 +253,18 @@ def _pad(path: Path, size: int) -> None:
 
 def _keep(database: DatabaseWrapper, old: Snapshot, directory: Path, progress: InterruptibleProgress) -> Path:
     target = directory / f"{database.database_file.path.name}-{old.position.txid:016x}"
+    copying.read_into_cache(database, progress)
     with _part(directory, database, "kept") as part:
         copying.copy(old.connection, part.path, progress, "Copying the old content")
         part.put(target)
     return target
 
 
-def _verify(content: _Content, done: _Done, progress: InterruptibleProgress) -> str:
+def _verify(database: DatabaseWrapper, content: _Content, done: _Done, progress: InterruptibleProgress) -> str:
     """Return the result of the integrity check. Raise CopyError unless the database has the imported content."""
     if done.new.position.txid <= done.old.txid:
         raise CopyError(f"LiteFS's position has not changed: it is {done.new.position}.")
+    copying.read_into_cache(database, progress, "-wal")
     progress.step("Checking the database")
     cursor = done.new.connection.cursor()
     checked = copying.check_integrity(cursor, "The imported database")

@@ -64,7 +64,7 @@ class DatabaseFile:
         return f"file:{quote(str(self.path))}?mode={mode}"
 
     def find_descriptor(self, suffix: str, device: int) -> int | None:
-        """Return SQLite's descriptor of the database or its "-shm" file on this mount; None if it is not open.
+        """Return SQLite's descriptor of the database, its "-shm" or its "-wal" on this mount; None if it is closed.
 
         Always use this one. Linux releases all locks that a process has on a file when the process closes any
         descriptor of it (https://sqlite.org/howtocorrupt.html, section 2.2). Another process could then remove the WAL
