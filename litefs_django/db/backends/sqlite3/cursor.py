@@ -62,10 +62,10 @@ class GuardedCursor(sqlite3.Cursor):
         # No method call: it takes half a microsecond, and each read runs this check.
         if connection.role_has_changed or connection.generation != connection.node_file.generation():
             connection.raise_if_stale()
-        if connection.cancellation is not None:
+        if (cancellation := connection.cancellation) is not None:
             # Otherwise the watcher could also cancel the retry of a read. The wait needs a limit: inside an SQL
             # function, this thread holds `statement_lock`, and the watcher needs that lock.
-            connection.cancellation.wait(timeout=1)
+            cancellation.wait(timeout=1)
         if self._rows is not None or self._changed is not None or self.is_canceled:
             self.__dict__.clear()
         connection.cursors[ref(self, connection.forget_cursor)] = time.monotonic()

@@ -51,7 +51,7 @@ class CancelableConnection(RoleTrackingConnection):
     - `cursors`: the time of each cursor's last statement
     - `last_transaction`: time and place (file and line) of its BEGIN
     - `canceled_transaction`: the `last_transaction` at the time of the last cancellation
-    - `cancellation`: set when the watcher has finished its last cancellation
+    - `cancellation`: exists while the watcher cancels reads, and is set at the end
     """
 
     last_transaction: tuple[float, str] = (0.0, "")
@@ -112,7 +112,14 @@ class CancelableConnection(RoleTrackingConnection):
 
     def cancel_reads(self) -> None:
         """Release SQLite's locks. The next statement in the transaction, or the next fetch, raises ReadCanceled."""
-        self.cancellation = threading.Event()
+        self.cancellation = finished = threading.Event()
+        try:
+            self._cancel_reads()
+        finally:
+            self.cancellation = None
+            finished.set()
+
+    def _cancel_reads(self) -> None:
         self.canceled_transaction = self.last_transaction
         self.interrupt()
         while not self.statement_lock.acquire(timeout=0.01):
@@ -129,7 +136,6 @@ class CancelableConnection(RoleTrackingConnection):
                 execute("BEGIN")
         finally:
             self.statement_lock.release()
-            self.cancellation.set()
 
     def _cancel_fetch(self, cursor: Any) -> None:
         self.interrupt()
