@@ -33,7 +33,7 @@ hypothesis.settings.load_profile("seeded")
 
 
 # Tests of the supervisor, the lease process, the backup process, LiteFS and the test tools, which do not use Django.
-_WITHOUT_DJANGO = (
+_ONLY_ON_NEWEST_DJANGO = (
     *("config", "databases", "election", "install", "peers", "raft", "replication", "start", "supervisor"),
     *("synchronous", "system", "test_verdicts.py"),
     *(f"backup/test_{name}.py" for name in ("bucket", "damage", "moments", "random_events", "retention", "takeover")),
@@ -52,7 +52,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    is_left_out = any(collection_path == Path(__file__).parent / each for each in _WITHOUT_DJANGO)
+    is_left_out = any(collection_path == Path(__file__).parent / each for each in _ONLY_ON_NEWEST_DJANGO)
     return True if is_left_out and config.getoption("only_django") else None
 
 
