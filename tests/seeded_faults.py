@@ -54,9 +54,21 @@ FAULTS = [
     ),
     Fault(
         "a member of a group passes on a violated foreign key",
-        "not self.probe.may_violate(self)",
-        "True",
+        "self._schema_allows_groups()) and not self.probe.may_violate(self)",
+        "self._schema_allows_groups())",
         "random_groups",
+    ),
+    Fault(
+        "the statement of another thread may violate a foreign key",
+        "is_valid = not self.probe.may_violate(self)",
+        "is_valid = True",
+        "random_groups",
+    ),
+    Fault(
+        "a statement remains in the group after its thread has stopped waiting",
+        'sqlite3.Cursor(self).execute("ROLLBACK TO litefs_member")',
+        "pass",
+        "groups",
     ),
     Fault(
         "the rollback of a member undoes its whole group",
