@@ -117,7 +117,7 @@ def write() -> None:
 def write_in_own_thread() -> None:
     """No other thread runs a statement with a parameter that needs an adapter."""
     with connections[ALIAS].cursor() as cursor:
-        cursor.execute("INSERT INTO cluster_author (name) VALUES (%s)", [Adapted()])
+        cursor.execute("INSERT INTO cluster_author (name) VALUES (%s)", [Adapted()])  # type: ignore[list-item]
 
 
 class Adapted:
