@@ -60,8 +60,8 @@ FAULTS = [
     ),
     Fault(
         "the statement of another thread may violate a foreign key",
-        "is_valid = not self.probe.may_violate(self)",
-        "is_valid = True",
+        "return not self.probe.may_violate(self)",
+        "return True",
         "random_groups",
     ),
     Fault(

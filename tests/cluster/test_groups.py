@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
@@ -378,6 +379,52 @@ def test_a_thread_stops_waiting_while_its_statement_runs(pair: Pair, monkeypatch
     for future in pair.run(write):
         future.result()
     assert pair.names() == {"first", "second"}
+
+
+def test_a_slow_statement_does_not_wait_behind_itself(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another thread runs it for longer than its own thread would wait."""
+    run, runs = group_queue.Result.of, []
+
+    def run_slowly(*args: Any) -> group_queue.Result:
+        runs.append(args)
+        time.sleep(2.5)
+        return run(*args)
+
+    monkeypatch.setattr(group_queue.Result, "of", run_slowly)
+    monkeypatch.setattr(group_commit, "_PATIENCE", 2)
+    for future in pair.run(write):
+        future.result()
+    assert (len(runs), pair.names()) == (1, {"first", "second"})
+
+
+def test_converters_of_the_site_run_in_the_own_thread(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sqlite3.converters, "THREAD", lambda value: threading.get_ident())
+    insert = sql("""INSERT INTO cluster_author (name) VALUES ('second') RETURNING id AS "id [thread]" """)
+    assert pair.run(lambda: insert() == [(threading.get_ident(),)])[1].result()
+
+
+def test_a_statement_that_inserts_nothing_keeps_the_own_rowid(pair: Pair) -> None:
+    def second() -> object:
+        with connections[ALIAS].cursor() as cursor:
+            rowid = cursor.execute("INSERT OR IGNORE INTO cluster_author (name) VALUES ('first')").lastrowid
+        return rowid, sql("SELECT last_insert_rowid(), changes()")()
+
+    assert pair.run(second)[1].result() == (0, [(0, 0)])
+
+
+def test_hooks_of_an_interrupted_commit_do_not_run_later(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    def interrupt(*args: Any) -> None:
+        raise TaskTimeout
+
+    def first() -> None:
+        transaction.on_commit(lambda: None, ALIAS)
+        wrappers.append(connections[ALIAS])
+        authors.create(name="first")
+
+    wrappers: list[Any] = []
+    monkeypatch.setattr(group_queue.GroupQueue, "admit", interrupt)
+    one, other = pair.run(write, first)
+    assert (type(one.exception()), other.exception(), wrappers[0].run_on_commit) == (TaskTimeout, None, [])
 
 
 def test_sqlite_rolls_back_everything_in_the_statement_of_another_thread(

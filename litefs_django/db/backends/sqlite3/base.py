@@ -215,6 +215,10 @@ class DatabaseWrapper(base.DatabaseWrapper):
             if isinstance(error, NotPrimaryError):
                 raise_for_request(error, self.alias)
             raise
+        except BaseException:
+            if self.connection is None or not self.connection.in_transaction:
+                self.run_on_commit = []  # after an interrupt, they would run with the next transaction
+            raise
 
     def run_in_group(self, cursor: utils.CursorWrapper, sql: str, parameters: Any) -> bool:
         """Run a write outside of a transaction together with those of other threads. Return False if it has not run."""

@@ -34,6 +34,7 @@ _MAX_AGE = 0.05
 _PATIENCE = 0.5
 # Parameters of these types are the same in each thread: they need no adapter.
 _PLAIN_TYPES = {type(None), bool, int, float, str, bytes}
+_DJANGO = "django.db.backends.sqlite3.base"
 
 
 def begin_block(database: Any, begin: Callable[[], object]) -> None:
@@ -141,6 +142,8 @@ def _is_portable(sql: str, parameters: Any) -> bool:
     """Return True if the statement does the same in each thread."""
     if isinstance(parameters, dict) or group_tables.reads_counters(sql):
         return False
+    if any(getattr(each, "__module__", _DJANGO) != _DJANGO for each in sqlite3.converters.values()):
+        return False  # the site's own code would convert the returned rows
     return _PLAIN_TYPES.issuperset(map(type, parameters or ()))
 
 
@@ -171,12 +174,14 @@ def _run_in_group(database: Any, sql: str, parameters: Any) -> Result | None:
 def _take_result(database: Any, statement: Statement) -> Result:
     """Return the result of a statement that another thread has run, after the commit."""
     _await_outcome(statement)
+    result, carried = statement.result, database.connection.carried
+    statement.parameters = statement.result = None  # the group and its members are a cycle, which Python frees late
     _finish(database, statement)
-    assert statement.result is not None
-    database.connection.carried["changes"] = statement.result.rowcount
-    if statement.sql.startswith("INSERT"):
-        database.connection.carried["rowid"] = statement.result.lastrowid
-    return statement.result
+    assert result is not None
+    carried["changes"] = result.rowcount
+    if result.rowcount and statement.sql.startswith("INSERT"):
+        carried["rowid"] = result.lastrowid
+    return result._replace(lastrowid=carried["rowid"])
 
 
 def _roll_back(database: Any) -> None:
@@ -236,7 +241,7 @@ def _wait_for_group(database: Any, place: Hashable, statement: Statement | None 
     except BaseException:
         database.connection.abandon_group()
         raise
-    return time.monotonic() - began
+    return time.monotonic() - began - (statement.duration if statement else 0.0)
 
 
 def _exchange(database: Any, giver: Member) -> None:

@@ -35,7 +35,7 @@ T = TypeVar("T")
 NOT_SAVED = (NotPrimaryError, LiteFSUnavailable, StaleConnection, DiskFull)
 
 # sqlite3 also raises Python's own errors, for a number that is too large or for invalid text.
-_STATEMENT_ERRORS = (sqlite3.Error, OverflowError, ValueError, Warning)
+_STATEMENT_ERRORS = (sqlite3.Error, MemoryError, OverflowError, ValueError, Warning)
 
 # Seconds that members wait for the one after them, which may be waiting for them.
 MAX_WAIT = 30.0
@@ -159,20 +159,30 @@ class GroupConnection(LockingConnection):
 
     def _run_statement(self, statement: Statement, group: Group) -> bool:
         """Return False, and undo the statement, if it fails. Then its own thread runs it, and gets the error."""
-        assert self.probe is not None
         self._begin_savepoint()
-        statement.began, is_valid = time.monotonic(), False
-        run = partial(Result.of, SQLiteCursorWrapper(self), statement.sql, statement.parameters)
-        with suppress(*_STATEMENT_ERRORS):
-            statement.result = self._run_watched(partial(self.spill_guard.run, run))
-            with self._bookkeeping():
-                is_valid = not self.probe.may_violate(self)
-        self.queue.note_duration(statement.place, time.monotonic() - statement.began)
-        if not (is_admitted := is_valid and self.queue.admit(statement, group)):
+        try:
+            statement.began, statement.is_running = time.monotonic(), True
+            is_valid = self._try(statement)
+            statement.duration = time.monotonic() - statement.began
+            is_admitted = is_valid and self.queue.admit(statement, group)
+        finally:
+            statement.is_running = False
+        self.queue.note_duration(statement.place, statement.duration)
+        if not is_admitted:
             self.spill_guard.roll_back_part()
             sqlite3.Cursor(self).execute("ROLLBACK TO litefs_member")  # fails if the transaction has ended
         self._release_savepoint()
         return is_admitted
+
+    def _try(self, statement: Statement) -> bool:
+        """Return True if the statement has run, and cannot make the COMMIT fail."""
+        assert self.probe is not None
+        run = partial(Result.of, SQLiteCursorWrapper(self), statement.sql, statement.parameters)
+        with suppress(*_STATEMENT_ERRORS):
+            statement.result = self._run_watched(partial(self.spill_guard.run, run))
+            with self._bookkeeping():
+                return not self.probe.may_violate(self)
+        return False
 
     def roll_back_member(self) -> None:
         """Undo the current member's work, and commit that of the others. Raise GroupLost if that fails."""
@@ -244,8 +254,8 @@ class GroupConnection(LockingConnection):
             raise error_for(last, group) from error
         finally:
             self._committing = None
-        self.queue.note_group()
         group.end(None)
+        self.queue.note_group()
         self.finish(last)
         return result
 

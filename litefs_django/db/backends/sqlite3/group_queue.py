@@ -46,7 +46,8 @@ class Statement(Member):
         self.sql = sql
         self.parameters = parameters
         self.place = sql[:200]
-        self.began = 0.0
+        self.is_running = False
+        self.began = self.duration = 0.0
         self.result: Result | None = None
 
 
@@ -168,7 +169,8 @@ class GroupQueue:
                     self._turn = seat
                     return seat
                 self._seats.append(seat)
-            seat.wake.acquire(timeout=timeout)
+            while not seat.wake.acquire(timeout=timeout) and statement is not None and statement.is_running:
+                timeout = _SLOW  # the thread would wait for the lock behind its own statement
             with self._mutex:
                 if statement is not None and statement.group is not None:
                     return None
