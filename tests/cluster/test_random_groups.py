@@ -23,7 +23,7 @@ from django.db.models import F
 from django.db.utils import ConnectionHandler
 
 from litefs_django._litefs.system.write_counters import WriteCounters
-from litefs_django.db.backends.sqlite3 import group_connection
+from litefs_django.db.backends.sqlite3 import group_connection, group_queue
 from litefs_django.db.backends.sqlite3.group_queue import Group, GroupQueue, Statement
 from tests.cluster.connections import DjangoConnections, create_tables
 from tests.cluster.models import Author, Book, Tag
@@ -35,6 +35,7 @@ pytestmark = pytest.mark.cluster
 ALIAS = "groups"
 THREADS, TRANSACTIONS = 12, 80
 SEEDS = int(os.environ.get("LITEFS_TEST_SEEDS", "1"))
+SLOW = 0.25  # seconds; with the backend's own limits, a busy machine would form too few groups
 
 authors, books, tags = Author.objects.using(ALIAS), Book.objects.using(ALIAS), Tag.objects.using(ALIAS)
 
@@ -111,7 +112,7 @@ def block(chance: random.Random, results: list[object], later: list[Callable[[],
                 results.append(raw.execute("INSERT INTO cluster_tag (name) VALUES ('raw')").lastrowid)
                 later.append(lambda raw=raw: raw is connections[ALIAS].connection)  # type: ignore[misc]
             else:
-                time.sleep(0.06)
+                time.sleep(1.2 * SLOW)
 
 
 def run(name: str) -> list[object]:
@@ -202,6 +203,8 @@ def test_random_transactions(
     with Supervisor(static_cluster.primary), ThreadPoolExecutor(THREADS) as threads:
         django_connection(static_cluster.primary, alias=ALIAS)
         prepare()
+        monkeypatch.setattr(group_queue, "_SLOW", SLOW)
+        monkeypatch.setattr(group_queue, "_BUSY", 2 * SLOW)
         monkeypatch.setattr(WriteCounters, "begin_statement", note_order)
         monkeypatch.setattr(group_connection, "close_with_thread", note_order)  # for a member that only reads
         monkeypatch.setattr(Statement, "__init__", name_statement)
