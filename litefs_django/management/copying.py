@@ -35,7 +35,7 @@ from litefs_django.management.base import require_settings
 from litefs_django.management.progress import InterruptibleProgress
 
 _PAGES_PER_STEP = 4096
-# Bytes. Linux reads no more in advance from a FUSE mount (mm/readahead.c, force_page_cache_ra).
+# Bytes. Linux's read-ahead limit on a FUSE mount (mm/readahead.c, force_page_cache_ra).
 _READ_AHEAD = 128 << 10
 
 _SCHEMA = "litefs_copy"

@@ -239,7 +239,7 @@ def test_each_request_knows_its_own_commit(pair: Pair, step: Callable[[], object
     assert pair.run(request)[1].result() is has_written
 
 
-def test_a_request_knows_the_commit_of_its_statement_in_another_thread(pair: Pair) -> None:
+def test_a_request_records_a_statement_that_another_thread_commits(pair: Pair) -> None:
     def request() -> bool:
         with current_request.track_request(None, skips_cache_writes=False) as state:
             write()
@@ -397,13 +397,13 @@ def test_a_slow_statement_does_not_wait_behind_itself(pair: Pair, monkeypatch: p
     assert (len(runs), pair.names()) == (1, {"first", "second"})
 
 
-def test_converters_of_the_site_run_in_the_own_thread(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_custom_converters_run_in_the_calling_thread(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sqlite3.converters, "THREAD", lambda value: threading.get_ident())
     insert = sql("""INSERT INTO cluster_author (name) VALUES ('second') RETURNING id AS "id [thread]" """)
     assert pair.run(lambda: insert() == [(threading.get_ident(),)])[1].result()
 
 
-def test_a_statement_that_inserts_nothing_keeps_the_own_rowid(pair: Pair) -> None:
+def test_a_statement_that_inserts_nothing_keeps_its_rowid(pair: Pair) -> None:
     def second() -> object:
         with connections[ALIAS].cursor() as cursor:
             rowid = cursor.execute("INSERT OR IGNORE INTO cluster_author (name) VALUES ('first')").lastrowid

@@ -217,7 +217,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
             raise
         except BaseException:
             if self.connection is None or not self.connection.in_transaction:
-                self.run_on_commit = []  # after an interrupt, they would run with the next transaction
+                self.run_on_commit = []  # after an interrupt, the next transaction would run these hooks
             raise
 
     def run_in_group(self, cursor: utils.CursorWrapper, sql: str, parameters: Any) -> bool:

@@ -1,8 +1,8 @@
 """Lets threads that write at the same time share one commit (DESIGN.md, "Groups").
 
 A thread whose transaction has ended gives its connection, uncommitted, to a waiting thread, and gets that thread's idle
-connection in return. If that thread only has a single statement, the first one runs it instead. The last one commits
-for all. `database` is a DatabaseWrapper.
+connection in return. A waiting single statement usually runs in the current thread instead. The last thread commits for
+all. `database` is a DatabaseWrapper.
 
 A local variable that keeps a connection prevents its exchange, so these functions use `database.connection`.
 """
@@ -82,7 +82,7 @@ def end_block(database: Any) -> bool:
 
 
 def _finish(database: Any, member: Member) -> None:
-    """Raise the error of the member's group, which has ended."""
+    """Finish a member whose group has ended, or raise the group's error."""
     assert member.group is not None
     if member.group.error is not None:
         raise error_for(member, member.group) from member.group.error

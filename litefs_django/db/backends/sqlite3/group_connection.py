@@ -158,7 +158,7 @@ class GroupConnection(LockingConnection):
                 raise
 
     def _run_statement(self, statement: Statement, group: Group) -> bool:
-        """Return False, and undo the statement, if it fails. Then its own thread runs it, and gets the error."""
+        """Return True if the statement has joined the group. Otherwise undo it: its own thread runs it."""
         self._begin_savepoint()
         try:
             statement.began, statement.is_running = time.monotonic(), True

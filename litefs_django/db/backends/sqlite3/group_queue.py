@@ -118,7 +118,7 @@ class GroupQueue:
         return now < self._busy_until or self._turn is not None
 
     def note_group(self) -> None:
-        """Record the end of a group. It may have waited for so long that its threads would seem to be alone."""
+        """Record the end of a group, so that its threads join the next one even after a slow commit."""
         self._busy_until = time.monotonic() + _BUSY
 
     def is_quick(self, place: Hashable) -> bool:
@@ -170,7 +170,7 @@ class GroupQueue:
                     return seat
                 self._seats.append(seat)
             while not seat.wake.acquire(timeout=timeout) and statement is not None and statement.is_running:
-                timeout = _SLOW  # the thread would wait for the lock behind its own statement
+                timeout = _SLOW  # keep waiting: its own statement holds the writer lock
             with self._mutex:
                 if statement is not None and statement.group is not None:
                     return None

@@ -1,7 +1,7 @@
 """The path of a write: locks, checks and commit.
 
 1. Take the writer lock: the queue of writers on this machine.
-2. Check that this node is still the primary, and that the last writer has not died in its commit (`wal_index.py`).
+2. Check the role (BEGIN: at most every 100 ms), and that the last writer has not died in its commit (`wal_index.py`).
 3. Run the statements.
 4. Take the commit lock. The supervisor takes it to stop LiteFS or to change the primary.
 5. Commit.
@@ -55,8 +55,8 @@ _FROM_LITEFS = {
     sqlite3.SQLITE_PROTOCOL,
 }
 
-# Nanoseconds after a check of the role in which BEGIN does not repeat it. The check is a twentieth of a short
-# transaction, and all other writers wait for it. COMMIT finds a lost role anyway.
+# Nanoseconds for which BEGIN reuses the last check of the role. The check is a twentieth of a short transaction, and
+# other writers wait for it. The COMMIT of a write still finds a lost role.
 _CONFIRMED_NS = 100_000_000
 # The time at which this process has last seen the primary role, for each database.
 _confirmed_at: dict[Path, int] = {}
