@@ -86,7 +86,8 @@ def _unpacked_suite(directory: Path) -> Path:
     """The directory of runtests.py, from the sdist, which is downloaded once."""
     version = django.get_version()
     with tarfile.open(built_once(f"django-{version}.tar.gz", lambda target: _download(version, target))) as sdist:
-        sdist.extractall(directory, filter="data")
+        sdist.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python has none
+        sdist.extractall(directory)
     return next(directory.glob("*/tests/runtests.py")).parent
 
 

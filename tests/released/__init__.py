@@ -24,7 +24,8 @@ os.pidfd_open, signal.pidfd_send_signal = lambda pid, flags=0: calls["open_proce
 def unpack(release: str, directory: Path) -> Path:
     """Unpack the package `litefs_django` of a release. Return `directory`, for PYTHONPATH."""
     with tarfile.open(Path(__file__).with_name(f"{release}.tar.xz")) as archive:
-        archive.extractall(directory, filter="data")
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python has none
+        archive.extractall(directory)
     if release == FIRST and not hasattr(os, "memfd_create"):
         (directory / "sitecustomize.py").write_text(_SYSTEM_CALLS.format(system_calls.__file__))
     return directory
