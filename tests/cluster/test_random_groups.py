@@ -23,7 +23,7 @@ from django.db.models import F
 from django.db.utils import ConnectionHandler
 
 from litefs_django._litefs.system.write_counters import WriteCounters
-from litefs_django.db.backends.sqlite3 import group_connection, group_queue
+from litefs_django.db.backends.sqlite3 import group_commit, group_connection, group_queue
 from litefs_django.db.backends.sqlite3.group_queue import Group, GroupQueue, Statement
 from tests.cluster.connections import DjangoConnections, create_tables
 from tests.cluster.models import Author, Book, Tag
@@ -203,6 +203,7 @@ def test_random_transactions(
     with Supervisor(static_cluster.primary), ThreadPoolExecutor(THREADS) as threads:
         django_connection(static_cluster.primary, alias=ALIAS)
         prepare()
+        monkeypatch.setattr(group_commit, "_MAX_AGE", SLOW)
         monkeypatch.setattr(group_queue, "_SLOW", SLOW)
         monkeypatch.setattr(group_queue, "_BUSY", 2 * SLOW)
         monkeypatch.setattr(WriteCounters, "begin_statement", note_order)
