@@ -1,7 +1,7 @@
 """The path of a write: locks, checks and commit.
 
 1. Take the writer lock: the queue of writers on this machine.
-2. Check the role (BEGIN: at most every 100 ms), and that the last writer has not died in its commit (`wal_index.py`).
+2. Check that this node is still the primary, and that the last writer has not died in its commit (`wal_index.py`).
 3. Run the statements.
 4. Take the commit lock. The supervisor takes it to stop LiteFS or to change the primary.
 5. Commit.
@@ -55,10 +55,10 @@ _FROM_LITEFS = {
     sqlite3.SQLITE_PROTOCOL,
 }
 
-# Nanoseconds for which BEGIN reuses the last check of the role. The check is a twentieth of a short transaction, and
-# other writers wait for it. The COMMIT of a write still finds a lost role.
+# Nanoseconds after a confirmed commit in which BEGIN does not check the role. The check is a twentieth of a short
+# transaction, and all other writers wait for it. COMMIT finds a lost role anyway.
 _CONFIRMED_NS = 100_000_000
-# The time at which this process has last seen the primary role, for each database.
+# The time of this process's last confirmed commit to each database.
 _confirmed_at: dict[Path, int] = {}
 
 
@@ -299,7 +299,7 @@ class LockingConnection(CancelableConnection):
     def _take_writer_lock(self, *, with_commit_lock: bool = False, may_skip_check: bool = False) -> float:
         """Take the writer lock, check that this node is still the primary, and return the seconds waited.
 
-        `may_skip_check` allows to skip the check right after the last one. Raise OperationalError ('database is
+        `may_skip_check` allows to skip the check right after a confirmed commit. Raise OperationalError ('database is
         locked') after the connection's timeout, or as `require_primary`; the lock is free then.
         """
         current_request.raise_if_forwarding()
@@ -307,9 +307,8 @@ class LockingConnection(CancelableConnection):
             lambda: self.locks.take_writer_lock(self.litefs_has_stopped, with_commit_lock=with_commit_lock)
         )
         try:
-            if not (may_skip_check and self._was_just_primary()):
+            if not (may_skip_check and self._has_just_committed()):
                 self.require_primary()
-                _confirmed_at[self.database_file.path] = boottime_ns()
             close_with_thread(self)
             waited = self._repair_wal_index(waited)
         except BaseException:
@@ -328,7 +327,7 @@ class LockingConnection(CancelableConnection):
         waited += time.monotonic() - began
         return waited if waited > timeout / 10 else 0.0
 
-    def _was_just_primary(self) -> bool:
+    def _has_just_committed(self) -> bool:
         return (
             boottime_ns() < _confirmed_at.get(self.database_file.path, 0) + _CONFIRMED_NS
             and self.generation is not None
