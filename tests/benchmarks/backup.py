@@ -5,7 +5,7 @@ backup process is suspended, so both sides use the same LiteFS.
 
 - LITEFS_BENCH_SECONDS: length of each window of writes
 - LITEFS_BENCH_TRANSACTIONS: number of transactions in the backups that are restored
-- LITEFS_BENCH_GB: size of the database that they fill, and of a larger one that gets its first backup
+- LITEFS_BENCH_BACKUP_GB: size of the database that they fill, and of a larger one that gets its first backup
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from tests.machine import fuse_problem, litefs
 
 SECONDS = float(os.environ.get("LITEFS_BENCH_SECONDS", "30"))
 TRANSACTIONS = int(os.environ.get("LITEFS_BENCH_TRANSACTIONS", "100000"))
-RESTORED_GB, LARGE_GB = map(float, os.environ.get("LITEFS_BENCH_GB", "1,2").split(","))
+RESTORED_GB, LARGE_GB = map(float, os.environ.get("LITEFS_BENCH_BACKUP_GB", "1,2").split(","))
 ROUNDS = 5
 WRITERS = 4
 RESTORES = 3
