@@ -229,23 +229,18 @@ def test_unknown_outcome(pair: Pair, second: Callable[[], None], error: type, mo
     assert [type(future.exception()) for future in pair.run(second)] == [CommitOutcomeUnknown, error]
 
 
-@pytest.mark.parametrize(("step", "has_written"), [(write, True), (authors.count, False)])
-def test_each_request_knows_its_own_commit(pair: Pair, step: Callable[[], object], has_written: bool) -> None:
+@pytest.mark.parametrize(
+    ("second", "has_written"),
+    [(write, True), (in_block(write), True), (in_block(authors.count), False)],
+    ids=["statement", "block", "reader"],
+)
+def test_each_request_knows_its_own_commit(pair: Pair, second: Callable[[], None], has_written: bool) -> None:
     def request() -> bool:
         with current_request.track_request(None, skips_cache_writes=False) as state:
-            in_block(step)()
+            second()
         return state.has_written
 
     assert pair.run(request)[1].result() is has_written
-
-
-def test_a_request_records_a_statement_that_another_thread_commits(pair: Pair) -> None:
-    def request() -> bool:
-        with current_request.track_request(None, skips_cache_writes=False) as state:
-            write()
-        return state.has_written
-
-    assert pair.run(request)[1].result() is True
 
 
 def test_a_request_starts_again_if_its_group_is_lost(pair: Pair, supervisor: Supervisor) -> None:
@@ -289,6 +284,19 @@ class TaskTimeout(Exception):
     """Huey raises its timeout in a thread at any moment."""
 
 
+def interrupt_once(monkeypatch: pytest.MonkeyPatch, owner: object, name: str, *, after_call: bool = False) -> None:
+    """Raise TaskTimeout instead of the next call of this function, or after it."""
+    original = getattr(owner, name)
+
+    def interrupt(*args: Any) -> None:
+        monkeypatch.setattr(owner, name, original)
+        if after_call:
+            original(*args)
+        raise TaskTimeout
+
+    monkeypatch.setattr(owner, name, interrupt)
+
+
 @pytest.mark.parametrize(
     ("owner", "name", "first_error", "names"),
     [
@@ -303,13 +311,7 @@ class TaskTimeout(Exception):
 def test_the_last_member_is_interrupted(
     pair: Pair, owner: object, name: str, first_error: Any, names: set[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    original = getattr(owner, name)
-
-    def interrupt(*args: Any) -> None:
-        monkeypatch.setattr(owner, name, original)
-        raise TaskTimeout
-
-    monkeypatch.setattr(owner, name, interrupt)
+    interrupt_once(monkeypatch, owner, name)
     monkeypatch.setattr(group_commit, "MAX_WAIT", 1 if name == "end" else 60)
     one, other = pair.run(write_in_own_thread)
     assert (one.exception() and type(one.exception()), type(other.exception())) == (first_error, TaskTimeout)
@@ -328,15 +330,7 @@ def test_the_last_member_is_interrupted(
 def test_a_thread_is_interrupted_after_it_has_run_another_statement(
     pair: Pair, owner: object, name: str, second_error: Any, names: set[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    original = getattr(owner, name)
-
-    def interrupt(*args: Any) -> None:
-        monkeypatch.setattr(owner, name, original)
-        if name in ("of", "admit"):
-            original(*args)
-        raise TaskTimeout
-
-    monkeypatch.setattr(owner, name, interrupt)
+    interrupt_once(monkeypatch, owner, name, after_call=name in ("of", "admit"))
     one, other = pair.run(write)
     assert (type(one.exception()), other.exception() and type(other.exception())) == (TaskTimeout, second_error)
     assert pair.names() == names
@@ -413,16 +407,13 @@ def test_a_statement_that_inserts_nothing_keeps_its_rowid(pair: Pair) -> None:
 
 
 def test_hooks_of_an_interrupted_commit_do_not_run_later(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    def interrupt(*args: Any) -> None:
-        raise TaskTimeout
-
     def first() -> None:
         transaction.on_commit(lambda: None, ALIAS)
         wrappers.append(connections[ALIAS])
         authors.create(name="first")
 
     wrappers: list[Any] = []
-    monkeypatch.setattr(group_queue.GroupQueue, "admit", interrupt)
+    interrupt_once(monkeypatch, group_queue.GroupQueue, "admit")
     one, other = pair.run(write, first)
     assert (type(one.exception()), other.exception(), wrappers[0].run_on_commit) == (TaskTimeout, None, [])
 
