@@ -33,6 +33,7 @@ from litefs_django._litefs.system.paths import exists
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.management.base import require_settings
 from litefs_django.management.progress import InterruptibleProgress
+from litefs_django.management.wal_buffer import WalBuffer
 
 _PAGES_PER_STEP = 4096
 # Bytes. Linux's read-ahead limit on a FUSE mount (mm/readahead.c, force_page_cache_ra).
@@ -136,15 +137,28 @@ def copy(source: sqlite3.Connection, path: Path, progress: InterruptibleProgress
     leave_wal_mode(path)
 
 
-def backup(source: sqlite3.Connection, target: sqlite3.Connection, progress: InterruptibleProgress, label: str) -> None:
-    """Copy a database with SQLite's backup API. The last step commits and cannot be interrupted."""
+def backup(
+    source: sqlite3.Connection,
+    target: sqlite3.Connection,
+    progress: InterruptibleProgress,
+    label: str,
+    buffer: WalBuffer | None = None,
+) -> None:
+    """Copy a database with SQLite's backup API. The last step commits and cannot be interrupted.
+
+    `buffer` is used from the first step, which takes the write lock, until the last one. `source` must not change then.
+    """
 
     def step(status: int, left: int, total: int) -> None:
         if status in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
             # SQLite has waited for the connection's timeout. Without an error the backup would wait again.
             raise CopyError("The database is locked.")
         progress.step(label, total - left, total)
-        if 0 < left <= _PAGES_PER_STEP:
+        if buffer is not None and left > _PAGES_PER_STEP:
+            buffer.start()
+        elif 0 < left <= _PAGES_PER_STEP:
+            if buffer is not None:
+                buffer.flush()
             progress.step("Committing")  # on the mount, this takes minutes for some GB
 
     source.backup(target, pages=_PAGES_PER_STEP, progress=step)

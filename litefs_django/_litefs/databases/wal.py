@@ -20,15 +20,25 @@ def count_frames(size: int, page_size: int) -> int:
     return (size - _HEADER.size) // (_FRAME.size + page_size)
 
 
+def end_of_frames(wal: int, frames: int) -> int:
+    """Return the size in bytes of the header and this number of frames. Return 0 if the file has no header."""
+    header = read_header(wal)
+    return _HEADER.size + frames * (_FRAME.size + _HEADER.unpack(header)[1]) if len(header) == _HEADER.size else 0
+
+
+def read_header(wal: int) -> bytes:
+    return os.pread(wal, _HEADER.size, 0)
+
+
 def read_salt(wal: int) -> bytes | None:
     """Return the salt, which changes each time SQLite begins to overwrite the file. None if the file is empty."""
-    header = os.pread(wal, _HEADER.size, 0)
+    header = read_header(wal)
     return _HEADER.unpack(header)[2] if len(header) == _HEADER.size else None
 
 
 def has_frame_after(wal: int, frames: int) -> bool:
     """Return False if the log surely ends after this number of frames. Takes two microseconds."""
-    header = os.pread(wal, _HEADER.size, 0)
+    header = read_header(wal)
     if len(header) < _HEADER.size:
         return False
     _, page_size, salt, _ = _HEADER.unpack(header)
@@ -37,7 +47,7 @@ def has_frame_after(wal: int, frames: int) -> bool:
 
 def has_commit_after(wal: int, frames: int) -> bool:
     """Return True if a commit follows this number of frames, even if its last page is not written yet."""
-    header = os.pread(wal, _HEADER.size, 0)
+    header = read_header(wal)
     if len(header) < _HEADER.size:
         return False
     magic, page_size, salt, previous = _HEADER.unpack(header)

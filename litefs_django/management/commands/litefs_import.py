@@ -3,7 +3,7 @@ from __future__ import annotations
 import shutil
 import sqlite3
 import stat
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -23,6 +23,7 @@ from litefs_django.management import copying
 from litefs_django.management.base import LiteFSCommand, add_noinput_argument, command_errors, confirm, format_size
 from litefs_django.management.copying import CopyError, Snapshot, begin_snapshot
 from litefs_django.management.progress import InterruptibleProgress
+from litefs_django.management.wal_buffer import WalBuffer
 
 # An import needs this many times the size of FILE: for the checked copy, and LiteFS's WAL, LTX file and database.
 _COPIES = 4
@@ -57,6 +58,7 @@ class Command(LiteFSCommand):
             kept = f" The old content is kept in {done.kept}." if done.kept else ""
             with command_errors(f"{file} was imported.{kept}"), self.progress() as progress:
                 checked = _verify(database, content, done, progress)
+                _checkpoint(database, progress)
         self.log(f"Imported {file} ({content}) into {name}, now at {done.new.position}; {checked}.{kept}")
 
 
@@ -201,6 +203,7 @@ def _replace(
     """Keep the old content and import the new, with no write in between, under the writer lock and the commit lock."""
     kept: Path | None = None
     is_committed = False
+    buffer = WalBuffer(database.connection, path.parent, progress)
 
     def exchange() -> _Done:
         nonlocal kept, is_committed
@@ -209,7 +212,7 @@ def _replace(
         if keep_in is not None:
             kept = _keep(database, old, keep_in, progress)
         old.connection.execute("ROLLBACK")
-        _import(database, path, progress)
+        _import(database, path, buffer, progress)
         is_committed = True
         try:
             return _Done(old.position, begin_snapshot(new_reader), kept)
@@ -229,10 +232,10 @@ def _replace(
     return done
 
 
-def _import(database: DatabaseWrapper, path: Path, progress: InterruptibleProgress) -> None:
-    with closing(copying.open_plain_file(path, "mode=ro")) as source:
+def _import(database: DatabaseWrapper, path: Path, buffer: WalBuffer, progress: InterruptibleProgress) -> None:
+    with closing(copying.open_plain_file(path, "mode=ro")) as source, closing(buffer):
         try:
-            copying.backup(source, database.connection, progress, "Importing")
+            copying.backup(source, database.connection, progress, "Importing", buffer)
         except CopyError:
             # SQLite reports any error of a lock in WAL mode as "locked", also when LiteFS has ended.
             if database.connection.refresh_role() is Role.GONE:
@@ -271,3 +274,10 @@ def _verify(database: DatabaseWrapper, content: _Content, done: _Done, progress:
     if copying.count_rows(cursor) != content.rows:
         raise CopyError("The tables do not have as many rows as in the imported file.")
     return checked
+
+
+def _checkpoint(database: DatabaseWrapper, progress: InterruptibleProgress) -> None:
+    """Copy the WAL into the database's file. Otherwise the site's next write would do that, and its visitor wait."""
+    progress.step("Finishing")
+    with suppress(sqlite3.Error, DatabaseError):  # the import is complete without it
+        database.connection.execute("PRAGMA wal_checkpoint").close()

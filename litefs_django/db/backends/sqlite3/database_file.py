@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
@@ -70,13 +71,16 @@ class DatabaseFile:
         descriptor of it (https://sqlite.org/howtocorrupt.html, section 2.2). Another process could then remove the WAL
         that this one still uses. The descriptor stays open as long as any connection that has the database open now.
         """
+        return next(self.find_descriptors(suffix, device), None)
+
+    def find_descriptors(self, suffix: str, device: int) -> Iterator[int]:
+        """Yield all such descriptors. Each connection has its own one of the "-wal" file."""
         for descriptor in map(int, os.listdir("/proc/self/fd")):
             with suppress(OSError):  # another thread has closed it, or its LiteFS has stopped
                 # Only the name, because MOUNT_PATH may contain symbolic links.
                 name = Path(os.readlink(f"/proc/self/fd/{descriptor}")).name
                 if name == self.path.name + suffix and os.fstat(descriptor).st_dev == device:
-                    return descriptor
-        return None
+                    yield descriptor
 
     def role(self, device: int) -> Role:
         """Return this node's role now. Costs one stat. `device` is the st_dev of the mount."""

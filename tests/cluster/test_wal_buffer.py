@@ -1,0 +1,141 @@
+"""Imports that are larger than SQLite's cache, whose frames reach LiteFS through a WalBuffer."""
+
+from __future__ import annotations
+
+import re
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from urllib.request import urlopen
+
+import pytest
+
+from litefs_django._litefs.databases import wal
+from tests.cluster.commands import run, succeed
+from tests.cluster.nodes import DATABASE, LiteFSNode, StaticCluster
+from tests.cluster.plain import make_file, names_on, write
+
+pytestmark = pytest.mark.cluster
+
+PAGES = 2000
+
+# A small cache and small steps stand for a large file. `action` runs in the middle of the step `moment`.
+IMPORT = """
+import os, signal, sqlite3
+from contextlib import suppress
+from django.db import connection
+from litefs_django.db.backends.sqlite3 import large_transactions
+from litefs_django.management import copying, progress
+large_transactions._LIMIT, copying._PAGES_PER_STEP = 100, 50
+connection.settings_dict["OPTIONS"]["init_command"] = "PRAGMA cache_size = 10"
+def kill_litefs():
+    os.kill({pid}, signal.SIGKILL)
+    with suppress(OSError):
+        while True:
+            os.listdir({mount!r})
+step, actions = progress.InterruptibleProgress.step, [lambda: {action}]
+def act(self, what, done=0, total=0):
+    if actions and what == {moment!r} and done > total / 2:
+        actions.pop()()
+    step(self, what, done, total)
+progress.InterruptibleProgress.step = act
+{before}
+from django.core.management import execute_from_command_line
+execute_from_command_line(["manage.py", "litefs_import", "default", {file!r}, "--noinput"])
+"""
+
+
+def import_file(node: LiteFSNode, moment: str = "", action: str = "None", before: str = "") -> tuple[int, str]:
+    """Import the name "new". Return the exit code and stderr."""
+    file = node.data.parent / "new.sqlite3"
+    if not file.exists():
+        make_file(file, "new", size=PAGES * 4096)
+    code = IMPORT.format(
+        pid=node.pid, mount=str(node.mount), file=str(file), moment=moment, action=action, before=before
+    )
+    status, _, errors = run(node, "shell", "-v0", "--command", f"exec({code!r}, {{}})")
+    return status, errors
+
+
+def count_wal_writes(node: LiteFSNode) -> int:
+    with urlopen(f"http://127.0.0.1:{node.http_port}/metrics") as response:
+        (count,) = re.findall(r"^litefs_db_wal_write_count\S* (\d+)$", response.read().decode(), re.MULTILINE)
+    return int(count)
+
+
+def read_salt(node: LiteFSNode) -> bytes | None:
+    with (node.data / "dbs" / DATABASE / "wal").open("rb") as file:
+        return wal.read_salt(file.fileno())
+
+
+@pytest.fixture
+def site(static_cluster: StaticCluster, tmp_path: Path) -> Iterator[sqlite3.Connection]:
+    """An open connection to a database with the name "old", which is only in the WAL."""
+    succeed(static_cluster.primary, "litefs_import", "default", make_file(tmp_path / "first", size=1_000_000))
+    with closing(sqlite3.connect(static_cluster.primary.database(), isolation_level=None)) as connection:
+        connection.execute("INSERT INTO t (name) VALUES ('old')")
+        yield connection
+
+
+def assert_continues(cluster: StaticCluster, name: str) -> None:
+    write(cluster.primary, "INSERT INTO t (name) VALUES ('after')")
+    cluster.wait_equal()
+    assert [names_on(each) for each in cluster.nodes] == [[name, "after"]] * 3
+    assert all(each.pid for each in cluster.nodes), "LiteFS has ended"
+
+
+@pytest.mark.parametrize("checkpoint", ["", "RESTART", "TRUNCATE"], ids=["same log", "new log", "empty file"])
+def test_the_pages_reach_all_nodes_in_few_requests(
+    static_cluster: StaticCluster, site: sqlite3.Connection, checkpoint: str
+) -> None:
+    node = static_cluster.primary
+    salt = read_salt(node)
+    if checkpoint:
+        site.execute(f"PRAGMA wal_checkpoint({checkpoint})")
+    writes = count_wal_writes(node)
+    assert import_file(node) == (0, "")
+    assert count_wal_writes(node) - writes < PAGES / 4
+    assert (read_salt(node) == salt) == (not checkpoint)
+    assert (node.data / "dbs" / DATABASE / "database").stat().st_size > PAGES * 4096, "no checkpoint"
+    assert site.execute("SELECT name FROM t WHERE name IS NOT NULL").fetchall() == [("new",)]
+    assert [path.name.count("-") for path in (node.data / "replaced").iterdir()] == [1]
+    assert_continues(static_cluster, "new")
+
+
+def test_with_another_connection_in_the_process(static_cluster: StaticCluster, site: sqlite3.Connection) -> None:
+    node = static_cluster.primary
+    writes = count_wal_writes(node)
+    before = f"other = sqlite3.connect({str(node.database())!r}); other.execute('SELECT * FROM t').fetchall()"
+    assert import_file(node, before=before) == (0, "")
+    assert count_wal_writes(node) - writes > PAGES
+    assert_continues(static_cluster, "new")
+
+
+@pytest.mark.parametrize("is_new_log", [False, True], ids=["same log", "new log"])
+def test_interrupts_leave_the_old_content(
+    static_cluster: StaticCluster, site: sqlite3.Connection, is_new_log: bool
+) -> None:
+    node = static_cluster.primary
+    for moment in ("Importing", "Writing"):
+        for name, expected in (("SIGINT", 130), ("SIGKILL", -9)):
+            site.execute("UPDATE t SET id = id + 1 WHERE name = 'old'")
+            if is_new_log:
+                site.execute("PRAGMA wal_checkpoint(RESTART)")
+            position = node.position()
+            assert import_file(node, moment, f"os.kill(os.getpid(), signal.{name})")[0] == expected
+            assert (node.position(), names_on(node)) == (position, ["old"])
+    assert_continues(static_cluster, "old")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("moment", ["Importing", "Writing"])
+def test_litefs_dies(static_cluster: StaticCluster, site: sqlite3.Connection, moment: str) -> None:
+    node = static_cluster.primary
+    status, errors = import_file(node, moment, "kill_litefs()")
+    assert status == 1
+    assert "LiteFS has stopped" in errors
+    site.close()
+    node.kill()
+    static_cluster.start()
+    assert_continues(static_cluster, "old")
