@@ -15,8 +15,19 @@ from litefs_django._litefs.system import host_names
 CHUNK = 256 << 10
 
 
+class Reader(asyncio.StreamReader):
+    """Offers arriving data to `take`. Once that returns False, the data and all after it go into the buffer."""
+
+    take: Callable[[bytes], bool] | None = None
+
+    def feed_data(self, data: Any) -> None:
+        if self.take is None or not self.take(bytes(data)):
+            self.take = None
+            super().feed_data(data)
+
+
 class Connection(NamedTuple):
-    reader: asyncio.StreamReader
+    reader: Reader
     writer: asyncio.StreamWriter
 
     @property
@@ -57,7 +68,7 @@ async def open_connection(
     open_with: Callable[[Callable[[], _Protocol]], Awaitable[tuple[Any, _Protocol]]],
 ) -> Connection:
     loop = asyncio.get_running_loop()
-    reader = asyncio.StreamReader(CHUNK, loop)
+    reader = Reader(CHUNK, loop)
     transport, protocol = await open_with(lambda: _Protocol(reader))
     return Connection(reader, asyncio.StreamWriter(transport, protocol, reader, loop))
 

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.peers.applications import set_tcp_options
@@ -24,6 +24,7 @@ from litefs_django._litefs.peers.identity import ACCESS_DENIED, API, CONTROL, RA
 from litefs_django._litefs.replication.connection import (
     CHUNK,
     Connection,
+    Reader,
     accept,
     connect,
     connect_by_name,
@@ -31,6 +32,7 @@ from litefs_django._litefs.replication.connection import (
     open_connection,
     wait_until_readable,
 )
+from litefs_django._litefs.replication.pump import ConnectionObserver, pump
 from litefs_django._litefs.replication.spare_connections import SpareConnections
 from litefs_django._litefs.system import host_names, loopback
 from litefs_django._litefs.system.async_tasks import BackgroundTasks
@@ -69,17 +71,6 @@ _RETRY = 0.1
 _Serve = Callable[[socket.socket, str], Coroutine[Any, Any, None]]
 # Called with a node's name and a connection for Raft's messages. Returns when the connection has ended.
 ServeRaft = Callable[[str, asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
-
-
-class ConnectionObserver(Protocol):
-    """Gets the data of a connection to another node's LiteFS before this node's LiteFS receives it."""
-
-    def feed(self, data: bytes) -> None: ...
-    def close(self) -> None: ...
-
-
-# Returns at most this number of bytes.
-_Read = Callable[[int], Awaitable[bytes]]
 
 
 class Relay:
@@ -274,7 +265,7 @@ class Relay:
             litefs = await self._request(request)
         try:
             async with asyncio.timeout(self._silence):
-                await self._pump(litefs.reader.read, peer.writer)
+                await self._pump(litefs.reader, peer.writer)
         finally:
             litefs.cut()
 
@@ -372,25 +363,25 @@ class Relay:
         self, holder: str, asking: Connection, answering: Connection, observer: ConnectionObserver | None = None
     ) -> None:
         """Forward data until one side ends the stream, or the answering side stops responding."""
-        read = partial(self._read_litefs, answering.reader) if holder == self._name else answering.reader.read
         try:
             async with asyncio.TaskGroup() as both:
-                both.create_task(self._pump(asking.reader.read, answering.writer))
-                both.create_task(self._pump(read, asking.writer, observer))
+                both.create_task(self._pump(asking.reader, answering.writer))
+                both.create_task(self._pump(answering.reader, asking.writer, observer, is_own=holder == self._name))
         except* TimeoutError:
             self._warn("Cut a stream from %s: no response for %g s.", holder, self._silence)
         except* (OSError, EOFError):
             pass
 
     async def _pump(
-        self, read: _Read, writer: asyncio.StreamWriter, observer: ConnectionObserver | None = None
+        self,
+        reader: Reader,
+        writer: asyncio.StreamWriter,
+        observer: ConnectionObserver | None = None,
+        *,
+        is_own: bool = False,
     ) -> None:
-        """Forward data in one direction until its end, then close the other side."""
-        while chunk := await read(CHUNK):
-            if observer is not None:
-                observer.feed(chunk)
-            writer.write(chunk)
-            await writer.drain()
+        """Forward data in one direction until its end, then close the other side. `is_own`: from this node's LiteFS."""
+        await pump(reader, writer, observer, partial(self._read_litefs, reader) if is_own else None)
         if observer is not None:
             raise EOFError  # `_deliver_rest` ends the other direction
         async with asyncio.timeout(self._silence):
