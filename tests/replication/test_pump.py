@@ -69,7 +69,7 @@ def test_read_gets_data_only_now_and_then(now: list[float]) -> None:
             for data in (b"a", b"b", b"c", b"d"):
                 now[0] += 1 if data == b"c" else 0
                 await it.pass_on(data)
-            assert (it.observed, it.was_read) == (b"abcd", [b"c"])
+            assert (bytes(it.observed), it.was_read) == (b"abcd", [b"c"])
 
     asyncio.run(run())
 
