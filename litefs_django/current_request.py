@@ -26,7 +26,7 @@ class StopReason(Enum):
 
     NODE = auto()  # it is a replica, or its LiteFS does not work
     CACHE = auto()  # it is a replica, and the database cache tried to write
-    STALE_SNAPSHOT = auto()  # the transaction of ATOMIC_REQUESTS tried to write after another one had
+    STALE_SNAPSHOT = auto()  # a transaction without SQLite's write lock tried to write after another one had
 
 
 class RequestState:
@@ -134,6 +134,12 @@ def raise_if_forwarding() -> None:
     state = get()
     if state is not None and state.stopped_by is not None:
         raise ForwardRequest(state.stopped_by)
+
+
+def is_expected_to_read() -> bool:
+    """Return True in a request that is expected only to read, and can still run again."""
+    state = get_forwardable()
+    return state is not None and state.read_only_request is not None and not state.has_written
 
 
 def begin_read_only_view(alias: str) -> bool:

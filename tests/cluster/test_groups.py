@@ -13,6 +13,7 @@ import pytest
 from django.core.exceptions import ImproperlyConfigured
 from django.db import IntegrityError, OperationalError, connections, transaction
 from django.db.backends.signals import connection_created
+from django.http import HttpRequest
 
 from litefs_django import CommitOutcomeUnknown, current_request
 from litefs_django.db.backends.sqlite3 import group_commit, group_queue
@@ -445,6 +446,19 @@ def test_a_transaction_that_a_savepoint_has_begun_is_not_given_away(pair: Pair) 
     connection.rollback()
 
 
+def test_a_transaction_without_sqlites_write_lock_is_not_given_away(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Another program could make the next member's write fail."""
+    connection: Any = connections[ALIAS]
+    connection.connection.prepare_for_groups()
+    monkeypatch.setattr(group_queue.GroupQueue, "note_writer", lambda queue: False)
+    for request, expected in ((None, True), (HttpRequest(), False)):
+        with current_request.track_request(request, skips_cache_writes=False), transaction.atomic(ALIAS):
+            sql("DELETE FROM cluster_book")()
+            assert connection.connection.can_be_continued() is expected
+
+
 def alone() -> None:
     with transaction.atomic(ALIAS):
         assert connections[ALIAS].connection.group is None
@@ -494,10 +508,21 @@ def test_the_option(pair: Pair, django_connection: DjangoConnections) -> None:
 def test_threads_expect_company_after_a_slow_group(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the first one to return would commit alone, and make the next group wait even longer."""
     queue = connections[ALIAS].connection.queue
-    monkeypatch.setattr(group_queue, "_BUSY", 3600)
+    monkeypatch.setattr(group_queue, "_BUSY", 60)
     for future in pair.run(write):
         future.result()
     assert note_writer(queue)
+
+
+def test_a_block_of_a_get_request_counts_as_a_writer_once_it_writes(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    noted: list[object] = []
+    monkeypatch.setattr(group_queue.GroupQueue, "note_writer", lambda queue: noted.append(queue))
+    with current_request.track_request(HttpRequest(), skips_cache_writes=False), transaction.atomic(ALIAS):
+        assert (authors.exists(), noted) == (False, [])
+        write()
+        assert noted
 
 
 def test_code_joins_only_after_it_has_been_quick() -> None:

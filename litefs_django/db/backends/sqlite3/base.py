@@ -36,6 +36,7 @@ from litefs_django.db.backends.sqlite3.error_handling import (
 from litefs_django.db.backends.sqlite3.features import DatabaseFeatures
 from litefs_django.db.backends.sqlite3.operations import DatabaseOperations
 from litefs_django.db.backends.sqlite3.retrying import RetryingCursor, RetryingDebugCursor
+from litefs_django.db.backends.sqlite3.sql_parser import BEGIN_QUEUED
 from litefs_django.exceptions import ForwardRequest, NotPrimaryError
 
 if TYPE_CHECKING:
@@ -305,15 +306,25 @@ class DatabaseWrapper(base.DatabaseWrapper):
             # Nothing is written, and LiteFS cannot apply replicated transactions during a read transaction.
             return
         if is_view:
-            mode = None  # other modes wait for other writers
-        elif not mode and self.connection.is_writable:
-            # A transaction that reads before it writes would often fail with 'database is locked'.
-            mode = "IMMEDIATE"
-        sql = f"BEGIN {mode}" if mode else "BEGIN"
-        if self._groups and mode in ("IMMEDIATE", "EXCLUSIVE") and self.connection.is_writable:
-            self._groups.begin_block(self, lambda: self.cursor().execute(sql))
+            self.cursor().execute("BEGIN")  # other modes wait for other writers
+        elif self.connection.is_writable and mode != "DEFERRED":
+            self._begin_with_writer_lock()
         else:
+            self.cursor().execute(f"BEGIN {mode}" if mode else "BEGIN")
+
+    def _begin_with_writer_lock(self) -> None:
+        """Without the lock, a transaction that reads before it writes would often fail with 'database is locked'."""
+        sql = f"BEGIN {self.transaction_mode or 'IMMEDIATE'}"
+        if self._groups and self._groups.begin_block(self, lambda: self.cursor().execute(sql)):
+            return
+        if self.transaction_mode or not self.connection.is_prepared or not current_request.is_expected_to_read():
             self.cursor().execute(sql)
+            return
+        # SQLite's locks cost a sixth of a page's time. The request runs again if another program writes meanwhile.
+        if self.connection.generation is not None:
+            self.connection.read_lock.prepare_read()
+        self.cursor().execute(BEGIN_QUEUED)
+        self.connection.is_queued = self.connection.is_writable
 
     def _begins_read_only_view(self) -> bool:
         is_possible = self.settings_dict["ATOMIC_REQUESTS"] and self.connection.is_prepared

@@ -56,6 +56,10 @@ class StandbyMissing(sqlite3.OperationalError):
     """SYNCHRONOUS_MODE is "strict", and no other node would have this write. Nothing was written."""
 
 
+class OtherProgramWrites(sqlite3.OperationalError):
+    """After BEGIN_QUEUED, a program without the writer lock has begun to write. Nothing was written."""
+
+
 class GuardedErrorWrapper(DatabaseErrorWrapper):
     """Django's translation of sqlite3's errors, for a guarded connection."""
 
@@ -108,6 +112,8 @@ def raise_for_request(error: OperationalError, alias: str, sql: str = "") -> Non
             # The cache ignores errors of INSERT and UPDATE, but not of DELETE, which removes expired entries.
             if request is None and sql.startswith("DELETE"):
                 return
+    elif isinstance(cause, OtherProgramWrites):
+        request, reason = current_request.get(), StopReason.STALE_SNAPSHOT
     elif getattr(cause, "sqlite_errorname", None) == "SQLITE_BUSY_SNAPSHOT":
         request, reason = current_request.get(), StopReason.STALE_SNAPSHOT
         if request is not None and alias not in request.begun_without_lock:

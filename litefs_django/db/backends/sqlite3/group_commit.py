@@ -37,11 +37,12 @@ _PLAIN_TYPES = {type(None), bool, int, float, str, bytes}
 _DJANGO = "django.db.backends.sqlite3.base"
 
 
-def begin_block(database: Any, begin: Callable[[], object]) -> None:
-    """Begin the transaction of atomic(), in a group if possible. `begin` runs BEGIN IMMEDIATE."""
-    if not database.connection.queue.note_writer() or database.connection.in_transaction or not _can_exchange(database):
-        begin()
-        return
+def begin_block(database: Any, begin: Callable[[], object]) -> bool:
+    """Begin the transaction of atomic() with `begin`, which runs BEGIN IMMEDIATE. Return False if no group can form."""
+    queue = database.connection.queue
+    is_busy = queue.is_busy if current_request.is_expected_to_read() else queue.note_writer()
+    if not is_busy or database.connection.in_transaction or not _can_exchange(database):
+        return False
     # With ATOMIC_REQUESTS or a decorator, all views have the same caller.
     request = current_request.get()
     place = caller(), request and request.route
@@ -51,6 +52,7 @@ def begin_block(database: Any, begin: Callable[[], object]) -> None:
         _roll_back(database)
         database.close_if_interrupted()
         raise
+    return True
 
 
 def end_block(database: Any) -> bool:

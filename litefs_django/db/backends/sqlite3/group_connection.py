@@ -83,7 +83,7 @@ class GroupConnection(LockingConnection):
         with self._bookkeeping():
             if not self._has_written or self._began_with_savepoint:  # its COMMIT is free, or a RELEASE could be one
                 return False
-            if self.probe is None or self.canceled_transaction is self.last_transaction:
+            if self.probe is None or self.is_queued or self.canceled_transaction is self.last_transaction:
                 return False
             self.carried = group_tables.read_counters(self, self.carried)
             return (self.group is not None or self._schema_allows_groups()) and not self.probe.may_violate(self)
@@ -231,6 +231,8 @@ class GroupConnection(LockingConnection):
 
     def _write(self, statement: Callable[[], T]) -> T:
         self.member_has_written = True
+        if self.is_queued:  # it has not counted as a writer yet
+            self.queue.note_writer()
         return super()._write(statement)
 
     def _commit(self, statement: Callable[[], T]) -> T:

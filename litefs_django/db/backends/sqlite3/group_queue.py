@@ -115,7 +115,12 @@ class GroupQueue:
         if thread != self._last_thread and now < self._last_write + _BUSY:
             self._busy_until = now + _BUSY
         self._last_thread, self._last_write = thread, now
-        return now < self._busy_until or self._turn is not None
+        return self.is_busy
+
+    @property
+    def is_busy(self) -> bool:
+        """True if several threads write."""
+        return time.monotonic() < self._busy_until or self._turn is not None
 
     def note_group(self) -> None:
         """Record the end of a group, so that its threads join the next one even after a slow commit."""

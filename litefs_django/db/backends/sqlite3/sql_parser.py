@@ -16,6 +16,9 @@ from enum import Enum
 from functools import lru_cache
 from typing import Any
 
+# Takes the writer lock like BEGIN IMMEDIATE, but SQLite's write lock only at the first write.
+BEGIN_QUEUED = "BEGIN /* with the writer lock */"
+
 
 class StatementKind(Enum):
     """Kinds of statements that need different locks or checks."""
@@ -151,7 +154,7 @@ def classify_sql(sql: str) -> StatementKind | None:
         return None
     keyword = match[1].upper()
     kind = _KINDS.get(keyword)
-    if kind is StatementKind.BEGIN and (match[2] or "").upper() in ("IMMEDIATE", "EXCLUSIVE"):
+    if kind is StatementKind.BEGIN and ((match[2] or "").upper() in ("IMMEDIATE", "EXCLUSIVE") or sql == BEGIN_QUEUED):
         return StatementKind.BEGIN_WRITE
     if keyword == "VACUUM" and _VACUUM_INTO.match(sql, match.start(1)):
         return StatementKind.VACUUM_INTO

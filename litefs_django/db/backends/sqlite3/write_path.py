@@ -31,6 +31,7 @@ from litefs_django.db.backends.sqlite3 import standby_wait
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile, Role
 from litefs_django.db.backends.sqlite3.error_handling import (
     LiteFSUnavailable,
+    OtherProgramWrites,
     StaleConnection,
     StandbyMissing,
     WriteRejected,
@@ -55,15 +56,17 @@ _FROM_LITEFS = {
     sqlite3.SQLITE_PROTOCOL,
 }
 
-# Nanoseconds after a confirmed commit in which BEGIN does not check the role. The check is a twentieth of a short
+# Nanoseconds after a check of the role in which BEGIN does not repeat it. The check is a twentieth of a short
 # transaction, and all other writers wait for it. COMMIT finds a lost role anyway.
 _CONFIRMED_NS = 100_000_000
-# The time of this process's last confirmed commit to each database.
+# The time of this process's last check that found the primary role, by database.
 _confirmed_at: dict[Path, int] = {}
 
 
 class LockingConnection(CancelableConnection):
     """A connection that runs writes under the writer lock and commits under the commit lock."""
+
+    is_queued = False  # True if the transaction began with BEGIN_QUEUED
 
     def __init__(self, *args: Any, database_file: DatabaseFile, **kwargs: Any) -> None:
         self.locks = WriteLocks(database_file, kwargs["timeout"])
@@ -186,10 +189,16 @@ class LockingConnection(CancelableConnection):
         """Run a write inside a transaction, which may have begun without the writer lock."""
         waited = 0.0 if self.locks.has_writer_lock else self._take_writer_lock()
         if not self._has_written:
+            if self.is_queued:  # another program may have died in its commit since BEGIN
+                waited = self._repair_wal_index(waited)
             self._check_first_write()
             self._has_written = True
         try:
             return self._execute(lambda: self.spill_guard.run(statement), waited=waited)
+        except sqlite3.OperationalError as error:
+            if self.is_queued and getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_BUSY:
+                raise OtherProgramWrites(str(error)) from error
+            raise
         finally:
             self._release_locks()
 
@@ -299,7 +308,7 @@ class LockingConnection(CancelableConnection):
     def _take_writer_lock(self, *, with_commit_lock: bool = False, may_skip_check: bool = False) -> float:
         """Take the writer lock, check that this node is still the primary, and return the seconds waited.
 
-        `may_skip_check` allows to skip the check right after a confirmed commit. Raise OperationalError ('database is
+        `may_skip_check` allows to skip the check right after another one. Raise OperationalError ('database is
         locked') after the connection's timeout, or as `require_primary`; the lock is free then.
         """
         current_request.raise_if_forwarding()
@@ -307,8 +316,9 @@ class LockingConnection(CancelableConnection):
             lambda: self.locks.take_writer_lock(self.litefs_has_stopped, with_commit_lock=with_commit_lock)
         )
         try:
-            if not (may_skip_check and self._has_just_committed()):
+            if not (may_skip_check and self._was_just_primary()):
                 self.require_primary()
+                _confirmed_at[self.database_file.path] = boottime_ns()
             close_with_thread(self)
             waited = self._repair_wal_index(waited)
         except BaseException:
@@ -327,7 +337,7 @@ class LockingConnection(CancelableConnection):
         waited += time.monotonic() - began
         return waited if waited > timeout / 10 else 0.0
 
-    def _has_just_committed(self) -> bool:
+    def _was_just_primary(self) -> bool:
         return (
             boottime_ns() < _confirmed_at.get(self.database_file.path, 0) + _CONFIRMED_NS
             and self.generation is not None
@@ -365,7 +375,7 @@ class LockingConnection(CancelableConnection):
             )
 
     def release_writer_lock(self) -> None:
-        self._has_written = False
+        self._has_written = self.is_queued = False
         self.locks.release_writer_lock()
 
     def _release_locks(self) -> None:
