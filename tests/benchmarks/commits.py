@@ -4,6 +4,8 @@ PostgreSQL (Debian's package) has two standbys, of which one is synchronous. `cr
 with a read, an INSERT and an UPDATE. The sides take turns. The load is processes x threads, or clients that send POST
 requests to two workers of a server. Each side's rows are counted against the writes that succeeded.
 
+Three nodes with a fixed primary have no relays and wait for no standby. They show the limit that LiteFS itself sets.
+
 - LITEFS_BENCH_SECONDS, LITEFS_BENCH_ROUNDS: the length and the number of each side's turns
 - LITEFS_BENCH_LOADS: a part of the loads, for example "1x1 2x32 gunicorn"
 """
@@ -25,8 +27,8 @@ from typing import Any
 
 from tests.benchmarks.postgresql import postgresql
 from tests.cluster.run.applications import web_server
-from tests.cluster.run.nodes import SupervisedNode, primary_of, raft_nodes
-from tests.machine import free_ports, fuse_problem, litefs, wait_until
+from tests.cluster.run.nodes import SupervisedNode, primary_of, raft_nodes, static_nodes
+from tests.machine import SECRET, free_ports, fuse_problem, litefs, wait_until
 
 SECONDS = float(os.environ.get("LITEFS_BENCH_SECONDS", "3"))
 ROUNDS = int(os.environ.get("LITEFS_BENCH_ROUNDS", "3"))
@@ -34,6 +36,7 @@ LOADS = os.environ.get("LITEFS_BENCH_LOADS", "1x1 2x8 2x32 gunicorn uvicorn").sp
 CLIENTS = 32
 
 OURS, UNGROUPED, ALONE, POSTGRESQL, PLAIN = "three nodes", "without groups", "one node", "PostgreSQL", "plain file"
+FIXED = "fixed primary"
 SITE = "tests.benchmarks.commits_site"
 
 
@@ -116,6 +119,7 @@ def run() -> list[dict[str, Any]]:
         if (server := stack.enter_context(postgresql(standbys=2))) is None:
             raise SystemExit("PostgreSQL is missing. Install Debian's package postgresql.")
         primary, alone = (primary_of(start_nodes(stack, directory / str(count), count)) for count in (3, 1))
+        fixed = primary_of(start_nodes(stack, directory / "fixed", 3, elects=False))
         os.environ.update(LITEFS_TEST_LITEFS="{}", LITEFS_TEST_DATABASE="")  # to import the site
         file = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(directory / "plain.sqlite3")}
         file_options = {"init_command": "PRAGMA journal_mode = WAL", "transaction_mode": "IMMEDIATE", "timeout": 20}
@@ -124,6 +128,7 @@ def run() -> list[dict[str, Any]]:
             OURS: Side(stack, primary),
             UNGROUPED: Side(stack, primary, LITEFS_TEST_OPTIONS='{"group_commit": false}'),
             ALONE: Side(stack, alone),
+            FIXED: Side(stack, fixed),
             POSTGRESQL: Side(stack, primary, LITEFS_BENCH_DATABASE=json.dumps(server)),
             PLAIN: Side(stack, primary, LITEFS_BENCH_DATABASE=json.dumps(file | {"OPTIONS": file_options})),
         }
@@ -134,21 +139,26 @@ def run() -> list[dict[str, Any]]:
         return [row for load in LOADS for row in _measure(sides, load)]
 
 
-def start_nodes(stack: ExitStack, directory: Path, count: int, **settings: Any) -> list[SupervisedNode]:
+def start_nodes(
+    stack: ExitStack, directory: Path, count: int, *, elects: bool = True, **settings: Any
+) -> list[SupervisedNode]:
     directory.mkdir()
-    nodes = [stack.enter_context(node) for node in raft_nodes(count, directory, litefs(), **settings)]
+    create = raft_nodes if elects else static_nodes
+    nodes = [stack.enter_context(node) for node in create(count, directory, litefs(), SECRET=SECRET, **settings)]
     for node, port in zip(nodes, free_ports(count), strict=True):
         node.litefs["NODES"][node.name]["URL"] = f"http://127.0.0.1:{port}"
     for node in nodes:
         node.environment["DJANGO_SETTINGS_MODULE"] = SITE
         node.start()
     primary = primary_of(nodes)
-    primary.wait_for(lambda: count == 1 or primary.has_standby(), "there is a standby")
+    primary.wait_for(lambda: count == 1 or not elects or primary.has_standby(), "there is a standby")
     return nodes
 
 
 def _measure(sides: dict[str, Side], load: str) -> Iterator[dict[str, Any]]:
-    sides = {name: side for name, side in sides.items() if name != ALONE or load == "1x1"}
+    sides = {
+        name: side for name, side in sides.items() if load in {ALONE: ["1x1"], FIXED: ["1x1", "2x8"]}.get(name, LOADS)
+    }
     with ExitStack() as stack:
         for side in sides.values() if "x" not in load else ():
             stack.enter_context(side.serving(load))
