@@ -103,6 +103,19 @@ def test_the_pages_reach_all_nodes_in_few_requests(
     assert_continues(static_cluster, "new")
 
 
+def test_the_copy_of_a_large_wal_needs_room(static_cluster: StaticCluster, site: sqlite3.Connection) -> None:
+    node = static_cluster.primary
+    site.executescript("PRAGMA wal_autocheckpoint = 0; CREATE TABLE b AS SELECT 0 AS x")
+    for _ in range(10):
+        site.execute("UPDATE b SET x = randomblob(1000000)")
+    free = 4 * PAGES * 4096 + 8_000_000  # enough without the WAL of 10 MB
+    before = f"import shutil, types; shutil.disk_usage = lambda path: types.SimpleNamespace(free={free})"
+    status, errors = import_file(node, before=before)
+    assert (status, "the import needs" in errors) == (1, True)
+    site.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+    assert import_file(node, before=before) == (0, "")
+
+
 def test_with_another_connection_in_the_process(static_cluster: StaticCluster, site: sqlite3.Connection) -> None:
     node = static_cluster.primary
     writes = count_wal_writes(node)

@@ -45,7 +45,7 @@ class Command(LiteFSCommand):
                 directory = _make_directory(database)
                 size = _file_size(database, file)
                 replaced = copying.database_size(database)
-                _check_room(directory, _COPIES * max(size, replaced) + replaced)
+                _check_room(directory, _COPIES * max(size, replaced) + replaced + _wal_size(database))
                 part = stack.enter_context(_part(directory, database, "import"))
                 with self.progress() as progress:
                     content = _copy_and_check(database, file, part.path, progress)
@@ -58,7 +58,8 @@ class Command(LiteFSCommand):
             kept = f" The old content is kept in {done.kept}." if done.kept else ""
             with command_errors(f"{file} was imported.{kept}"), self.progress() as progress:
                 checked = _verify(database, content, done, progress)
-                _checkpoint(database, progress)
+        with command_errors(f"{file} was imported.{kept}"), self.progress() as progress:
+            _checkpoint(database, progress)  # it needs the space of the copies
         self.log(f"Imported {file} ({content}) into {name}, now at {done.new.position}; {checked}.{kept}")
 
 
@@ -113,6 +114,13 @@ def _file_size(database: DatabaseWrapper, file: Path) -> int:
     if file.resolve().is_relative_to(settings.data_path.resolve() / "dbs"):
         raise CopyError(f"{file} is a file of LiteFS without its WAL: copy the database with litefs_export instead.")
     return status.st_size
+
+
+def _wal_size(database: DatabaseWrapper) -> int:
+    """Return the bytes that the WalBuffer copies at its start. The file keeps the largest size that it has had."""
+    with suppress(FileNotFoundError):
+        return Path(f"{database.database_file.path}-wal").stat().st_size
+    return 0
 
 
 def _part(directory: Path, database: DatabaseWrapper, purpose: str) -> AtomicFile:
