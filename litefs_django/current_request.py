@@ -12,6 +12,7 @@ from contextvars import ContextVar
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any
 
+from django.conf import settings
 from django.db.utils import OperationalError
 
 from litefs_django import conf
@@ -137,9 +138,13 @@ def raise_if_forwarding() -> None:
 
 
 def is_expected_to_read() -> bool:
-    """Return True in a request that is expected only to read, and can still run again."""
+    """Return True in a request that is expected only to read, and can run again until its next transaction ends.
+
+    With a second database, it could commit there in the meantime.
+    """
     state = get_forwardable()
-    return state is not None and state.read_only_request is not None and not state.has_written
+    is_reading = state is not None and state.read_only_request is not None and not state.has_written
+    return is_reading and len(settings.DATABASES) == 1
 
 
 def begin_read_only_view(alias: str) -> bool:

@@ -74,6 +74,7 @@ def verdict(sql: str, connection: sqlite3.Connection) -> StatementKind:
         ("BEGIN", StatementKind.BEGIN),
         ("BEGIN DEFERRED TRANSACTION", StatementKind.BEGIN),
         ("BEGIN IMMEDIATE", StatementKind.BEGIN_WRITE),
+        ("BEGIN /* with the writer lock */", StatementKind.BEGIN_QUEUED),
         ("begin exclusive transaction", StatementKind.BEGIN_WRITE),
         ("BEGIN/* */IMMEDIATE", StatementKind.BEGIN_WRITE),
         ("BEGIN--\nIMMEDIATE", StatementKind.BEGIN_WRITE),

@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from django.conf import settings
 from django.db import transaction
 from django.http import HttpRequest
 
@@ -71,13 +72,19 @@ def test_another_program_is_in_a_transaction(
     assert [author.name for author in authors.all()] == ["foreign"]
 
 
-@pytest.mark.parametrize("why", ["POST", "has written", "transaction_mode", "handles errors"])
+@pytest.mark.parametrize("why", ["POST", "has written", "transaction_mode", "handles errors", "two databases"])
 def test_other_programs_wait_for_the_whole_block(
-    static_cluster: StaticCluster, django_connection: DjangoConnections, program: sqlite3.Connection, why: str
+    static_cluster: StaticCluster,
+    django_connection: DjangoConnections,
+    program: sqlite3.Connection,
+    monkeypatch: pytest.MonkeyPatch,
+    why: str,
 ) -> None:
     options = {"transaction_mode": "IMMEDIATE"} if why == "transaction_mode" else {}
     connection = django_connection(static_cluster.primary, **options)
     create_tables(connection)
+    if why == "two databases":
+        monkeypatch.setitem(settings.DATABASES, "second", {})
     with current_request.track_request(None if why == "POST" else HttpRequest(), skips_cache_writes=False) as state:
         state.has_written = why == "has written"
         with (

@@ -317,14 +317,11 @@ class DatabaseWrapper(base.DatabaseWrapper):
         sql = f"BEGIN {self.transaction_mode or 'IMMEDIATE'}"
         if self._groups and self._groups.begin_block(self, lambda: self.cursor().execute(sql)):
             return
-        if self.transaction_mode or not self.connection.is_prepared or not current_request.is_expected_to_read():
-            self.cursor().execute(sql)
-            return
-        # SQLite's locks cost a sixth of a page's time. The request runs again if another program writes meanwhile.
-        if self.connection.generation is not None:
-            self.connection.read_lock.prepare_read()
-        self.cursor().execute(BEGIN_QUEUED)
-        self.connection.is_queued = self.connection.is_writable
+        if not self.transaction_mode and self.connection.is_prepared and current_request.is_expected_to_read():
+            sql = BEGIN_QUEUED
+            if self.connection.generation is not None:
+                self.connection.read_lock.prepare_read()
+        self.cursor().execute(sql)
 
     def _begins_read_only_view(self) -> bool:
         is_possible = self.settings_dict["ATOMIC_REQUESTS"] and self.connection.is_prepared

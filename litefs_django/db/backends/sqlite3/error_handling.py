@@ -57,7 +57,7 @@ class StandbyMissing(sqlite3.OperationalError):
 
 
 class OtherProgramWrites(sqlite3.OperationalError):
-    """After BEGIN_QUEUED, a program without the writer lock has begun to write. Nothing was written."""
+    """After BEGIN_QUEUED, another program or LiteFS has taken SQLite's write lock. Nothing was written."""
 
 
 class GuardedErrorWrapper(DatabaseErrorWrapper):

@@ -16,7 +16,6 @@ from enum import Enum
 from functools import lru_cache
 from typing import Any
 
-# Takes the writer lock like BEGIN IMMEDIATE, but SQLite's write lock only at the first write.
 BEGIN_QUEUED = "BEGIN /* with the writer lock */"
 
 
@@ -29,6 +28,8 @@ class StatementKind(Enum):
     DML = "dml"
     BEGIN = "begin"
     BEGIN_WRITE = "begin write"
+    # Takes the writer lock like BEGIN_WRITE, but SQLite's write lock only at the first write.
+    BEGIN_QUEUED = "begin queued"
     SAVEPOINT = "savepoint"
     # Commits if it releases the savepoint that began the transaction.
     RELEASE = "release"
@@ -154,7 +155,9 @@ def classify_sql(sql: str) -> StatementKind | None:
         return None
     keyword = match[1].upper()
     kind = _KINDS.get(keyword)
-    if kind is StatementKind.BEGIN and ((match[2] or "").upper() in ("IMMEDIATE", "EXCLUSIVE") or sql == BEGIN_QUEUED):
+    if sql == BEGIN_QUEUED:
+        return StatementKind.BEGIN_QUEUED
+    if kind is StatementKind.BEGIN and (match[2] or "").upper() in ("IMMEDIATE", "EXCLUSIVE"):
         return StatementKind.BEGIN_WRITE
     if keyword == "VACUUM" and _VACUUM_INTO.match(sql, match.start(1)):
         return StatementKind.VACUUM_INTO

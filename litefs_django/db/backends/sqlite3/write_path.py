@@ -56,6 +56,8 @@ _FROM_LITEFS = {
     sqlite3.SQLITE_PROTOCOL,
 }
 
+_LOCKING_BEGINS = (StatementKind.BEGIN_WRITE, StatementKind.BEGIN_QUEUED)
+
 # Nanoseconds after a check of the role in which BEGIN does not repeat it. The check is a twentieth of a short
 # transaction, and all other writers wait for it. COMMIT finds a lost role anyway.
 _CONFIRMED_NS = 100_000_000
@@ -133,13 +135,13 @@ class LockingConnection(CancelableConnection):
                 self._release_locks()
         if self.in_transaction:
             return self._write(statement)
-        if kind is StatementKind.BEGIN_WRITE or (kind is StatementKind.DML and self.isolation_level is not None):
+        if kind in _LOCKING_BEGINS or (kind is StatementKind.DML and self.isolation_level is not None):
             return self._begin(kind, statement)
         return self._write_and_commit(statement)
 
     def _run_on_replica(self, kind: StatementKind, statement: Callable[[], T]) -> T:
         was_in_transaction = self.in_transaction
-        if kind is StatementKind.BEGIN_WRITE and not was_in_transaction:
+        if kind in _LOCKING_BEGINS and not was_in_transaction:
             self.check_role()
         try:
             return statement()
@@ -160,7 +162,7 @@ class LockingConnection(CancelableConnection):
     # The steps.
 
     def _begin(self, kind: StatementKind, statement: Callable[[], T]) -> T:
-        """Begin a write transaction: by BEGIN IMMEDIATE or, with AUTOCOMMIT=False, for the first DML statement."""
+        """Begin a write transaction: by a BEGIN or, with AUTOCOMMIT=False, for the first DML statement."""
         try:
             waited = self._take_writer_lock(may_skip_check=True)
             if kind is StatementKind.DML:
@@ -171,10 +173,14 @@ class LockingConnection(CancelableConnection):
                 self._has_written = True
                 return self._write(statement)
             result = self._execute(statement, waited=waited)
-            self.writes_file.record_transaction()
+            self.is_queued = kind is StatementKind.BEGIN_QUEUED
+            if self.is_queued:
+                self.writes_file.record_queued()
+            else:
+                self.writes_file.record_transaction()
             return result
         except NotPrimaryError:
-            if kind is StatementKind.BEGIN_WRITE:
+            if kind in _LOCKING_BEGINS:
                 # The transaction may only read, which a replica allows.
                 raise StaleConnection("This node is no longer the primary.") from None
             raise
