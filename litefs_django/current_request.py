@@ -138,9 +138,9 @@ def raise_if_forwarding() -> None:
 
 
 def is_expected_to_read() -> bool:
-    """Return True in a request that is expected only to read, and can run again until its next transaction ends.
+    """Return True if the request is expected only to read, has not committed, and can run again.
 
-    With a second database, it could commit there in the meantime.
+    Always False with several databases: a commit to another one would prevent the request from running again.
     """
     state = get_forwardable()
     is_reading = state is not None and state.read_only_request is not None and not state.has_written

@@ -59,7 +59,7 @@ class Command(LiteFSCommand):
             with command_errors(f"{file} was imported.{kept}"), self.progress() as progress:
                 checked = _verify(database, content, done, progress)
         with command_errors(f"{file} was imported.{kept}"), self.progress() as progress:
-            _checkpoint(database, progress)  # it needs the space of the copies
+            _checkpoint(database, progress)  # after the temporary copies are deleted: it needs their space
         self.log(f"Imported {file} ({content}) into {name}, now at {done.new.position}; {checked}.{kept}")
 
 
@@ -285,7 +285,7 @@ def _verify(database: DatabaseWrapper, content: _Content, done: _Done, progress:
 
 
 def _checkpoint(database: DatabaseWrapper, progress: InterruptibleProgress) -> None:
-    """Copy the WAL into the database's file. Otherwise the site's next write would do that, and its visitor wait."""
+    """Copy the WAL into the database's file, so that the site's next write does not have to."""
     progress.step("Finishing")
     with suppress(sqlite3.Error, DatabaseError):  # the import is complete without it
         database.connection.execute("PRAGMA wal_checkpoint").close()

@@ -38,7 +38,7 @@ _DJANGO = "django.db.backends.sqlite3.base"
 
 
 def begin_block(database: Any, begin: Callable[[], object]) -> bool:
-    """Begin the transaction of atomic() with `begin`, which runs BEGIN IMMEDIATE. Return False if no group can form."""
+    """Begin atomic() in a group, where `begin` runs BEGIN IMMEDIATE. If none can form, only return False."""
     queue = database.connection.queue
     is_busy = queue.is_busy if current_request.is_expected_to_read() else queue.note_writer()
     if not is_busy or database.connection.in_transaction or not _can_exchange(database):
