@@ -29,6 +29,7 @@ class DeploySettings:
     schedule: dict[str, str] = field(default_factory=dict)
     check_path: str = "/"
     public_uploads: bool = False
+    directories: list[str] = field(default_factory=list)
 
     @property
     def data_nodes(self) -> list[str]:
@@ -44,6 +45,10 @@ def _is_command(value: object) -> bool:
         return isinstance(value, str) and "\0" not in value and bool(shlex.split(value))
     except ValueError:
         return False
+
+
+def _is_relative_path(value: object) -> bool:
+    return isinstance(value, str) and value.isprintable() and bool(value.strip("./")) and not value.startswith("/")
 
 
 def _list_of(is_valid: Callable[[object], bool]) -> Callable[[object], bool]:
@@ -74,6 +79,7 @@ _KEYS: dict[str, tuple[Callable[[object], bool], str]] = {
     ),
     "CHECK_PATH": (_matches(r"/[!-~]*"), "the path of a page, like '/'"),
     "PUBLIC_UPLOADS": (lambda value: isinstance(value, bool), "True or False"),
+    "DIRECTORIES": (_list_of(_is_relative_path), "a list of directories, relative to manage.py, like ['data']"),
 }
 assert list(_KEYS) == [each.name.upper() for each in fields(DeploySettings)]
 

@@ -73,6 +73,11 @@ def _check_configuration(machine: Machine, release: Release) -> None:
     machine.read_facts()
 
 
+def clean(cluster: Cluster, console: Console, release: Release) -> None:
+    """Remove the releases that are no longer in use."""
+    cluster.each(lambda machine: machine.change("clean"), may_die=True)
+
+
 def page_arguments(release: Release) -> dict[str, str]:
     """Return the arguments of the tasks that start a server."""
     return {"release": f"{RELEASES}/{release.id}", "domain": release.domain, "path": release.check_path}

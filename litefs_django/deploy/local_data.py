@@ -10,10 +10,12 @@ from pathlib import Path
 
 from django.conf import settings
 
+from litefs_django.deploy.cluster import Cluster
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.first_settings import local_databases
 from litefs_django.deploy.machine import Machine
+from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.site import Site
 
 
@@ -36,18 +38,18 @@ class LocalData:
     def __str__(self) -> str:
         return " and ".join(str(path) for path in (*self.databases.values(), self.uploads) if path)
 
-    def copy_to(self, primary: Machine, release: str, directory: Path, console: Console) -> None:
+    def copy_to(self, cluster: Cluster, primary: Machine, release: Release, directory: Path, console: Console) -> None:
         """Fill the databases that are empty. `directory` is for temporary files."""
-        filled = primary.task(release, "databases_with_tables")
+        filled = primary.task(release.id, "databases_with_tables")
         for alias, path in self.databases.items():
             if alias in filled:
                 console.note(f"Skipped {path}: the cluster already has data, from its backup or an earlier deploy.")
             else:
-                primary.change("import_data", release, alias, data=_copy(path, directory / "database"))
+                primary.change("import_data", release.id, alias, data=_copy(path, directory / "database"))
         if self.uploads is not None:
             with tarfile.open(directory / "uploads.tar", "w", dereference=True) as tar:
                 tar.add(self.uploads.resolve(), ".")
-            primary.change("import_data", release, data=directory / "uploads.tar")
+            primary.change("import_data", release.id, data=directory / "uploads.tar")
 
 
 def _copy(path: Path, target: Path) -> Path:

@@ -44,7 +44,7 @@ class Rollout:
         self._ensure_primary(release)
         if data is not None:
             with self._console.step(f"Copying {data}"):
-                data.copy_to(self._primary(), release.id, self._directory, self._console)
+                data.copy_to(cluster, self._primary(), release, self._directory, self._console)
         switch = Switch(cluster, self._console, release, previous)
         has_migrations = (
             bool(self._current) and switch.is_needed and not is_migrated and self._rehearse(release, keeps_serving)
@@ -254,7 +254,7 @@ class Rollout:
         cluster = self._cluster
         with self._console.step("Checking HTTPS and the cluster"):
             cluster.each(lambda machine: self._open_to_visitors(machine, release), cluster.data_nodes, may_die=True)
-            cluster.each(lambda machine: machine.change("clean"), may_die=True)
+            installing.clean(cluster, self._console, release)
             with suppress(DeployError):
                 cluster.wait_until_healthy(cluster.machines, _SETTLE_TIME)
         self._console.note(f"https://{release.domain}/ runs release {release.id} on {names(cluster.data_nodes)}.")

@@ -6,6 +6,7 @@ import hashlib
 import hmac
 import io
 import json
+import os
 import shlex
 import tarfile
 from collections.abc import Iterator, Sequence
@@ -34,7 +35,8 @@ class Release:
     """The content of release.json, which later versions of litefs_django read, too.
 
     Releases with the same `venv` share their virtual environment. Only a release with another `fingerprint` needs a
-    restart of litefs_run.
+    restart of litefs_run. `directories` outlive the release. `uploads` is MEDIA_ROOT if uploads are stored in the
+    database instead. Both are relative to the directory `site` of the release.
     """
 
     id: str
@@ -46,6 +48,8 @@ class Release:
     domain: str
     check_path: str
     other_domains: Sequence[str] = ()
+    directories: Sequence[str] = ()
+    uploads: str = ""
 
     @classmethod
     def read(cls, archive: Path) -> Release:
@@ -69,6 +73,9 @@ class ReleaseBuilder:
         databases = [f"{path}{end}" for path in local_databases().values() for end in ("", "-wal", "-shm", "-journal")]
         environment = self._site.project / Path(self._site.deploy.env_file).expanduser()
         return [environment, *map(Path, databases), *([Path(settings.MEDIA_ROOT)] if settings.MEDIA_ROOT else [])]
+
+    def _in_release(self, path: str) -> str:
+        return os.path.relpath(self._site.project / path, self._requirements.root)
 
     def _render(self) -> Iterator[tuple[str, str]]:
         site, deploy = self._site, self._site.deploy
@@ -130,6 +137,8 @@ class ReleaseBuilder:
             domain=site.deploy.domains[0],
             other_domains=site.deploy.domains[1:],
             check_path=site.deploy.check_path,
+            directories=[self._in_release(each) for each in site.deploy.directories],
+            uploads=self._in_release(settings.MEDIA_ROOT) if site.stores_uploads and settings.MEDIA_ROOT else "",
         )
         contents = {
             _MANIFEST: json.dumps(asdict(release)).encode(),
