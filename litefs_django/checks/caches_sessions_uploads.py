@@ -60,9 +60,10 @@ def session_warnings() -> Iterator[CheckMessage]:
 
 
 def upload_warnings() -> Iterator[CheckMessage]:
-    for name, storage in _local_storages().items():
+    for name, storage in local_storages().items():
+        backend = f"{storage.__class__.__module__}.{storage.__class__.__qualname__}"
         yield Warning(
-            f"{name}: {storage!r} stores an upload only on the node that receives it. LiteFS replicates databases, not "
+            f"{name}: {backend!r} stores an upload only on the node that receives it. LiteFS replicates databases, not "
             "files.",
             hint="Use a storage that all nodes share (S3, or the database with litefs_django.files). If it writes to a "
             'shared directory, silence "litefs_django.W006".',
@@ -106,8 +107,8 @@ def _session_problem() -> str:
     return ""
 
 
-def _local_storages() -> dict[str, str]:
-    """Return the class of each storage in the local file system, by the setting or the model field that uses it."""
+def local_storages() -> dict[str, Any]:
+    """Return each storage in the local file system, by the setting or the model field that uses it."""
     fields = {
         f"{field.model._meta.label}.{field.name}": field.storage
         for model in apps.get_models()
@@ -123,4 +124,4 @@ def _local_storages() -> dict[str, str]:
     for name, storage in fields.items():
         if storage is not default_storage and isinstance(storage, FileSystemStorage) and storage not in found.values():
             found[name] = storage
-    return {name: f"{storage.__class__.__module__}.{storage.__class__.__qualname__}" for name, storage in found.items()}
+    return found

@@ -7,6 +7,7 @@ import shlex
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields
 from difflib import get_close_matches
+from pathlib import Path
 from typing import Any
 
 from litefs_django.deploy.errors import DeployError
@@ -28,8 +29,12 @@ class DeploySettings:
     workers: list[str] = field(default_factory=list)
     schedule: dict[str, str] = field(default_factory=dict)
     check_path: str = "/"
-    public_uploads: bool = False
+    public_uploads: bool | list[str] = False
     directories: list[str] = field(default_factory=list)
+    include: list[str] | None = None  # None: static files and translations
+
+    def environment_path(self, project: Path) -> Path:
+        return project / Path(self.env_file).expanduser()
 
     @property
     def data_nodes(self) -> list[str]:
@@ -78,8 +83,12 @@ _KEYS: dict[str, tuple[Callable[[object], bool], str]] = {
         "management commands, each with a time in the format of systemd.time(7), like {'clearsessions': 'daily'}",
     ),
     "CHECK_PATH": (_matches(r"/[!-~]*"), "the path of a page, like '/'"),
-    "PUBLIC_UPLOADS": (lambda value: isinstance(value, bool), "True or False"),
+    "PUBLIC_UPLOADS": (
+        lambda value: isinstance(value, bool) or _list_of(_matches(r"((?!\.\.?/)[^/*\0]+/)+"))(value),
+        "a list of directories below MEDIA_ROOT that end with a slash, like ['avatars/'], or True for all",
+    ),
     "DIRECTORIES": (_list_of(_is_relative_path), "a list of directories, relative to manage.py, like ['data']"),
+    "INCLUDE": (_list_of(_is_relative_path), "a list of paths, relative to manage.py, like ['static/dist', '**/*.mo']"),
 }
 assert list(_KEYS) == [each.name.upper() for each in fields(DeploySettings)]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from django.core.management.base import OutputWrapper
 
@@ -15,9 +15,10 @@ from litefs_django.deploy.errors import DeployError
 class Console:
     """`note` is thread-safe."""
 
-    def __init__(self, stdout: OutputWrapper, *, is_interactive: bool, verbosity: int) -> None:
+    def __init__(self, stdout: OutputWrapper, stderr: OutputWrapper, *, is_interactive: bool, verbosity: int) -> None:
         self.is_interactive = is_interactive
         self._stdout = stdout
+        self._stderr = stderr
         self._verbosity = verbosity
         self._is_line_open = False
         self._lock = threading.Lock()
@@ -35,6 +36,11 @@ class Console:
             if self._verbosity:
                 self._write(f" {outcome}{time.monotonic() - began:.1f} s", continues=True)
 
+    def announce(self, domain: str, file: str) -> None:
+        """Name the site on stderr: stdout may be the output of a command like dumpdata."""
+        self._stderr.write(f"Site: {domain} ({file})", style_func=str)
+        self._stderr.flush()
+
     def note(self, text: str) -> None:
         self._write(text)
 
@@ -47,6 +53,12 @@ class Console:
             raise DeployError("There is no terminal for this question. Add --noinput.") from None
         finally:
             self._is_line_open = False
+
+    def agrees(self, question: str) -> bool:
+        """Return True only if the user has answered yes."""
+        with suppress(DeployError):
+            return self.is_interactive and self.ask(question)
+        return False
 
     def confirm(self, question: str) -> None:
         """Raise DeployError unless the user agrees, or has passed --noinput."""

@@ -1,45 +1,83 @@
-"""The site's secrets: lines like NAME=value. Nothing in a value is expanded."""
+"""The site's secrets: lines like NAME=value. Nothing in a value is expanded, and no message contains one."""
 
 from __future__ import annotations
 
 import re
 import shlex
 import subprocess
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy.errors import DeployError
 
 _ENTRY = re.compile(
-    r"""[ \t]*(?:\#.*|(?:export[ \t]+)?(?P<name>[A-Za-z_]\w*)[ \t]*=[ \t]*
-    (?:"(?P<double>[^"]*)"(?:[ \t]+\#.*)?|'(?P<single>[^']*)'(?:[ \t]+\#.*)?|(?P<plain>(?![ \t"']).*?)))?
-    [ \t]*(?:\n|\Z)""",
+    r"""[ \t]*(?:\#.*|(?:export[ \t]+)?(?P<name>[A-Za-z_]\w*)[ \t]*=(?P<space>[ \t]*)
+    (?:"(?P<double>[^"\0]*)"(?:[ \t]+\#.*)?|'(?P<single>[^'\0]*)'(?:[ \t]+\#.*)?|(?P<plain>(?![ \t"'])[^\n\0]*?)))?
+    [ \t]*(?:\n|\Z)|(?P<invalid>.+\n?)""",
     re.VERBOSE | re.ASCII,
 )
 _RESERVED = ("DJANGO_SETTINGS_MODULE", "HOME", "LITEFS_SECRET", "LITEFS_STATIC_ROOT", "NODE", "PATH")
 
 
-def read_environment_file(path: Path) -> dict[str, str] | None:
-    """Return the variables; None if there is no such file. Raise DeployError, whose message contains no value."""
-    try:
-        text = path.read_text("utf-8-sig")
-    except FileNotFoundError:
+def readable_variables(path: Path) -> dict[str, str]:
+    """Return the variables of the valid lines; none if there is no such file."""
+    entries = _entries(path) if exists(path) else ()
+    return {entry["name"]: _value(entry) for entry in entries if entry["name"] not in (None, *_RESERVED)}
+
+
+def read_environment_file(
+    path: Path, deployed: Mapping[str, str] | None = None, warn: Callable[[str], None] = lambda text: None
+) -> dict[str, str] | None:
+    """Return the variables; None if there is no such file. Raise DeployError, which names all mistakes.
+
+    A line that dotenv libraries read differently is a mistake, unless its value is `deployed` already.
+    """
+    if not exists(path):
         return None
+    variables = readable_variables(path)
+    mistakes: list[str] = []
+    for entry in _entries(path):
+        name, line = entry["name"], entry.string.count("\n", 0, entry.start()) + 1
+        if entry["invalid"]:
+            mistakes.append(f"{path}, line {line}: write NAME=value, NAME='value' or NAME=\"value\".")
+        elif name in _RESERVED:
+            mistakes.append(f"{path} sets {name}, which litefs_deploy sets itself. Remove that line.")
+        elif name and (doubt := _doubt(entry, variables)):
+            report = warn if (deployed or {}).get(name) == variables[name] else mistakes.append
+            report(f"{path}, line {line}: {name} {doubt}")
+        elif name and re.search(r"\$\{\w.*\}|\\\\", entry["single"] or ""):
+            warn(f"{path}, line {line}: {name} keeps its ${{...}} and \\\\, which python-dotenv would replace.")
+    if mistakes:
+        raise DeployError("\n".join(mistakes))
+    return variables
+
+
+def _entries(path: Path) -> Iterator[re.Match[str]]:
+    try:
+        return _ENTRY.finditer(path.read_text("utf-8-sig"))
     except (OSError, UnicodeError) as error:
         raise DeployError(f"{path} cannot be read as UTF-8 text: {getattr(error, 'strerror', 'invalid')}.") from None
-    variables, position = {}, 0
-    while position < len(text):
-        entry = _ENTRY.match(text, position)
-        if entry is None or "\0" in entry[0]:
-            line = text.count("\n", 0, position) + 1
-            raise DeployError(f"{path}, line {line}: write NAME=value, NAME='value' or NAME=\"value\".")
-        if entry["name"] in _RESERVED:
-            raise DeployError(f"{path} sets {entry['name']}, which litefs_deploy sets itself. Remove that line.")
-        if entry["name"]:
-            variables[entry["name"]] = entry["double"] or entry["single"] or entry["plain"] or ""
-        position = entry.end()
-    return variables
+
+
+def _value(entry: re.Match[str]) -> str:
+    return entry["double"] or entry["single"] or entry["plain"] or ""
+
+
+def _doubt(entry: re.Match[str], variables: Mapping[str, str]) -> str:
+    """Return why other programs give this line another value, and the fix."""
+    text = entry["double"] or entry["plain"] or ""
+    literal = f"If it is part of the value, write {entry['name']}='...'."
+    if _value(entry) != variables[entry["name"]]:
+        return "is set again further down. Remove one of the lines."
+    if entry["plain"] and re.search(r"\s#", entry["space"] + text):
+        return f"contains a #, which begins a comment only for dotenv libraries. Give a comment its own line. {literal}"
+    if re.search(r"\$\{.*\}", text) or set(re.findall(r"\$(\w+)", text)) & {*variables, *_RESERVED}:
+        return f"contains a variable, which only dotenv libraries expand. Write its value instead. {literal}"
+    if entry["double"] and re.search(r"\\([\\'$abfnrtv]|\Z)", text):
+        return f"contains a \\, which only dotenv libraries take for an escape. For \\n, begin a new line. {literal}"
+    return ""
 
 
 def check_not_committed(path: Path) -> None:
@@ -55,3 +93,8 @@ def check_not_committed(path: Path) -> None:
 
 def as_shell(variables: Mapping[str, str]) -> str:
     return "".join(f"export {name}={shlex.quote(value)}\n" for name, value in variables.items())
+
+
+def from_shell(script: str) -> dict[str, str]:
+    """Return the variables in a result of `as_shell`."""
+    return dict(word.partition("=")[::2] for word in shlex.split(script)[1::2])

@@ -1,5 +1,8 @@
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 from litefs_django._litefs.errors import LiteFSError
 
 
@@ -13,3 +16,32 @@ class Unreachable(DeployError):
 
 class NotServing(DeployError):
     """A node was switched, but does not serve the release."""
+
+
+class Refusals:
+    """Collects the reasons against a deploy, so that the owner can mend all of them at once."""
+
+    def __init__(self) -> None:
+        self._texts: list[str] = []
+        self.footer = ""
+
+    def __bool__(self) -> bool:
+        return bool(self._texts)
+
+    def __str__(self) -> str:
+        return "\n\n".join(filter(None, [*self._texts, self.footer]))
+
+    def add(self, *texts: str) -> None:
+        self._texts += texts
+
+    @contextmanager
+    def collecting(self) -> Iterator[None]:
+        """Add the block's DeployError, and continue after the block."""
+        try:
+            yield
+        except DeployError as error:
+            self.add(str(error))
+
+    def raise_if_any(self) -> None:
+        if self:
+            raise DeployError(str(self))

@@ -5,63 +5,182 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from django.apps import apps
 from django.conf import settings
-from django.core.files.storage import FileSystemStorage, storages
-from django.db.models import FileField
 
 from litefs_django import conf
 from litefs_django._litefs.config import validators
-from litefs_django.checks.configuration import other_sqlite_files
 from litefs_django.deploy.configuration import DeploySettings, parse_deploy_settings
-from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.console import Console
+from litefs_django.deploy.environment_file import readable_variables
+from litefs_django.deploy.errors import DeployError, Unreachable
+from litefs_django.deploy.machine import resolve_destination
+from litefs_django.deploy.packing.import_paths import is_in_project
 from litefs_django.deploy.rendering import render
+from litefs_django.deploy.review.loading import LoadedSettings, Loader, as_loading_error, base_module
+from litefs_django.deploy.review.project import SQLITE_SUFFIXES, Project
+from litefs_django.deploy.review.settings_modules import is_complete, is_for_development, modules_for
+from litefs_django.deploy.settings_file import SettingsFile, is_default_module
+from litefs_django.deploy.site import local_databases
 
 
-def from_arguments(domain: str, machines: Sequence[str], witness: str | None, *, balancer: bool) -> DeploySettings:
-    named = {f"web{number}": machine for number, machine in enumerate(machines, 1)}
-    raw: dict[str, Any] = {"DOMAINS": [domain.lower()], "MACHINES": named, "BALANCER": balancer}
-    if witness is not None:
-        raw |= {"MACHINES": named | {"witness": witness}, "WITNESSES": ["witness"]}
-    return parse_deploy_settings(raw)
+@dataclass(frozen=True, kw_only=True)
+class FirstArguments:
+    """The arguments from which the settings module is written."""
+
+    domain: str
+    machines: Sequence[str]
+    witness: str | None
+    backup: str | None
+    balancer: bool
+    base_settings: str | None
+
+    def as_settings(self) -> DeploySettings:
+        named = {f"web{number}": machine for number, machine in enumerate(self.machines, 1)}
+        raw: dict[str, Any] = {"DOMAINS": [self.domain.lower()], "MACHINES": named, "BALANCER": self.balancer}
+        if self.witness is not None:
+            raw |= {"MACHINES": named | {"witness": self.witness}, "WITNESSES": ["witness"]}
+        return parse_deploy_settings(raw)
+
+    def backup_url(self) -> str | None:
+        try:
+            return self.backup and validators.backup_url(self.backup)
+        except ValueError as error:
+            raise DeployError(f"--backup {validators.redacted(self.backup or '')!r} {error}.") from error
+
+    def check_matches(self, file: SettingsFile, deploy: DeploySettings, loaded: LoadedSettings) -> None:
+        wanted = self.as_settings()
+        if not (
+            (wanted.domains[0], wanted.machines) == (deploy.domains[0], deploy.machines)
+            and self.backup_url() in (None, loaded.values["LITEFS"].get("BACKUP"))
+            and self.balancer <= deploy.balancer
+            and self.base_settings in (None, base_module(file.text))
+        ):
+            raise DeployError(
+                f"{file.path} differs from these arguments. Edit the file, and run litefs_deploy without them. For a "
+                "further site, such as staging, add --deployment NAME."
+            )
 
 
-def settings_module(project: Path, deploy: DeploySettings, backup: str | None, *, uses_ipv6: bool) -> str:
+def settings_module(file: SettingsFile, first: FirstArguments, checkout: Loader, console: Console) -> str:
     """Return the text of the module."""
-    if not re.fullmatch(r"\w+(\.\w+)*", settings.SETTINGS_MODULE or ""):
-        raise DeployError("The site has no settings module to import. Set DJANGO_SETTINGS_MODULE.")
-    files = local_databases()
-    if not files:
-        raise DeployError("DATABASES contains no SQLite file. litefs_django replicates only SQLite.")
-    try:
-        backup = backup and validators.backup_url(backup)
-    except ValueError as error:
-        raise DeployError(f"--backup {validators.redacted(backup or '')!r} {error}.") from error
+    deploy, backup, module = replace(first.as_settings(), include=[]), first.backup_url(), _choose_module(file, first)
+    console.note(f"The machines' settings extend {module}. To choose others, use --base-settings.")
+    environment, text = readable_variables(file.project / file.env_file), f"from {module} import *"
+    loader = checkout.having(environment)
+    loaded = loader.load_settings(text)
+    if loaded.error:
+        raise as_loading_error(f"{loaded.error}\nThey get their variables from {file.env_file}.")
+    loader = loader.having(loaded.stand_ins)
+    key_variable = _key_variable(loader, text, loaded)
+    if not environment.get(key_variable) and not environment.get("SECRET_KEY"):
+        console.note(
+            f"The machines get a new SECRET_KEY. To keep the site's own, set {key_variable} in {file.env_file}."
+        )
+    installed = {each.partition(".apps.")[0] for each in loaded.values.get("INSTALLED_APPS", ())}
+    project = Project(
+        directory=file.project,
+        root=file.project,
+        deployment=file.name,
+        file=file.path.name,
+        deploy=deploy,
+        loaded=loaded,
+    )
     values = {
-        "module": settings.SETTINGS_MODULE,
+        "module": module,
+        "env_file": file.env_file,
+        "key_variable": key_variable,
+        "debug_variable": _as_python(_debug_variable(loader, text, loaded)),
         "domain": json.dumps(deploy.domains[0]),
         "machines": _as_python(deploy.machines),
         "witnesses": json.dumps(deploy.witnesses),
         "balancer": deploy.balancer,
         "backup": backup and json.dumps(backup),
-        "bind_address": "::" if uses_ipv6 else "0.0.0.0",
-        "databases": _as_python({alias: path.name for alias, path in files.items() if alias not in conf.databases()}),
-        "has_middleware": "litefs_django.middleware.LiteFSMiddleware" in settings.MIDDLEWARE,
-        "has_uploads": _has_local_uploads(),
-        "has_files_app": apps.is_installed("litefs_django.files"),
-        "has_media_url": settings.MEDIA_URL not in ("", "/"),
-        "build": json.dumps([f"python manage.py {command}" for command in _build_commands()]),
+        "bind_address": "::" if any(map(_has_only_ipv6, deploy.machines.values())) else "0.0.0.0",
+        **_databases(loaded, console),
+        "has_app": "litefs_django" in installed,
+        "has_middleware": "litefs_django.middleware.LiteFSMiddleware" in loaded.values.get("MIDDLEWARE", ()),
+        "has_wagtail_documents": "wagtail.documents" in installed,
+        "directories": json.dumps(_directories(project), ensure_ascii=False),
+        "build": json.dumps([f"python manage.py {command}" for command in _build_commands(installed, loaded)]),
     }
-    return render(project, "litefs_settings.py-tpl", values)
+    return render(file.project, "litefs_settings.py-tpl", values)
 
 
-def _build_commands() -> Iterator[str]:
-    if apps.is_installed("django.contrib.staticfiles"):
+def _choose_module(file: SettingsFile, first: FirstArguments) -> str:
+    """Return the module that the owner has named, or else the one for production."""
+    module = first.base_settings or settings.SETTINGS_MODULE or ""
+    if not re.fullmatch(r"\w+(\.\w+)*", module):
+        raise DeployError(f"{module!r} is no settings module. Name one like this: --base-settings mysite.production")
+    if first.base_settings or not (is_default_module(file.project, module) or is_for_development(module)):
+        return module
+    found = [name for name, path in modules_for(file.name, module).items() if is_complete(path)]
+    if len(found) > 1 and module not in found:
+        raise DeployError(
+            f"The site has several settings for production. Add --base-settings with {' or '.join(found)}."
+        )
+    return found[0] if len(found) == 1 else module
+
+
+def _key_variable(loader: Loader, text: str, loaded: LoadedSettings) -> str:
+    """Return the variable from which the site takes its SECRET_KEY."""
+    if loaded.values.get("SECRET_KEY") == loader.variables["SECRET_KEY"] and "SECRET_KEY" in loaded.variables:
+        names = [name for name in loaded.unset if name.endswith("DJANGO_SECRET_KEY")]  # it may come first
+    else:
+        names = [name for name in loaded.variables if re.fullmatch(r"\w*(SECRET|KEY)", name, re.ASCII)]
+    marks = {f"{name:x<60}": name for name in names}
+    marked = loader.having({name: mark for mark, name in marks.items()}).load_settings(text) if marks else loaded
+    return marks.get(str(marked.values.get("SECRET_KEY")), "SECRET_KEY")
+
+
+def _debug_variable(loader: Loader, text: str, loaded: LoadedSettings) -> dict[str, str]:
+    """Return the variable and the value that turn DEBUG off in the site's own settings, if it is on."""
+
+    def debugging(each: LoadedSettings) -> set[str]:
+        return {path for path in each.with_debug if is_in_project(Path(path), loader.project)}
+
+    for name in dict.fromkeys(name for name in loaded.variables if "DEBUG" in name and debugging(loaded)):
+        for value in ("False", "0", "false", ""):
+            changed = loader.having({name: value}).load_settings(text)
+            if not changed.error and debugging(changed) < debugging(loaded):
+                return {name: value}
+    return {}
+
+
+def _databases(loaded: LoadedSettings, console: Console) -> dict[str, object]:
+    """Return the file names of the databases that get the ENGINE, and of those that replace a server."""
+    own, local = loaded.values.get("DATABASES", {}), local_databases()
+    names, replaced = {}, {}
+    for alias, database in ({"default": {}} | own).items():
+        engine = str(database.get("ENGINE", ""))
+        if conf.uses_litefs(database):
+            continue
+        if ("sqlite" in engine or "spatialite" in engine) and not conf.is_in_memory(database):
+            names[alias] = Path(local.get(alias) or database.get("NAME") or f"{alias}.sqlite3").name
+        elif alias == "default" and alias in local:
+            replaced[alias] = local[alias].name
+            console.note(f"Warning: the machines use SQLite like this computer, not {engine or 'a database server'}.")
+    if not names and not replaced and not any(map(conf.uses_litefs, own.values())):
+        raise DeployError("DATABASES contains no SQLite file. litefs_django replicates only SQLite.")
+    return {"databases": _as_python(names), "replaced_databases": _as_python(replaced)}
+
+
+def _directories(project: Project) -> list[str]:
+    """Return the directories to keep. Several machines do not share them, so they get only those of logs and caches."""
+    is_alone = len(project.deploy.data_nodes) == 1
+    written = project.written_paths().items()
+    paths = {path for place, path in written if is_alone or place.startswith(("LOG", "CACHES"))}
+    return sorted(project.name(path) for path in paths if path.suffix not in SQLITE_SUFFIXES)
+
+
+def _build_commands(installed: set[str], loaded: LoadedSettings) -> Iterator[str]:
+    if any("staticfiles" in name.lower() for name in loaded.values.get("INSTALLED_APPS", ())):
         yield "collectstatic --noinput"
-    if apps.is_installed("compressor") and getattr(settings, "COMPRESS_OFFLINE", False):
+    if "compressor" in installed and loaded.values.get("COMPRESS_OFFLINE"):
         yield "compress --force"
 
 
@@ -69,13 +188,7 @@ def _as_python(texts: Mapping[str, str]) -> list[tuple[str, str]]:
     return [(json.dumps(key, ensure_ascii=False), json.dumps(text, ensure_ascii=False)) for key, text in texts.items()]
 
 
-def local_databases() -> dict[str, Path]:
-    """Return the SQLite files of the settings with which this command runs, by alias."""
-    files = {alias: Path(database["NAME"]) for alias, database in other_sqlite_files().items()}
-    return files | {alias: conf.plain_file_path(name) for alias, name in conf.database_files().items()}
-
-
-def _has_local_uploads() -> bool:
-    fields = (field for model in apps.get_models() for field in model._meta.get_fields())
-    is_used = bool(settings.MEDIA_ROOT) or any(isinstance(field, FileField) for field in fields)
-    return is_used and "default" in settings.STORAGES and isinstance(storages["default"], FileSystemStorage)
+def _has_only_ipv6(destination: str) -> bool:
+    with suppress(Unreachable):  # reported later
+        return ":" in resolve_destination(destination)
+    return False

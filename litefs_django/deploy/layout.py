@@ -5,6 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 SETTINGS_MODULE = "litefs_settings"
+SETTINGS_FILE = f"{SETTINGS_MODULE}.py"
+RESULT = "litefs_deploy result: "  # begins the line with the result of a task; the site may print others
 OFFLINE_SETTINGS = "litefs_django.deploy.on_machine.offline_settings"
 HOST_SUFFIX = ".litefs.internal"
 RELAY_PORT = 20204

@@ -8,15 +8,12 @@ from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
-from django.conf import settings
-
 from litefs_django.deploy.cluster import Cluster
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
-from litefs_django.deploy.first_settings import local_databases
 from litefs_django.deploy.machine import Machine
 from litefs_django.deploy.packing.release import Release
-from litefs_django.deploy.site import Site
+from litefs_django.deploy.site import Site, local_databases, local_uploads
 
 
 @dataclass(frozen=True)
@@ -32,7 +29,7 @@ class LocalData:
             for alias, path in local_databases().items()
             if f'DATABASES["{alias}"]["NAME"]' in site.node_settings and path.is_file() and path.stat().st_size
         }
-        media = Path(settings.MEDIA_ROOT) if settings.MEDIA_ROOT and site.stores_uploads else None
+        media = local_uploads() if site.stores_uploads else None
         return cls(files, media if media and media.is_dir() else None) if files else None
 
     def __str__(self) -> str:

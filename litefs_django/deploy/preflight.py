@@ -3,25 +3,46 @@
 from __future__ import annotations
 
 import socket
+from collections.abc import Callable
+from functools import partial
 from ipaddress import ip_address
 
 from litefs_django._litefs.install.build import ARCHITECTURES
 from litefs_django.deploy import layout
 from litefs_django.deploy.cluster import Cluster
-from litefs_django.deploy.console import Console
-from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.errors import DeployError, Refusals
 from litefs_django.deploy.machine import Machine
 from litefs_django.deploy.packing.requirements import Requirements
 
 # Minimal installations of Debian have no Python yet.
 _DEBIAN_PYTHONS = {"debian 10": "3.7", "debian 11": "3.9", "debian 12": "3.11", "debian 13": "3.13"}
-_SETTINGS = f"{layout.SETTINGS_MODULE}.py"
 
 
 def ports_of(machine: Machine) -> dict[int, str]:
     """Return the ports on which a machine listens, each with the beginning of its program's name."""
     proxy = {} if machine.is_witness else dict.fromkeys((80, 443, layout.PROXY_PORT), "caddy")
     return proxy | {layout.RELAY_PORT: "python"}
+
+
+def check_all(cluster: Cluster, requirements: Requirements | None, warn: Callable[[str], None]) -> None:
+    checks = [partial(check_machines, cluster)]
+    if requirements is not None:
+        checks.append(partial(_check_python, cluster, requirements))
+    if cluster.newest is not None or not cluster.absent:
+        checks.append(partial(_check_domains, cluster, warn))
+    _run_all(*checks)
+
+
+def _run_all(*checks: Callable[[], None]) -> None:
+    refusals = Refusals()
+    for check in checks:
+        with refusals.collecting():
+            check()
+    refusals.raise_if_any()
+
+
+def has_domain(cluster: Cluster, machine: Machine) -> bool:
+    return not set(machine.facts["domains"].split()).isdisjoint(cluster.deploy.domains)
 
 
 def check_machines(cluster: Cluster) -> None:
@@ -38,10 +59,10 @@ def check_machines(cluster: Cluster) -> None:
     for machine in cluster.machines:
         if (other := by_address.setdefault(machine.address, machine)) is not machine:
             raise DeployError(f"{other} and {machine} have the same address. Each node needs its own machine.")
-        _check_system(machine)
-        _check_owner(cluster, machine)
-        _check_ports(machine)
-    _check_firewalls(cluster)
+    checks = (_check_system, partial(_check_owner, cluster), _check_ports)
+    _run_all(
+        *(partial(check, each) for each in cluster.machines for check in checks), partial(_check_firewalls, cluster)
+    )
     cluster.read_status()
     _check_absent(cluster)
     for machine in cluster.running:
@@ -78,7 +99,7 @@ def _check_owner(cluster: Cluster, machine: Machine) -> None:
     if "NODE" not in facts:
         if "data" in facts:
             raise DeployError(f"{machine} has data of another cluster in {layout.STATE}. {fix}")
-    elif not set(facts["domains"].split()) & set(cluster.deploy.domains):
+    elif not has_domain(cluster, machine):
         raise DeployError(
             f"{machine} belongs to the cluster of {facts['domains']}. {fix} To change the domain, deploy once with "
             'both in LITEFS_DEPLOY["DOMAINS"].'
@@ -132,12 +153,12 @@ def _check_absent(cluster: Cluster) -> None:
     known = known_addresses(cluster)
     for machine, error in cluster.absent.items():
         if machine.name not in known or vars(machine).get("address", known[machine.name]) != known[machine.name]:
-            raise DeployError(f"{error}\nStart this new machine, or correct its address in {_SETTINGS}.")
+            raise DeployError(f"{error}\nStart this new machine, or correct its address in MACHINES.")
         if cluster.answers(machine.name):
             raise DeployError(f"{error}\nIts node is running, and would keep the old release. Repair its SSH access.")
 
 
-def check_python(cluster: Cluster, requirements: Requirements) -> None:
+def _check_python(cluster: Cluster, requirements: Requirements) -> None:
     for machine in cluster.machines:
         version = machine.facts.get("python") or _DEBIAN_PYTHONS.get(machine.facts["os"])
         if version and tuple(int(part) for part in version.split(".")[:2]) < requirements.python:
@@ -148,7 +169,7 @@ def check_python(cluster: Cluster, requirements: Requirements) -> None:
             )
 
 
-def check_domains(cluster: Cluster, console: Console) -> None:
+def _check_domains(cluster: Cluster, warn: Callable[[str], None]) -> None:
     """A domain needs no record for each machine. But certificates and visitors fail at an address of another one."""
     if cluster.deploy.balancer:
         return
@@ -170,4 +191,4 @@ def check_domains(cluster: Cluster, console: Console) -> None:
                 f"{problem} Its DNS records must be {records}. If this is a load balancer in front of the machines, "
                 'use --balancer, or later LITEFS_DEPLOY["BALANCER"].'
             )
-        console.note(f"Warning: {problem} Visitors wait for that address until you remove its DNS record.")
+        warn(f"{problem} Visitors wait for that address until you remove its DNS record.")

@@ -5,14 +5,17 @@ Files come from users, so the browser must never run scripts in them: they would
 
 from __future__ import annotations
 
+import os
 import re
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
+from functools import partial
 from io import BufferedReader
-from pathlib import PurePosixPath
+from pathlib import Path, PurePosixPath
 
 from asgiref.sync import sync_to_async
+from django.core.files.storage import default_storage
 from django.core.handlers.asgi import ASGIRequest
-from django.http import HttpRequest, HttpResponse, StreamingHttpResponse
+from django.http import Http404, HttpRequest, HttpResponse, StreamingHttpResponse
 from django.http.response import HttpResponseBase
 from django.shortcuts import get_object_or_404
 from django.utils.http import content_disposition_header
@@ -32,6 +35,22 @@ _PLAYER_POLICY = "default-src 'none'; media-src 'self'; sandbox allow-same-origi
 def serve(request: HttpRequest, name: str) -> HttpResponseBase:
     """Serve a file to everyone. For private files, call this from a view that checks the user's permission."""
     file = get_object_or_404(MediaFile, name=name)
+    return _respond(request, name, file.size, f"{file.pk}-{file.created.timestamp()}", partial(open_file, file))
+
+
+@require_safe
+@conditional_page
+def _serve_from_disk(request: HttpRequest, name: str) -> HttpResponseBase:
+    """Serve a file of the default storage, with the same protection."""
+    if ".." in name.split("/") or not os.path.isfile(path := Path(default_storage.path(name))):
+        raise Http404
+    status = path.stat()
+    return _respond(request, name, status.st_size, f"{status.st_size}-{status.st_mtime}", lambda: path.open("rb"))
+
+
+def _respond(
+    request: HttpRequest, name: str, size: int, version: str, opener: Callable[[], BufferedReader]
+) -> HttpResponseBase:
     content_type = media_type(name)
     headers = {
         "Accept-Ranges": "bytes",
@@ -43,21 +62,19 @@ def serve(request: HttpRequest, name: str) -> HttpResponseBase:
         "Content-Security-Policy": _PLAYER_POLICY
         if content_type and content_type.startswith(("audio", "video"))
         else _POLICY,
-        "ETag": f'"{file.pk}-{file.created.timestamp()}"',
+        "ETag": f'"{version}"',
         # Prevent the browser from guessing another content type, such as HTML.
         "X-Content-Type-Options": "nosniff",
     }
-    start, stop, status = 0, file.size, 200
+    start, stop, status = 0, size, 200
     if request.headers.get("If-Range", headers["ETag"]) == headers["ETag"] and (found := _find_range(request, stop)):
         start, stop = found
         if start >= stop:
-            return HttpResponse(status=416, headers={"Content-Range": f"bytes */{file.size}"})
-        headers["Content-Range"] = f"bytes {start}-{stop - 1}/{file.size}"
+            return HttpResponse(status=416, headers={"Content-Range": f"bytes */{size}"})
+        headers["Content-Range"] = f"bytes {start}-{stop - 1}/{size}"
         status = 206
     headers["Content-Length"] = str(stop - start)
-    content = open_file(file)
-    content.seek(start)
-    blocks = _read(content, 0 if request.method == "HEAD" else stop - start)
+    blocks = _read(opener, start, 0 if request.method == "HEAD" else stop - start)
     return StreamingHttpResponse(
         _read_async(blocks) if isinstance(request, ASGIRequest) else blocks,
         status=status,
@@ -79,10 +96,12 @@ def _find_range(request: HttpRequest, size: int) -> tuple[int, int] | None:
     return int(first), min(int(last) + 1, size) if last else size
 
 
-def _read(content: BufferedReader, length: int) -> Iterator[bytes]:
-    while length > 0 and (block := content.read(min(length, CHUNK_SIZE))):
-        length -= len(block)
-        yield block
+def _read(opener: Callable[[], BufferedReader], start: int, length: int) -> Iterator[bytes]:
+    with opener() as content:
+        content.seek(start)
+        while length > 0 and (block := content.read(min(length, CHUNK_SIZE))):
+            length -= len(block)
+            yield block
 
 
 async def _read_async(blocks: Iterator[bytes]) -> AsyncIterator[bytes]:

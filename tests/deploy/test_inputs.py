@@ -15,9 +15,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from litefs_django.deploy.configuration import parse_deploy_settings
-from litefs_django.deploy.environment_file import as_shell, check_not_committed, read_environment_file
+from litefs_django.deploy.environment_file import as_shell, check_not_committed, from_shell, read_environment_file
 from litefs_django.deploy.errors import DeployError
-from litefs_django.deploy.packing.project_files import project_files
 from litefs_django.deploy.packing.requirements import find_requirements
 
 VALID = {"DOMAINS": ["example.com"], "MACHINES": {"web1": "root@203.0.113.1"}}
@@ -45,6 +44,10 @@ def create(root: Path, files: dict[str, str]) -> None:
         ({"PACKAGES": ["caddy-"]}, '["PACKAGES"]: '),
         ({"WORKERS": ["python 'manage.py"]}, '["WORKERS"]: '),
         ({"SCHEDULE": {"a": "daily\nUnit=other"}}, '["SCHEDULE"]: '),
+        ({"PUBLIC_UPLOADS": ["avatars"]}, "that end with a slash"),
+        ({"PUBLIC_UPLOADS": "avatars/"}, '["PUBLIC_UPLOADS"]: '),
+        ({"DIRECTORIES": ["/srv/data"]}, '["DIRECTORIES"]: '),
+        ({"INCLUDE": ["."]}, '["INCLUDE"]: '),
         ({"WORKER": []}, "Did you mean 'WORKERS'?"),
     ],
 )
@@ -54,9 +57,9 @@ def test_invalid_settings(change: dict[str, Any], message: str) -> None:
 
 
 def test_environment_file(tmp_path: Path) -> None:
-    lines = ["# A comment", "", "A=a b #c ", "export B = '$x \"y\"' # why", 'C="one', 'two"', "D=", "E=a=b'c", "F=é"]
+    lines = ["# A comment", "", "A=a b#c ", "export B = '$x \"y\"' # why", 'C="one', 'two"', "D=", "E=a=b'c", "F=é"]
     (tmp_path / "env").write_bytes("\r\n".join(lines).encode("utf-8-sig"))
-    expected = {"A": "a b #c", "B": '$x "y"', "C": "one\ntwo", "D": "", "E": "a=b'c", "F": "é"}
+    expected = {"A": "a b#c", "B": '$x "y"', "C": "one\ntwo", "D": "", "E": "a=b'c", "F": "é"}
     assert read_environment_file(tmp_path / "env") == expected
     assert read_environment_file(tmp_path / "missing") is None
 
@@ -69,6 +72,22 @@ def test_mistake_in_the_environment_file(tmp_path: Path, line: str) -> None:
     assert "hunter2" not in str(raised.value)
 
 
+@pytest.mark.parametrize(
+    "value",
+    ["hunter2  # since May", "# hunter2", r'"hunter2\n"', "${FIRST}hunter2", '"$FIRST/hunter2"', "1\nA=hunter2"],
+)
+def test_line_that_dotenv_libraries_read_differently(tmp_path: Path, value: str) -> None:
+    (tmp_path / "env").write_text(f"FIRST=1\nA= {value}\n")
+    with pytest.raises(DeployError, match="line 2: A ") as raised:
+        read_environment_file(tmp_path / "env", {"A": "another value"})
+    assert "hunter2" not in str(raised.value)
+
+    deployed = {"FIRST": "1", "A": value.strip('"').rpartition("=")[2]}
+    warnings: list[str] = []
+    assert read_environment_file(tmp_path / "env", deployed, warnings.append) == deployed
+    assert warnings == [str(raised.value)]
+
+
 @given(
     st.lists(st.text(st.characters(codec="utf-8", exclude_characters="\0") | st.sampled_from("'\"$`\\\n")), min_size=20)
 )
@@ -77,6 +96,7 @@ def _values_stay_text(values: list[str]) -> None:
     script = as_shell(variables) + "".join(f'printf "%s\\0" "${name}"\n' for name in variables)
     printed = subprocess.run(["sh"], input=script.encode(), capture_output=True, check=True).stdout
     assert printed.decode().split("\0")[:-1] == values
+    assert from_shell(as_shell(variables)) == variables
 
 
 def test_values_stay_text() -> None:
@@ -132,18 +152,3 @@ def test_uv_lock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     subprocess.run(["uv", "lock", "--offline", f"--python={sys.executable}"], cwd=tmp_path, check=True)
     found = find_requirements(tmp_path)
     assert (found.source, found.lines, found.uses_project_files) == ("uv.lock", ["./library"], True)
-
-
-def test_project_files(tmp_path: Path, settings: Any) -> None:
-    wanted = ["manage.py", "new file é.py", "build/css/site.css", "app/locale/de/django.mo", "app/linked.txt"]
-    others = [".env", ".env.production", "env/pyvenv.cfg", "env/a.py", "db.sqlite3", "db.sqlite3-wal", "media/a.png"]
-    others += ["app/__pycache__/a.pyc", "node_modules/a.js", "local.py", "build/log", "data/own.db", "app/locale/a.po"]
-    create(tmp_path, dict.fromkeys([*wanted[:-1], *others], ""))
-    create(tmp_path, {".gitignore": "build/\n*.mo\nlocal.py\na.po\n"})
-    (tmp_path / "app/linked.txt").symlink_to(tmp_path / "manage.py")
-    (tmp_path / "app/circle").symlink_to(tmp_path)
-    (tmp_path / "app/broken").symlink_to("missing")
-    subprocess.run(["git", "init", "--quiet", tmp_path], check=True)
-    settings.STATICFILES_DIRS = [("prefix", tmp_path / "build/css")]
-    found = project_files(tmp_path, [tmp_path / "media", tmp_path / "data/own.db"])
-    assert sorted(found) == sorted([".gitignore", *wanted])

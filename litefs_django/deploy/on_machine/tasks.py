@@ -5,77 +5,28 @@ Arguments and results are JSON. A later version of litefs_django calls the tasks
 
 from __future__ import annotations
 
-import math
 import os
-import re
 import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from django.apps import apps
-from django.conf import settings
-from django.core.checks import CheckMessage, run_checks
+from django.core.checks import run_checks
 from django.core.management import call_command
 from django.db import OperationalError, connections
 
 from litefs_django import conf
-from litefs_django._litefs.config.changed_settings import as_text
-from litefs_django._litefs.config.parse import parse_settings
 from litefs_django.checks.base import is_litefs_mounted
-from litefs_django.checks.caches_sessions_uploads import cache_warnings, session_warnings, upload_warnings
-from litefs_django.checks.configuration import engine_warnings
-from litefs_django.checks.forwarding import channels_warnings
 from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.on_machine import migrations
 from litefs_django.deploy.on_machine.trial import try_server
-
-
-def describe() -> dict[str, Any]:
-    """Return the fields of `Site`. This task runs on the user's computer, with the offline settings."""
-    own: Any = settings
-    if not isinstance(getattr(own, "LITEFS_DEPLOY", None), Mapping) or not isinstance(own.ONLINE_LITEFS, Mapping):
-        raise DeployError("LITEFS or LITEFS_DEPLOY is missing. Remove the file, and let litefs_deploy write a new one.")
-    first = next(iter(own.ONLINE_LITEFS.get("NODES") or [""]))
-    litefs = parse_settings({**own.ONLINE_LITEFS, "NODE": first}, {it: own.ONLINE_NAMES[it] for it in conf.databases()})
-    if not litefs.enabled or not litefs.has_lease_process or not litefs.databases:
-        raise DeployError('LITEFS must be enabled, with "LEADER_ELECTION": "raft", and a database must use its ENGINE.')
-    errors = [message for message in run_checks() if message.is_serious()]
-    warnings = [message for message in run_checks(include_deployment_checks=True) if message not in errors]
-    if len(litefs.cluster.data_nodes) > 1:
-        warnings += [
-            *engine_warnings(),
-            *session_warnings(),
-            *cache_warnings(),
-            *upload_warnings(),
-            *channels_warnings(),
-        ]
-    asgi = getattr(own, "ASGI_APPLICATION", None)
-    return {
-        "deploy": own.LITEFS_DEPLOY,
-        "nodes": {node.name: node.is_witness for node in litefs.cluster.nodes},
-        "node_settings": as_text(litefs),
-        "run_path": str(litefs.run_path),
-        "stop_timeout": math.ceil(litefs.stop_timeout),
-        "extras": ["raft", *(["backup"] if litefs.backup else []), *(["prometheus"] if litefs.metrics else [])],
-        "application": asgi or settings.WSGI_APPLICATION or "",
-        "is_asgi": bool(asgi),
-        # Caddy serves only a plain path: not another server's URL, and not the whole site.
-        "static_prefix": url if re.fullmatch(r"(/[\w.~-]+)+/", url := settings.STATIC_URL or "", re.ASCII) else "",
-        "stores_uploads": apps.is_installed("litefs_django.files"),
-        "errors": _texts(errors),
-        "warnings": _texts(warnings),
-    }
-
-
-def _texts(messages: Iterable[CheckMessage]) -> list[str]:
-    return sorted({str(message).removeprefix("?: ") for message in messages if not message.is_silenced()})
+from litefs_django.deploy.review.description import check_texts, describe
 
 
 def certificates() -> list[str]:
@@ -91,7 +42,7 @@ def certificates() -> list[str]:
 def trial(release: str, domain: str, path: str) -> dict[str, bool]:
     """Check this machine, and start the server. Return how the databases here compare with the migrations."""
     messages = [*run_checks(), *run_checks(tags=["litefs_machine", "litefs_binary"], include_deployment_checks=True)]
-    if errors := _texts(message for message in messages if message.is_serious()):
+    if errors := check_texts(message for message in messages if message.is_serious()):
         raise DeployError("\n".join(errors))
     is_migrated = has_later = False
     if is_litefs_mounted(conf.read()):

@@ -3,61 +3,117 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
-from collections.abc import Callable, Collection, Iterator
-from contextlib import suppress
+import tempfile
+from collections.abc import Collection, Iterator
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import Any
-
-from django.apps import apps
-from django.conf import settings
 
 from litefs_django._litefs.system.paths import exists
+from litefs_django.deploy.errors import DeployError
 
-_NEVER = (".git", ".hg", ".env", ".env.*", ".DS_Store", "__pycache__", "*.pyc", "*.sqlite3", "*.sqlite3-*", ".*_cache")
+_OF_TOOLS = (".git", ".hg", ".DS_Store", "__pycache__", "*.pyc", ".*_cache")
+_ONLY_BY_NAME = (".env", ".env.*", ".envs", "*.sqlite3", "*.sqlite3-*")
 
 
-def project_files(root: Path, left_out: Collection[Path]) -> dict[str, Path]:
-    """Return the files by their relative names, with the content of symbolic links.
+class ProjectFiles:
+    """`shipped` has the files by their names relative to `root`, with the content of symbolic links.
 
-    Of the files that git ignores, only static files and translations are included: they are often built.
+    The `included` paths are shipped although git ignores them, and the `private` ones never. Of the directories that
+    are `kept` on the machines, only the files that git tracks are shipped.
     """
-    excluded = {path.resolve() for path in left_out} - {root.resolve()}
-    ignored, built = _ignored_by_git(root), _static_directories()
 
-    def is_wanted(path: Path) -> bool:
-        is_environment = exists(path / "pyvenv.cfg") or exists(path / "conda-meta")
-        if is_environment or path.resolve() in excluded or any(fnmatchcase(path.name, each) for each in _NEVER):
-            return False
-        if path.suffix == ".mo" or any(path.is_relative_to(each) for each in built):
-            return True
-        parts = path.relative_to(root).parts
-        if path.is_dir() and ("locale" in parts or any(each.is_relative_to(path) for each in built)):
-            return True
-        return "node_modules" not in parts and ignored.isdisjoint([path, *path.parents])
+    def __init__(
+        self,
+        root: Path,
+        *,
+        private: Collection[Path] = (),
+        uploads: Path | None = None,
+        kept: Collection[Path] = (),
+        included: Collection[Path] = (),
+    ) -> None:
+        self.root = root
+        self.tracked: set[Path] = set()
+        self._ignored: set[Path] = set()
+        self._private = {path.resolve() for path in private}
+        self._kept = set(kept)
+        self._uploads = uploads.resolve() if uploads and uploads not in kept else None
+        self._included = set(included)
+        self._above_included = {parent for path in included for parent in path.parents}
+        self._ask_git(root)
+        found = sorted(self._walk(root, (root.resolve(),), is_left_out=False, is_included=False))
+        self.shipped = {path.relative_to(root).as_posix(): path for path in found}
+        self._paths = set(found)
 
-    return {path.relative_to(root).as_posix(): path for path in sorted(_walk(root, is_wanted, (root.resolve(),)))}
+    def is_ignored(self, path: Path) -> bool:
+        return not self._ignored.isdisjoint([path, *path.parents])
 
+    def is_shipped(self, path: Path) -> bool:
+        return path in self._paths
 
-def _walk(directory: Path, is_wanted: Callable[[Path], bool], above: tuple[Path, ...]) -> Iterator[Path]:
-    for path in filter(is_wanted, directory.iterdir()):
-        if path.is_file():
+    def left_out(self, path: Path) -> Iterator[Path]:
+        """Yield the files at or below a path that are not shipped, except those of tools, and the site's data."""
+        if not path.is_relative_to(self.root) or path in self._paths or path in self._kept or self._is_never(path):
+            return
+        if os.path.isfile(path):
             yield path
-        elif path.is_dir() and path.resolve() not in above:
-            yield from _walk(path, is_wanted, (*above, path.resolve()))
+        elif os.path.isdir(path) and path.resolve() not in (self._uploads, *(it.resolve() for it in path.parents)):
+            for each in sorted(path.glob("[!.]*")):
+                yield from () if each.name == "node_modules" else self.left_out(each)
+
+    def _is_never(self, path: Path) -> bool:
+        is_environment = os.path.exists(path / "pyvenv.cfg") or os.path.exists(path / "conda-meta")
+        return is_environment or Path(os.path.realpath(path)) in self._private or _is_named(path, _OF_TOOLS)
+
+    def _walk(
+        self, directory: Path, above: tuple[Path, ...], *, is_left_out: bool, is_included: bool
+    ) -> Iterator[Path]:
+        for path in directory.iterdir():
+            real = Path(os.path.realpath(path))
+            if path in self._included:
+                leaves, includes = False, True
+            elif real == self._uploads or _is_named(path, _ONLY_BY_NAME) or _is_named(real, _ONLY_BY_NAME):
+                leaves, includes = True, False
+            else:
+                is_ignored = (
+                    path in self._ignored or path.name == "node_modules" or (real != path and self.is_ignored(real))
+                )
+                leaves, includes = is_left_out or (is_ignored and not is_included), is_included
+            if (leaves and path not in self._above_included) or self._is_never(path):
+                continue
+            if path.is_file():
+                if path in self.tracked or path in self._included or self._kept.isdisjoint(path.parents):
+                    yield path
+            elif path.is_dir() and real not in above:
+                if exists(path / ".git") or (path.is_symlink() and not real.is_relative_to(self.root)):
+                    self._ask_git(path)
+                yield from self._walk(path, (*above, real), is_left_out=leaves, is_included=includes)
+
+    def _ask_git(self, directory: Path) -> None:
+        """Add the files of the repository around a directory. Without one, its .gitignore files count, too."""
+        is_in_repository = any(exists(each / ".git") for each in (directory, *directory.resolve().parents))
+        if shutil.which("git") is None:
+            if is_in_repository or exists(directory / ".gitignore"):
+                raise DeployError(f"Leaving out the files that {directory} ignores needs git. Install it.")
+            return
+        ignored = ("ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory")
+        # A repository such as the home directory may ignore the whole project.
+        if is_in_repository and (exists(directory / ".git") or not _git(directory, "check-ignore", ".")):
+            self._ignored |= _git(directory, *ignored)
+            self.tracked |= _git(directory, "ls-files", "-z")
+        else:
+            with tempfile.TemporaryDirectory() as empty:
+                _git(Path(empty), f"--git-dir={empty}", "init", "--quiet", "--bare")
+                self._ignored |= _git(directory, f"--git-dir={empty}", "--work-tree=.", *ignored)
 
 
-def _ignored_by_git(root: Path) -> set[Path]:
-    command = ["git", "ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory"]
-    with suppress(FileNotFoundError, subprocess.CalledProcessError):  # no git, or no repository
-        names = subprocess.run(command, cwd=root, capture_output=True, check=True).stdout
-        return {root / os.fsdecode(name) for name in names.split(b"\0") if name} - {root}
-    return set()
+def _is_named(path: Path, patterns: Collection[str]) -> bool:
+    return any(fnmatchcase(path.name, each) for each in patterns)
 
 
-def _static_directories() -> list[Path]:
-    entries: list[Any] = settings.STATICFILES_DIRS
-    named = [each[1] if isinstance(each, list | tuple) else each for each in entries]
-    of_apps = [Path(app.path, "static") for app in apps.get_app_configs()]
-    return [Path(each).resolve() for each in (*named, *of_apps) if Path(each).is_dir()]
+def _git(directory: Path, *arguments: str) -> set[Path]:
+    ended = subprocess.run(["git", *arguments], cwd=directory, capture_output=True)
+    if ended.returncode not in (0, 1):
+        raise DeployError(f"git cannot list the files that {directory} ignores:\n{os.fsdecode(ended.stderr).strip()}")
+    return {directory / os.fsdecode(name) for name in ended.stdout.split(b"\0") if name}

@@ -9,18 +9,16 @@ import json
 import os
 import shlex
 import tarfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
-
-from django.conf import settings
 
 from litefs_django._litefs.install import binary
 from litefs_django._litefs.system.json_fields import known_fields
 from litefs_django.deploy import layout
-from litefs_django.deploy.first_settings import local_databases
+from litefs_django.deploy.environment_file import as_shell
 from litefs_django.deploy.packing import own_package
-from litefs_django.deploy.packing.project_files import project_files
+from litefs_django.deploy.packing.import_paths import own_metadata
 from litefs_django.deploy.packing.requirements import Requirements
 from litefs_django.deploy.rendering import render
 from litefs_django.deploy.site import Site
@@ -50,6 +48,7 @@ class Release:
     other_domains: Sequence[str] = ()
     directories: Sequence[str] = ()
     uploads: str = ""
+    replaced_secrets: Sequence[str] = ()
 
     @classmethod
     def read(cls, archive: Path) -> Release:
@@ -62,29 +61,29 @@ class Release:
 class ReleaseBuilder:
     """`rendered` has the files from templates, and `files` those of the project, by their names in the archive."""
 
-    def __init__(self, site: Site, requirements: Requirements) -> None:
-        self._site = site
+    def __init__(self, site: Site, requirements: Requirements, files: Mapping[str, Path]) -> None:
+        self.site = site
         self._requirements = requirements
         self.rendered = dict(self._render())
-        self.files = {f"site/{name}": path for name, path in project_files(requirements.root, self._private()).items()}
+        self.files = {f"site/{name}": path for name, path in files.items()}
 
-    def _private(self) -> list[Path]:
-        """Return the paths with data and secrets, and those that the machines create themselves."""
-        databases = [f"{path}{end}" for path in local_databases().values() for end in ("", "-wal", "-shm", "-journal")]
-        environment = self._site.project / Path(self._site.deploy.env_file).expanduser()
-        return [environment, *map(Path, databases), *([Path(settings.MEDIA_ROOT)] if settings.MEDIA_ROOT else [])]
-
-    def _in_release(self, path: str) -> str:
-        return os.path.relpath(self._site.project / path, self._requirements.root)
+    def _outermost_directories(self) -> list[str]:
+        paths = {
+            Path(os.path.relpath(self.site.project / it, self._requirements.root))
+            for it in self.site.deploy.directories
+        }
+        return sorted(str(path) for path in paths if paths.isdisjoint(path.parents))
 
     def _render(self) -> Iterator[tuple[str, str]]:
-        site, deploy = self._site, self._site.deploy
+        site, deploy = self.site, self.site.deploy
         wheel = f"{own_package.WHEEL_NAME}[{','.join(site.extras)}]"
         values = {
             "site": site,
             "deploy": deploy,
             "litefs_version": binary.VERSION,
             "directory": shlex.quote(site.project.relative_to(self._requirements.root).as_posix()),
+            "import_paths": [shlex.quote(each) for each in site.import_paths],
+            "directories": shlex.join(deploy.directories),
             "run_path": shlex.quote(site.run_path),
             "wheel": shlex.quote(wheel),
             "static_releases": ("current", "next", "previous"),
@@ -93,6 +92,7 @@ class ReleaseBuilder:
             "application": repr(f"{'asgi' if site.is_asgi else 'wsgi'}({site.application!r})"),
         }
         yield "requirements.txt", "".join(f"{line}\n" for line in self._requirements.lines)
+        yield from ((f"metadata/{name}", text) for name, text in own_metadata(self._requirements.root))
         for name in (*_SCRIPTS, "gunicorn.conf.py"):
             yield name, render(site.project, name.replace(".py", ".py-tpl"), values)
         for node in deploy.machines:
@@ -105,17 +105,17 @@ class ReleaseBuilder:
             yield from ((f"{node}/{name}", render(site.project, name, own)) for name in names)
 
     def _render_schedule(self) -> Iterator[tuple[str, str]]:
-        for command, when in self._site.deploy.schedule.items():
+        for command, when in self.site.deploy.schedule.items():
             # systemd.service(5), "Command lines"
             words = (json.dumps(word, ensure_ascii=False) for word in shlex.split(command))
             values = {"command": " ".join(words).replace("%", "%%").replace("$", "$$"), "when": when}
             for kind in ("service", "timer"):
-                text = render(self._site.project, f"scheduled.{kind}", values)
+                text = render(self.site.project, f"scheduled.{kind}", values)
                 yield f"litefs-site-scheduled-{_digest(command)}.{kind}", text
 
-    def write(self, archive: Path, environment: str, secret: str) -> Release:
-        """Write the archive. `environment` is a shell script. The id depends on `secret`, so it reveals nothing."""
-        site, wheel = self._site, own_package.make_wheel()
+    def write(self, archive: Path, secret: str, replaced_secrets: Sequence[str]) -> Release:
+        """Write the archive. The id depends on `secret`, so it reveals nothing."""
+        site, wheel, environment = self.site, own_package.make_wheel(), as_shell(self.site.environment)
         contents = {name: text.encode() for name, text in self.rendered.items()}
         contents |= {"environment": environment.encode(), own_package.WHEEL_NAME: wheel}
         code = _digest(*((name, _is_executable(path), _file_digest(path)) for name, path in self.files.items()))
@@ -137,8 +137,9 @@ class ReleaseBuilder:
             domain=site.deploy.domains[0],
             other_domains=site.deploy.domains[1:],
             check_path=site.deploy.check_path,
-            directories=[self._in_release(each) for each in site.deploy.directories],
-            uploads=self._in_release(settings.MEDIA_ROOT) if site.stores_uploads and settings.MEDIA_ROOT else "",
+            directories=self._outermost_directories(),
+            uploads=site.media_root if site.stores_uploads else "",
+            replaced_secrets=replaced_secrets,
         )
         contents = {
             _MANIFEST: json.dumps(asdict(release)).encode(),

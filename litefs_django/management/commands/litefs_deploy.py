@@ -5,16 +5,19 @@ from __future__ import annotations
 import argparse
 import json
 import sys
+import tempfile
 from pathlib import Path
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
 
 from litefs_django.deploy import daily
-from litefs_django.deploy.command import Deployment, FirstArguments
+from litefs_django.deploy.command import Deployment
 from litefs_django.deploy.console import Console
+from litefs_django.deploy.first_settings import FirstArguments
+from litefs_django.deploy.layout import RESULT
 from litefs_django.deploy.on_machine.tasks import TASKS
-from litefs_django.deploy.site import RESULT
+from litefs_django.deploy.settings_file import choose_deployment
 from litefs_django.management.base import LiteFSCommand, add_noinput_argument
 
 
@@ -29,9 +32,21 @@ class Command(LiteFSCommand):
         first.add_argument("--backup", metavar="URL", help="Like s3://my-bucket/mysite.")
         first.add_argument("--balancer", action="store_true", help="The domain points to a load balancer.")
         first.add_argument(
+            "--base-settings",
+            metavar="MODULE",
+            help="The site's settings for production, if the command does not find them. Unlike --settings, they get "
+            "the variables of .env.production.",
+        )
+        first.add_argument(
             "--copy-data",
             action=argparse.BooleanOptionalAction,
             help="Start with this computer's database and uploaded files. Default: ask.",
+        )
+        parser.add_argument("--deployment", metavar="NAME", help="Another site than production, like staging.")
+        parser.add_argument(
+            "--replace-secrets",
+            action="store_true",
+            help="Let the environment file remove variables, return to earlier values, or change SECRET_KEY.",
         )
         add_noinput_argument(parser, "Continue without asking.")
         action = parser.add_mutually_exclusive_group()
@@ -58,9 +73,10 @@ class Command(LiteFSCommand):
             result = TASKS[task](**json.load(sys.stdin))
             self.stdout.write(f"\n{RESULT}{json.dumps(result, default=str)}")
             return
-        console = Console(self.stdout, is_interactive=interactive, verbosity=self.verbosity)
+        console = Console(self.stdout, self.stderr, is_interactive=interactive, verbosity=self.verbosity)
         try:
-            code = _run(console, options)
+            with tempfile.TemporaryDirectory() as temporary:
+                code = _run(console, options, Path(temporary).resolve())
         except KeyboardInterrupt:
             if not options["logs"]:
                 raise CommandError("Interrupted. Run the command again to continue.", returncode=130) from None
@@ -71,23 +87,26 @@ class Command(LiteFSCommand):
                 sys.exit(code)
 
 
-def _run(console: Console, options: dict[str, Any]) -> int:
+def _run(console: Console, options: dict[str, Any], temporary: Path) -> int:
     """Return the exit code."""
-    manage, first = _find_manage_py(), _first_arguments(options)
+    if misplaced := [it for it in options["manage"] or () if it.partition("=")[0] in ("--deployment", "--settings")]:
+        raise CommandError(f"Write {misplaced[0]} before --manage, which passes all later arguments to its command.")
+    file = choose_deployment(_find_manage_py().parent, options["deployment"])
+    deployment = Deployment(file, _first_arguments(options), console, temporary)
     if options["manage"] is not None:
-        return daily.manage(Deployment(manage, console, None).cluster, options["manage"])
+        return daily.manage(deployment.cluster, options["manage"])
     if options["status"]:
-        return daily.show_status(Deployment(manage, console, None).cluster, console)
+        return daily.show_status(deployment.cluster, console)
     if options["logs"]:
-        daily.show_logs(Deployment(manage, console, None).cluster, console, follows=sys.stdout.isatty())
-        return 0
-    with console.step("Checking the site"):
-        deployment = Deployment(manage, console, first)
-    if options["rollback"]:
+        daily.show_logs(deployment.cluster, console, follows=sys.stdout.isatty())
+    elif options["rollback"]:
         deployment.roll_back()
     else:
         deployment.deploy(
-            is_dry_run=options["dry_run"], copies_data=options["copy_data"], keeps_serving=options["keep_serving"]
+            is_dry_run=options["dry_run"],
+            copies_data=options["copy_data"],
+            keeps_serving=options["keep_serving"],
+            replaces_secrets=options["replace_secrets"],
         )
     return 0
 
@@ -101,7 +120,7 @@ def _find_manage_py() -> Path:
 
 
 def _first_arguments(options: dict[str, Any]) -> FirstArguments | None:
-    values = {name: options[name] for name in ("domain", "machines", "witness", "backup", "balancer")}
+    values = {name: options[name] for name in ("domain", "machines", "witness", "backup", "balancer", "base_settings")}
     if not any(values.values()):
         return None
     if options["rollback"] or options["status"] or options["logs"] or options["manage"] is not None:

@@ -1,0 +1,46 @@
+"""What makes the project's own packages importable on this computer, such as an editable install of src/."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from importlib import metadata
+from pathlib import Path
+
+from django.conf import settings
+
+
+def is_in_project(path: Path, root: Path) -> bool:
+    """Return True for a path in `root`, but not in a Python installation there."""
+    path = Path(os.path.abspath(path))
+    prefixes = {Path(sys.prefix), Path(sys.base_prefix)} - {root, *root.parents}
+    return path.is_relative_to(root) and "site-packages" not in path.parts and prefixes.isdisjoint(path.parents)
+
+
+def import_paths(project: Path, root: Path) -> list[str]:
+    """Return the directories for PYTHONPATH, relative to `root`."""
+    # Not this process's path: what manage.py or the settings append must stay behind the standard library.
+    command = [sys.executable, "-P", "-c", "import json, sys; print(); print(json.dumps(sys.path))"]
+    printed = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    found = [Path(each).resolve() for each in json.loads(printed.splitlines()[-1]) if os.path.isdir(each)]
+    searched, own = {Path(each).resolve() for each in sys.path}, (settings.SETTINGS_MODULE or "").partition(".")[0]
+    for name, module in list(sys.modules.items()):
+        if "." not in name and type(module) is type(sys) and (file := vars(module).get("__file__")):
+            package = Path(file).parent if Path(file).stem == "__init__" else Path(file).with_suffix("")
+            # An import hook has found it, or the server needs it before any code of the site has run.
+            if package.name == name and (package.parent.resolve() not in searched or name == own):
+                found.append(package.parent.resolve())
+    inside = (each for each in found if is_in_project(each, root) and each != project)
+    return list(dict.fromkeys(each.relative_to(root).as_posix() for each in inside))
+
+
+def own_metadata(root: Path) -> Iterator[tuple[str, str]]:
+    """Yield the files through which an installed project finds its own version and entry points."""
+    for each in metadata.distributions():
+        if json.loads(each.read_text("direct_url.json") or "{}").get("url", "").rstrip("/") == root.as_uri():
+            directory = f"{each.name.replace('-', '_')}-{each.version}.dist-info"
+            yield f"{directory}/METADATA", f"Metadata-Version: 2.1\nName: {each.name}\nVersion: {each.version}\n"
+            yield f"{directory}/entry_points.txt", each.read_text("entry_points.txt") or ""

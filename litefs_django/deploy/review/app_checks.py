@@ -1,0 +1,193 @@
+"""Findings that need the site's models, URLs and templates. They run in the copy of the release."""
+
+from __future__ import annotations
+
+import ast
+import json
+import os
+import re
+import warnings
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from django.apps import apps
+from django.conf import settings
+from django.contrib.staticfiles import finders
+from django.core.exceptions import ImproperlyConfigured, SuspiciousOperation
+from django.core.files.storage import default_storage, storages
+from django.db.models import FileField
+from django.template import engines
+from django.urls import Resolver404, URLResolver, get_resolver, resolve
+from django.utils.module_loading import import_string
+from django.views import static
+
+from litefs_django.deploy.configuration import DeploySettings
+from litefs_django.deploy.review.findings import Finding, listing
+
+_SMTP = "django.core.mail.backends.smtp.EmailBackend"
+_STATIC_TAG = re.compile(r"""(?:\{%\s*static\s+|\{\{\s*static\()["']/?([^"'{}?#]+\.\w+)["']\s*(?:%\}|\)|as\b)""")
+_COMMENT = re.compile(r"\{#.*?#\}|(?s:<!--.*?-->|\{%\s*comment.*?endcomment\s*%\})")
+_NOT_SERVING = re.compile(r"(^|/)(tests?|migrations|docs|conftest)\b|(^|/)test_|settings")
+
+
+def stores_uploads() -> bool:
+    """Return True if the default storage is in the database."""
+    with suppress(ImportError, KeyError):
+        classes = import_string(settings.STORAGES["default"]["BACKEND"]).__mro__
+        return any(each.__module__ == "litefs_django.files.storage" for each in classes)
+    return False
+
+
+def _upload_fields() -> dict[str, FileField]:
+    """Return the fields that use the default storage, by label."""
+    return {
+        str(field): field
+        for model in apps.get_models()
+        for field in model._meta.local_fields
+        if isinstance(field, FileField) and (field.storage is default_storage or field.storage is storages["default"])
+    }
+
+
+def _upload_prefix(field: FileField) -> str:
+    """Return the directory of all files of a field, with a slash; "" if it is unknown."""
+    directory = "" if callable(field.upload_to) else f"{field.upload_to}/".partition("%")[0].rpartition("/")[0]
+    return f"{directory.rstrip('/')}/" if directory else ""
+
+
+def check_uploads(root: Path, deploy: DeploySettings, file: str) -> Iterator[Finding]:
+    """`root` is the deployed directory, and `file` the name of the deployment's settings file."""
+    if stores_uploads():
+        yield from _check_paths(root, deploy, file)
+    if not hasattr(settings, "SITE_URLCONF"):
+        return
+    public = ("",) if deploy.public_uploads is True else tuple(deploy.public_uploads or ())
+    fields = _upload_fields()
+    if deploy.public_uploads is not False:  # the renditions of Wagtail are public
+        fields = {label: field for label, field in fields.items() if not hasattr(field.model, "filter_spec")}
+    prefixes = {label: _upload_prefix(field) for label, field in fields.items()}
+    if apps.is_installed("wagtail.documents"):
+        yield from _check_documents("documents/".startswith(public), file)
+    elif deploy.public_uploads is True:
+        hint = f'If some are private, list the public directories in "PUBLIC_UPLOADS" in {file}, like ["avatars/"].'
+        yield Finding("W109", "Everyone who has the URL of an uploaded file can read it.", hint)
+    hidden = {label: prefix for label, prefix in prefixes.items() if not prefix.startswith(public)}
+    if hidden or (settings.MEDIA_ROOT and not public and not _upload_fields()):
+        names = listing(f"{label} ({prefix})" if prefix else label for label, prefix in hidden.items()) or "any kind"
+        message = f"Under MEDIA_URL, visitors cannot see uploads of {names}. The site's own views can serve them."
+        line = f'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = {json.dumps([*public, "DIRECTORY/"])}  # or True, for all'
+        yield Finding("W110", message, f"If a directory of uploads is for everyone, add to {file}:", [line])
+
+
+def _check_documents(are_public: bool, file: str) -> Iterator[Finding]:
+    line = 'WAGTAILDOCS_SERVE_METHOD = "serve_view"'
+    if are_public:
+        message = "Everyone can read Wagtail's documents under MEDIA_URL, also the private ones."
+        yield Finding("W111", message, f"Add to {file}:", ['LITEFS_DEPLOY["PUBLIC_UPLOADS"] = []', line])
+    elif stores_uploads() and getattr(settings, "WAGTAILDOCS_SERVE_METHOD", None) != "serve_view":
+        message = "Wagtail redirects to MEDIA_URL for documents, where visitors cannot read them."
+        yield Finding("E121", message, f"Add to {file}:", [line])
+
+
+def _check_paths(root: Path, deploy: DeploySettings, file: str) -> Iterator[Finding]:
+    """Find code that looks for uploads on the disk."""
+    owners = "|".join([r"\w*storage", *(field.name for field in _upload_fields().values())])
+    pattern = re.compile(rf"\b({owners})\.path\b|\bsettings\.MEDIA_ROOT\b")
+    sources = (path for path in root.rglob("*.py") if not _NOT_SERVING.search(path.relative_to(root).as_posix()))
+    if places := [f"{os.path.relpath(path)}:{line}" for path in sources for line in _lines_with(pattern, path)]:
+        is_inside = root in Path(settings.MEDIA_ROOT).absolute().parents and settings.MEDIA_ROOT
+        directory = json.dumps(os.path.relpath(settings.MEDIA_ROOT) if is_inside else "media")
+        lines = [
+            *([] if is_inside else [f"MEDIA_ROOT = os.path.abspath({directory})"]),
+            'STORAGES["default"] = {"BACKEND": "django.core.files.storage.FileSystemStorage"}',
+            f'LITEFS_DEPLOY.setdefault("DIRECTORIES", []).append({directory})',
+        ]
+        one = " deploy to one machine, and" * (len(deploy.data_nodes) > 1)
+        hint = f"Use the file's open() instead. Or{one} keep uploads on the disk, without a backup, in {file}:"
+        yield Finding(
+            "E122", f"Uploads are in the database, but this code opens them by path: {listing(places)}.", hint, lines
+        )
+    with suppress(Resolver404, ImproperlyConfigured):
+        url = default_storage.url("a/b.png")
+        if resolve(url).func is static.serve:
+            message = "Uploads are in the database, but the site's URLs serve MEDIA_URL from the disk."
+            hint = f'Put that URL under "if settings.DEBUG:". If all uploads are for everyone, add to {file}:'
+            yield Finding("E121", message, hint, ['LITEFS_DEPLOY["PUBLIC_UPLOADS"] = True'])
+        elif _upload_fields() and resolve(url).func is _view_of("/any/other/a/b.png"):
+            message = f"The site's URL {resolve(url).route!r} matches all paths, and so hides the uploads."
+            hint = f'Exclude MEDIA_URL from it, like re_path(r"^(?!{url.removesuffix("a/b.png")[1:]})", ...).'
+            yield Finding("E121", message, hint)
+        elif settings.STATIC_URL and settings.STATIC_URL != "/" and url.startswith(settings.STATIC_URL):
+            message = "MEDIA_URL is below STATIC_URL, where the machines serve only static files."
+            yield Finding("E121", message, f"Add to {file}:", ['MEDIA_URL = "/media/"'])
+
+
+def _view_of(path: str) -> object:
+    with suppress(Resolver404):
+        return resolve(path).func
+    return None
+
+
+def _lines_with(pattern: re.Pattern[str], path: Path) -> Iterator[int]:
+    """Yield the lines with such an attribute, except as the `document_root` of a URL."""
+    text = path.read_text("utf-8-sig", "replace")
+    with suppress(SyntaxError, ValueError), warnings.catch_warnings(action="ignore"):
+        for node in ast.walk(ast.parse(text)) if pattern.search(text) else ():
+            if isinstance(node, ast.Attribute) and pattern.search(ast.unparse(node)):
+                is_url = "document_root" in text.split("\n")[node.lineno - 1] and "urlpatterns" in text
+                yield from () if is_url else [node.lineno]
+
+
+def check_mail(deploy: DeploySettings, file: str) -> Iterator[Finding]:
+    own: Any = settings
+    password = 'os.environ["EMAIL_PASSWORD"]'
+    if settings.is_overridden("MAILERS"):  # type: ignore[misc]
+        mailer: Mapping[str, Any] = own.MAILERS.get("default", {})
+        backend, host = mailer.get("BACKEND", _SMTP), mailer.get("OPTIONS", {}).get("host")
+        options = f'"host": "smtp.example.com", "use_tls": True, "username": "...", "password": {password}'
+        lines = [f'MAILERS["default"] = {{"BACKEND": "{_SMTP}", "OPTIONS": {{{options}}}}}']
+    else:
+        backend, host = own.EMAIL_BACKEND, own.EMAIL_HOST
+        lines = [f'EMAIL_BACKEND = "{_SMTP}"', 'EMAIL_HOST, EMAIL_PORT, EMAIL_USE_TLS = "smtp.example.com", 587, True']
+        lines += [f'EMAIL_HOST_USER, EMAIL_HOST_PASSWORD = "...", {password}']
+    hint = f"Add EMAIL_PASSWORD to {deploy.env_file}, and your mail server to {file}:"
+    has_reset = any(
+        re.search("password.?reset|reset.?password", name) for name in _url_names(get_resolver().url_patterns)
+    )
+    if found := re.search(r"\.(console|dummy|filebased|locmem)\.", backend or ""):
+        message = f"Mail goes to the {found[1]} backend, and reaches nobody."
+        links = " That includes the links that reset passwords."
+        yield Finding("E123" if has_reset else "W112", message + links * has_reset, hint, lines)
+    elif backend == _SMTP and host in ("localhost", "127.0.0.1") and (has_reset or settings.ADMINS):
+        yield Finding("W112", "Mail goes to localhost, and litefs_deploy sets up no mail server there.", hint, lines)
+
+
+def _url_names(patterns: Iterable[Any]) -> Iterator[str]:
+    for each in patterns:
+        yield from _url_names(each.url_patterns) if isinstance(each, URLResolver) else [getattr(each, "name", "") or ""]
+
+
+def missing_assets(root: Path, static_root: str) -> dict[str, str]:
+    """Return the static files that collectstatic does not find, each with its user.
+
+    These are files that the project's templates name, and those that the owner keeps in the site's own `static_root`.
+    """
+    if not apps.is_installed("django.contrib.staticfiles"):
+        return {}
+    used = {}
+    if static_root and root in (collected := Path(static_root).absolute()).parents:
+        names = (path.relative_to(collected).as_posix() for path in collected.rglob("[!.]*.*") if path.is_file())
+        is_derived = re.compile(r"^(admin|CACHE)/|\.[0-9a-f]{12}\.|\.(gz|br|md)$|^staticfiles\.json").search
+        used = {name: "STATIC_ROOT" for name in names if not is_derived(name)}
+    for directory in {Path(each).absolute() for engine in engines.all() for each in engine.template_dirs}:
+        for path in sorted(filter(Path.is_file, directory.rglob("*.htm*"))) if directory.is_relative_to(root) else ():
+            text = _COMMENT.sub("", path.read_text("utf-8", "replace"))
+            used |= dict.fromkeys(_STATIC_TAG.findall(text), path.relative_to(directory).as_posix())
+    return {name: user for name, user in used.items() if not _is_found(name)}
+
+
+def _is_found(name: str) -> bool:
+    with suppress(SuspiciousOperation):
+        return bool(finders.find(name))
+    return True

@@ -1,0 +1,103 @@
+"""The task `describe`, which runs in the copy of the release, with the offline settings."""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import re
+from collections.abc import Iterable, Iterator
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from django.conf import settings
+from django.core.checks import CheckMessage, run_checks
+
+from litefs_django import conf
+from litefs_django._litefs.config.changed_settings import as_text
+from litefs_django._litefs.config.parse import parse_settings
+from litefs_django._litefs.config.settings import LiteFSSettings
+from litefs_django.checks.caches_sessions_uploads import cache_warnings, local_storages, session_warnings
+from litefs_django.checks.configuration import engine_warnings, other_sqlite_files
+from litefs_django.checks.forwarding import channels_warnings
+from litefs_django.deploy.configuration import parse_deploy_settings
+from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.review import app_checks
+from litefs_django.deploy.review.findings import Finding
+
+
+def describe(root: str, file: str, env_file: str, static_root: str | None) -> dict[str, Any]:
+    """`root` is the deployed directory, `file` the deployment's settings file, and `static_root` the site's own."""
+    own: Any = settings
+    first = next(iter(own.ONLINE_LITEFS.get("NODES") or [""]))
+    litefs = parse_settings({**own.ONLINE_LITEFS, "NODE": first}, {it: own.ONLINE_NAMES[it] for it in conf.databases()})
+    if not litefs.enabled or not litefs.has_lease_process or not litefs.databases:
+        raise DeployError('LITEFS must be enabled, with "LEADER_ELECTION": "raft", and a database must use its ENGINE.')
+    errors = [message for message in run_checks() if message.is_serious()]
+    warnings = [it for it in run_checks(include_deployment_checks=True) if it not in errors and it.id != "mail.E001"]
+    if len(litefs.cluster.data_nodes) > 1:
+        warnings += [*engine_warnings(), *session_warnings(), *cache_warnings(), *channels_warnings()]
+    deploy = parse_deploy_settings(json.loads(json.dumps({**own.LITEFS_DEPLOY, "ENV_FILE": env_file}, default=str)))
+    copy = Path(root)
+    storages = {place: Path(storage.location) for place, storage in local_storages().items()}
+    inside = {place: path for place, path in storages.items() if _is_in_release(path, copy)}
+    findings = [
+        *_check_databases(copy, deploy.directories, file),
+        *(_as_foreign_storage(place, path) for place, path in storages.items() if place not in inside),
+        *app_checks.check_uploads(copy, deploy, file),
+        *app_checks.check_mail(deploy, file),
+    ]
+    return {
+        "site": _site_fields(litefs, copy),
+        "nodes": {node.name: node.is_witness for node in litefs.cluster.nodes},
+        "storages": {place: os.path.relpath(path, copy) for place, path in inside.items()},
+        "missing_assets": app_checks.missing_assets(copy, static_root or ""),
+        "modules": sorted({name.partition(".")[0] for name in (*settings.INSTALLED_APPS, *settings.MIDDLEWARE)}),
+        "findings": [asdict(each) for each in findings],
+        "errors": check_texts(errors),
+        "warnings": check_texts(warnings),
+    }
+
+
+def _site_fields(litefs: LiteFSSettings, copy: Path) -> dict[str, Any]:
+    asgi, media = getattr(settings, "ASGI_APPLICATION", None), Path(os.path.abspath(settings.MEDIA_ROOT or "/"))
+    return {
+        "node_settings": as_text(litefs),
+        "run_path": str(litefs.run_path),
+        "stop_timeout": math.ceil(litefs.stop_timeout),
+        "extras": ["raft", *(["backup"] if litefs.backup else []), *(["prometheus"] if litefs.metrics else [])],
+        "application": asgi or settings.WSGI_APPLICATION or "",
+        "is_asgi": bool(asgi),
+        # Caddy serves only a plain path: not another server's URL, and not the whole site.
+        "static_prefix": url if re.fullmatch(r"(/[\w.~-]+)+/", url := settings.STATIC_URL or "", re.ASCII) else "",
+        "stores_uploads": app_checks.stores_uploads(),
+        "media_root": media.relative_to(copy).as_posix() if copy in media.parents else "",
+    }
+
+
+def _is_in_release(path: Path, copy: Path) -> bool:
+    """Return True also for a path beside the deployed directory, but not for one in the site's home."""
+    return path.is_relative_to(copy.parent) and not path.is_relative_to(Path.home())
+
+
+def _as_foreign_storage(place: str, path: Path) -> Finding:
+    name = str(path).replace(str(Path.home()), "~", 1)
+    message = f"{place} stores uploads in {name}, which litefs_deploy does not create, share or back up."
+    hint = "Unless the user litefs-site can write there, on a disk that all machines share, use another storage."
+    return Finding("E124", message, hint)
+
+
+def _check_databases(copy: Path, kept: Iterable[str], file: str) -> Iterator[Finding]:
+    """Find databases that were added after the first deploy."""
+    for alias, database in other_sqlite_files().items():
+        path = Path(os.path.abspath(database["NAME"]))
+        if _is_in_release(path, copy) and not any(path.is_relative_to(os.path.abspath(each)) for each in kept):
+            place = f"DATABASES[{json.dumps(alias)}]"
+            line = f"{place} |= {json.dumps({'ENGINE': conf.ENGINE, 'NAME': path.name})}"
+            message = f"{place} is a file of the release. The next release would not have its data."
+            yield Finding("E101", message, f"Add to {file}:", [line])
+
+
+def check_texts(messages: Iterable[CheckMessage]) -> list[str]:
+    return sorted({str(message).removeprefix("?: ") for message in messages if not message.is_silenced()})

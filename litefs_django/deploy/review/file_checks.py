@@ -1,0 +1,156 @@
+"""Findings about the files that a release lacks, and about those that the site writes."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+
+from litefs_django.deploy.review.findings import Finding, listing
+from litefs_django.deploy.review.project import SQLITE_SUFFIXES, Project
+from litefs_django.deploy.site import local_uploads
+
+_ONE_MACHINE_EACH = (
+    "Each machine has its own files, so a file that one writes is missing on the others, and no backup has it."
+)
+
+
+def adding(project: Project, key: str, paths: Iterable[Path]) -> str:
+    """Return the line that adds paths to a list in LITEFS_DEPLOY."""
+    names = json.dumps(sorted({project.name(path) for path in paths}), ensure_ascii=False)
+    if key in project.loaded.values["LITEFS_DEPLOY"]:
+        return f'LITEFS_DEPLOY["{key}"] += {names}'
+    return f'LITEFS_DEPLOY.setdefault("{key}", []).extend({names})'
+
+
+def check_left_out(project: Project) -> Iterator[Finding]:
+    files = project.files
+    if lacking := [each for each in project.deploy.include or () if not project.matches(each)]:
+        message = f'LITEFS_DEPLOY["INCLUDE"]: this computer has no {listing(lacking)}.'
+        yield Finding("E102", message, f"Build or copy these files, or remove the entries from {project.file}.")
+    needed = dict(_needed_files(project))
+    if needed:
+        message = f"The site seems to need files that the release leaves out: {listing(map(project.name, needed))}."
+        hint = f"Remove them from .gitignore, or add to {project.file}:"
+        yield Finding("E111", message, hint, [adding(project, "INCLUDE", needed.values())])
+    uploads = local_uploads()
+    tracked = [path for path in files.tracked if not path.name.startswith(".") and any(files.left_out(path))]
+    if tracked := [path for path in tracked if path not in needed and ".envs" not in path.parts]:
+        message = f"The release leaves out files that git tracks: {listing(map(project.name, tracked))}."
+        copied = " Uploads reach the machines only with --copy-data." * any(uploads in it.parents for it in tracked)
+        yield Finding("W101", message + copied, f'If the code opens them, add them to "INCLUDE" in {project.file}.')
+    if project.deploy.include is None and (ignored := list(filter(files.is_ignored, files.shipped.values()))):
+        message = f"The release contains files that git ignores: {listing(map(project.name, ignored))}."
+        places = (*project.static_directories, *project.locale_directories)
+        line = adding(project, "INCLUDE", (it for it in places if any(it in path.parents for path in ignored)))
+        yield Finding("W102", message, f"Name those that the site needs in {project.file}:", [line])
+
+
+def _needed_files(project: Project) -> Iterator[tuple[Path, Path]]:
+    """Yield each file that is left out although Django would load it, with an entry for INCLUDE."""
+    left_out = project.files.left_out
+    for directory in (*project.static_directories, *project.template_directories):
+        found = list(left_out(directory))
+        yield from ((path, path if len(found) < 4 else Path(os.path.commonpath(found))) for path in found)
+    for directory in project.locale_directories:
+        yield from ((path, directory / "**/*.mo") for path in left_out(directory) if path.suffix == ".mo")
+    for directory in project.app_directories:
+        for path in left_out(directory):
+            if path.suffix == ".py" and "settings" not in project.name(path) and str(path) not in project.loaded.files:
+                yield path, path.parent if path.parent.name == "migrations" else path
+    written = project.written_paths()
+    for name, place, path in project.named_paths():
+        is_data = place in written or name in ("LOGGING", "DATABASES") or path.suffix in (".log", ".env")
+        if os.path.isfile(path) and not is_data and str(path) not in project.loaded.files and any(left_out(path)):
+            yield path, path
+
+
+def check_written(project: Project, storages: Mapping[str, Path]) -> Iterator[Finding]:
+    """`storages` has the directory of each storage on the disk that the site uses."""
+    kept, is_cluster = [project.path(each) for each in project.deploy.directories], len(project.deploy.data_nodes) > 1
+
+    def lost(paths: Mapping[str, Path]) -> dict[str, Path]:
+        return {place: path for place, path in paths.items() if not any(map(path.is_relative_to, kept))}
+
+    for place, path in lost(storages).items():
+        yield _as_lost_storage(project, place, path)
+    written = project.written_paths()
+    others = {place: path for place, path in lost(written).items() if path not in storages.values()}
+    for place in [place for place, path in others.items() if path.suffix in SQLITE_SUFFIXES]:
+        path = others.pop(place)
+        message = f"{place}: each release would begin with an empty {project.name(path)}."
+        lines = [f"{place} = {json.dumps(f'data/{path.name}')}", adding(project, "DIRECTORIES", [project.path("data")])]
+        yield Finding("E112", message, f"Move it into a directory that outlives releases, in {project.file}:", lines)
+    if others:
+        message = f"{listing(others)}: files that the site writes there would be missing in the next release."
+        hint = f"{_ONE_MACHINE_EACH} If the site cannot live with that, deploy it to one machine. " * is_cluster
+        hint += f'If the site only reads there, use "INCLUDE". To keep the files, add to {project.file}:'
+        yield Finding("E112", message, hint, [adding(project, "DIRECTORIES", others.values())])
+    if kept:
+        limit = _ONE_MACHINE_EACH if is_cluster else "No backup has these files: they are lost with the machine."
+        hint = "Store what must not be lost in the database or in object storage."
+        hint += " For Huey's queue, use litefs_django.huey.DatabaseHuey." * any(it.startswith("HUEY") for it in written)
+        yield Finding(
+            "W103", f'LITEFS_DEPLOY["DIRECTORIES"] keeps {listing(project.deploy.directories)}. {limit}', hint
+        )
+
+
+def _as_lost_storage(project: Project, place: str, path: Path) -> Finding:
+    message = f"{place} stores uploads in {project.name(path)!r} of the release. The next release would not have them."
+    values, can_keep = (
+        project.loaded.values,
+        project.root in path.parents and not project.directory.is_relative_to(path),
+    )
+    keeping = adding(project, "DIRECTORIES", [path if can_keep else project.path("uploads")])
+    on_disk = "keep them on the disk" if can_keep else "set the storage's location to 'uploads', and keep that"
+    limit = f" {_ONE_MACHINE_EACH}" * (len(project.deploy.data_nodes) > 1)
+    if place != 'STORAGES["default"]':
+        hint = f"Use object storage or litefs_django.files.storage.DatabaseStorage, or {on_disk}.{limit}"
+        return Finding("E101", message, f"{hint} For the disk, add to {project.file}:", [keeping])
+    lines = ['STORAGES["default"] = {"BACKEND": "litefs_django.files.storage.DatabaseStorage"}']
+    if "STORAGES" not in values:
+        lines.insert(
+            0, 'STORAGES = {"staticfiles": {"BACKEND": "django.contrib.staticfiles.storage.StaticFilesStorage"}}'
+        )
+    if "litefs_django.files" not in values["INSTALLED_APPS"]:
+        lines.append('INSTALLED_APPS = [*INSTALLED_APPS, "litefs_django.files"]')
+    if "SITE_URLCONF" not in values:
+        lines.append('SITE_URLCONF, ROOT_URLCONF = ROOT_URLCONF, "litefs_django.files.deployed_urls"')
+    hint = f'Store them in the database, or {on_disk} with "DIRECTORIES". For the database, add to {project.file}:'
+    return Finding("E101", message, hint, lines)
+
+
+def check_assets(project: Project, missing: Mapping[str, str]) -> Iterator[Finding]:
+    """`missing` has the static files that the release lacks, each with a template that uses it."""
+    if any("manage.py collectstatic" not in it and "manage.py comp" not in it for it in project.deploy.build):
+        return  # such a command may create them
+    missing = {
+        name: user
+        for name, user in missing.items()
+        if not any(os.path.isfile(it / name) for it in project.static_directories)
+    }
+    static_root = project.path(project.loaded.base.get("STATIC_ROOT") or "static")
+    if collected := [name for name in missing if os.path.isfile(static_root / name)]:
+        name = project.name(static_root)
+        message = f"Static files are only in {name!r}, where collectstatic does not look: {listing(collected)}."
+        lines = [f'STATICFILES_DIRS = [*globals().get("STATICFILES_DIRS", []), {json.dumps(name)}]']
+        lines += [adding(project, "INCLUDE", [static_root])] * any(project.files.left_out(static_root))
+        yield Finding("E113", message, f"Remove what collectstatic has copied there, and add to {project.file}:", lines)
+    unbuilt = {name: user for name, user in missing.items() if name not in collected and name.endswith((".css", ".js"))}
+    outputs = [path for name, _, path in project.named_paths() if "WEBPACK" in name or "VITE" in name]
+    outputs = [path for path in outputs if path.suffix == ".json" and not os.path.exists(path)]
+    if unbuilt or outputs:
+        names = [*(f"{name} (for {user})" for name, user in unbuilt.items()), *map(project.name, outputs)]
+        message = f"Static files are missing: {listing(names)}."
+        if packages := [path for path in project.files.shipped.values() if path.name == "package.json"]:
+            package = project.name(min(packages, key=lambda path: len(path.parts)))
+            hint = (
+                f'Run the build of {package} before each deploy, like "npm ci && npm run build". Add to {project.file}:'
+            )
+            built = [it for it in project.static_directories if it.is_dir() or it.parent not in project.app_directories]
+            yield Finding("E113", message, hint, [adding(project, "INCLUDE", [*built, *outputs])])
+        else:
+            yield Finding(
+                "W104", message, f'Add them, or add the command that builds them to "BUILD" in {project.file}.'
+            )

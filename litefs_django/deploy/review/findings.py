@@ -1,0 +1,36 @@
+"""A finding about a site, which its owner can mend or silence. docs/reference/deploy_checks.rst lists the ids."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+_LISTED = 8
+_LOSE_DATA = ("E101", "E102")
+
+
+@dataclass(frozen=True)
+class Finding:
+    """`lines` are what the `hint` tells the owner to write."""
+
+    code: str
+    message: str
+    hint: str
+    lines: Sequence[str] = ()
+
+    @property
+    def id(self) -> str:
+        return f"litefs_django.{self.code}"
+
+    def stops(self, *, is_first_deploy: bool) -> bool:
+        """An error that loses no data must not keep the owner of a running site from deploying an urgent fix."""
+        return self.code in _LOSE_DATA or (is_first_deploy and self.code.startswith("E"))
+
+    def __str__(self) -> str:
+        return "\n\t    ".join([f"({self.id}) {self.message}\n\tHINT: {self.hint}", *self.lines])
+
+
+def listing(names: Iterable[object]) -> str:
+    """Return the first few names, and the number of the others."""
+    texts = sorted(set(map(str, names)))
+    return ", ".join(texts[:_LISTED]) + (f" and {len(texts) - _LISTED} more" if len(texts) > _LISTED else "")

@@ -1,0 +1,120 @@
+"""Runs all checks of a site on a copy of its release."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from litefs_django.deploy import layout
+from litefs_django.deploy.errors import DeployError, Refusals
+from litefs_django.deploy.packing.import_paths import import_paths
+from litefs_django.deploy.review import file_checks
+from litefs_django.deploy.review.findings import Finding
+from litefs_django.deploy.review.loading import LoadedSettings, Loader, as_loading_error, base_module, example_value
+from litefs_django.deploy.review.project import Project
+from litefs_django.deploy.review.settings_checks import SettingsChecks
+from litefs_django.deploy.site import Site
+
+
+class ReleaseReview:
+    """`text` is the deployment's settings module, which each release has as litefs_settings.py.
+
+    `site` is None if the release does not load. `warnings` are those of Django's checks, and `modules` the top-level
+    packages that the site imports. `findings` lacks the silenced ones.
+    """
+
+    def __init__(self, project: Project, text: str, environment: Mapping[str, str], temporary: Path) -> None:
+        self._project = project
+        self._text = text
+        self._environment = environment
+        self._temporary = temporary
+        self._copy = temporary / "site"
+        self._import_paths = import_paths(project.directory, project.root)
+        (module := temporary / "settings").write_text(text, "utf-8")
+        name = (project.directory / layout.SETTINGS_FILE).relative_to(project.root).as_posix()
+        self.files = dict(sorted((project.files.shipped | {name: module}).items()))
+        self.site: Site | None = None
+        self.findings: list[Finding] = []
+        self.warnings: list[str] = []
+        self.modules: list[str] = []
+
+    def run(self, refusals: Refusals) -> None:
+        project, found = self._project, {}
+        with refusals.collecting():
+            self._check_directories()
+        loader = self._unpack()
+        with refusals.collecting():
+            shipped = loader.load_settings(self._text)
+            if shipped.stand_ins:
+                lines = "".join(f"\n\t    {name}={example_value(name)}" for name in shipped.stand_ins)
+                env_file = project.deploy.env_file
+                refusals.add(
+                    f"The settings need more variables. Add {env_file} to .gitignore, and write into it:{lines}"
+                )
+            self.findings += SettingsChecks(project, shipped, self._copy, self._environment).run(
+                base_module(self._text)
+            )
+            found = self._describe(loader, shipped)
+        for error in found.get("errors", ()):
+            refusals.add(f"{error}\n\tThis is with the settings of {project.file} and {project.deploy.env_file}.")
+        storages = {place: Path(os.path.normpath(project.root / it)) for place, it in found.get("storages", {}).items()}
+        self.findings += file_checks.check_left_out(project)
+        self.findings += file_checks.check_written(project, storages)
+        self.findings += file_checks.check_assets(project, found.get("missing_assets", {}))
+        silenced = project.loaded.values.get("SILENCED_SYSTEM_CHECKS", ())
+        self.findings = [each for each in self.findings if each.id not in silenced]
+
+    def _check_directories(self) -> None:
+        project = self._project
+        for name in project.deploy.directories:
+            path = project.path(name)
+            has_code = project.directory.is_relative_to(path) or any(
+                it.suffix == ".py" and path in it.parents for it in project.files.shipped.values()
+            )
+            if project.root not in path.parents or has_code or os.path.isfile(path):
+                raise DeployError(
+                    f'LITEFS_DEPLOY["DIRECTORIES"]: {name!r} is not valid. Name a directory in {project.root} that '
+                    "contains no code."
+                )
+
+    def _unpack(self) -> Loader:
+        project = self._project
+        loader = Loader.for_release(project.directory, project.root, self.files, self._import_paths, self._temporary)
+        # Also those that the owner has not named yet: the site may not load without them, which would hide findings.
+        written = [path for path in project.written_paths().values() if not path.suffix]
+        for path in (*map(project.path, project.deploy.directories), *written):
+            if project.root in path.parents and not os.path.isfile(path):
+                (self._copy / path.relative_to(project.root)).mkdir(parents=True, exist_ok=True)
+        return loader.having(self._environment)
+
+    def _describe(self, loader: Loader, shipped: LoadedSettings) -> dict[str, Any]:
+        project, deploy = self._project, self._project.deploy
+        try:
+            if shipped.error:
+                raise as_loading_error(shipped.error)
+            found = loader.having(shipped.stand_ins).describe(
+                root=self._copy,
+                file=project.file,
+                env_file=deploy.env_file,
+                static_root=shipped.base.get("STATIC_ROOT"),
+            )
+        except DeployError as error:
+            raise DeployError(
+                f"{str(error).replace(f'{self._copy}/', '')}\nThe release has only the variables of {deploy.env_file}, "
+                f'and lacks the files that git ignores, unless LITEFS_DEPLOY["INCLUDE"] in {project.file} lists them.'
+            ) from error
+        if found["nodes"] != {name: name in deploy.witnesses for name in deploy.machines}:
+            raise DeployError('LITEFS["NODES"] must list the same machines and witnesses as LITEFS_DEPLOY.')
+        self.site = Site(
+            project=project.directory,
+            deploy=deploy,
+            environment=self._environment,
+            import_paths=self._import_paths,
+            **found["site"],
+        )
+        self.findings += [Finding(**each) for each in found["findings"]]
+        self.warnings = [each.replace(f"{self._copy}/", "") for each in found["warnings"]]
+        self.modules = found["modules"]
+        return found

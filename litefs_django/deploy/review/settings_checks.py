@@ -1,0 +1,205 @@
+"""Findings about settings that are meant for development, or that differ between the checkout and the release."""
+
+from __future__ import annotations
+
+import ast
+import json
+import re
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+from litefs_django.checks.local_data_scan import LOCAL_SERVER
+from litefs_django.deploy.packing.import_paths import is_in_project
+from litefs_django.deploy.review.file_checks import adding
+from litefs_django.deploy.review.findings import Finding, listing
+from litefs_django.deploy.review.loading import LoadedSettings
+from litefs_django.deploy.review.project import Project
+from litefs_django.deploy.review.settings_modules import is_complete, is_for_development, modules_for
+
+_LOCAL_URL = re.compile(r"https?://(localhost|127(\.\d+){3}|0\.0\.0\.0|\[::1\])(:\d+)?(?P<path>/.*)?")
+_ONLY_ALLOWS = re.compile("ORIGIN|CORS|CSP|CONTENT_SECURITY|ALLOWED|INTERNAL_IPS")
+_DEBUGGING_APPS = {"debug_toolbar", "django_browser_reload", "django_watchfiles", "livereload", "silk"}
+_WORKERS = {
+    "huey.contrib.djhuey": "python manage.py run_huey",
+    "django_tasks_db": "python manage.py litefs_worker",
+    "django_q": "python manage.py qcluster",
+    "django_rq": "python manage.py rqworker",
+    "django_dramatiq": "python manage.py rundramatiq",
+    "CELERY_BROKER_URL": "celery --app=YOUR_APP worker",
+}
+
+
+class SettingsChecks:
+    """`shipped` are the settings in the copy of the release, which is in the directory `copy`."""
+
+    def __init__(self, project: Project, shipped: LoadedSettings, copy: Path, environment: Mapping[str, str]) -> None:
+        self._project = project
+        self._shipped = shipped
+        self._copy = copy
+        self._environment = environment
+        self._file, self._env_file = project.file, project.deploy.env_file
+
+    def run(self, base: str) -> Iterator[Finding]:
+        """`base` is the name of the site's own settings module."""
+        yield from self._check_sources()
+        if not self._shipped.error:
+            yield from self._check_module(base)
+            yield from self._check_debug()
+            yield from self._check_replaced()
+            yield from self._check_local_urls()
+            yield from self._check_local_servers()
+            yield from self._check_apps()
+
+    def _in_checkout(self, path: str) -> Path:
+        return Path(path.replace(str(self._copy), str(self._project.root), 1))
+
+    def _check_sources(self) -> Iterator[Finding]:
+        """Find the files and variables of this computer that the settings read, and the machines lack."""
+        project, shipped, here = self._project, self._shipped, self._project.loaded
+        read = {Path(each) for each in here.files if is_in_project(Path(each), project.root)}
+        files = {path for each in read if each.is_file() for path in project.files.left_out(each)}
+        files |= {it for it in project.directory.glob(".env") if it.is_file() and not project.files.is_shipped(it)}
+        variables = {name for name in shipped.unset if name in here.variables and name not in here.unset}
+        variables -= {"TZ", *here.stand_ins}  # Django sets TZ
+        differing = [] if shipped.error else self._differing()
+        if not shipped.error and not differing:
+            return
+        effect = f"Without them, these settings differ: {listing(differing)}." if differing else "They may be needed."
+        # What turns DEBUG on is meant for this computer.
+        code = "W105" if here.base.get("DEBUG") and not shipped.base.get("DEBUG", True) else "E114"
+        if others := [path for path in files if ".env" not in path.name]:
+            message = f"The settings read files that the release leaves out: {listing(map(project.name, others))}."
+            hint = f"Move production's values to {self._file} and {self._env_file}, or ship the files with this line:"
+            yield Finding(code, f"{message} {effect}", hint, [adding(project, "INCLUDE", others)])
+        if variables or (read & files).difference(others):
+            names = listing(variables) or f"those in {listing(map(project.name, files.difference(others)))}"
+            message = f"The settings read variables that only this computer has: {names}. {effect}"
+            lines = [f"{name}=..." for name in sorted(variables) if "DEBUG" not in name]
+            yield Finding(code, message, f"Add those that production needs to {self._env_file}.", lines)
+
+    def _differing(self) -> list[str]:
+        here, shipped = self._project.loaded.values, self._shipped.values
+        copy, root = (json.dumps(str(each))[1:-1] for each in (self._copy, self._project.root))
+        texts = {name: json.dumps(shipped.get(name)) for name in {*here, *shipped} - {"SECRET_KEY"}}
+        made_up = [json.dumps(each)[1:-1] for each in self._shipped.stand_ins.values() if each]
+        return [
+            name
+            for name, text in texts.items()
+            if text.replace(copy, root) != json.dumps(here.get(name)) and not any(each in text for each in made_up)
+        ]
+
+    def _check_module(self, base: str) -> Iterator[Finding]:
+        loaded = set(map(self._in_checkout, self._shipped.files))
+        modules = modules_for(self._project.deployment, base) if base else {}
+        is_development = is_for_development(base) or self._shipped.base.get("DEBUG")
+        if modules and is_development and loaded.isdisjoint(modules.values()):
+            name, path = next(iter(modules.items()))
+            message = f"The machines use {base}, which is for development, and not {name}."
+            if is_complete(path):
+                yield Finding("E115", message, f"Replace the import in {self._file} with:", [f"from {name} import *"])
+            else:
+                yield Finding(
+                    "E115", message, f"Set the variable that selects it in {self._env_file}{self._unset('ENV|MODE')}."
+                )
+
+    def _unset(self, pattern: str) -> str:
+        names = [name for name in self._shipped.unset if re.search(pattern, name) and "PYTHON" not in name]
+        return f" (the settings read {listing(names)})" if names else ""
+
+    def _check_debug(self) -> Iterator[Finding]:
+        if self._shipped.values.get("DEBUG"):
+            message = "DEBUG is true on the machines, so error pages show the code and the settings to visitors."
+            yield Finding("E116", message, f"Add to {self._file}:", ["DEBUG = False"])
+        paths = [Path(each) for each in self._shipped.with_debug if each.endswith(".py")]
+        places = [
+            f"{self._project.name(self._in_checkout(str(path)))}:{line}"
+            for path in paths
+            if path.is_relative_to(self._copy)
+            for line in _depending_on_debug(path, is_final=bool(self._shipped.base.get("DEBUG")))
+        ]
+        if places:
+            message = f"DEBUG is true while the site's settings load, and these lines use it: {listing(places)}."
+            read = self._unset("DEBUG|ENV|MODE|PROD")
+            hint = f"Turn it off with a variable in {self._env_file}{read}, or replace the line that sets it with:"
+            yield Finding("E116", message, hint, ["import os", 'DEBUG = "LITEFS_SECRET" not in os.environ'])
+
+    def _check_replaced(self) -> Iterator[Finding]:
+        """Find values of the site's own module that the machines' settings replace, and copies of them."""
+        values, base = self._shipped.values, self._shipped.base
+        for name in ("SECRET_KEY", "STATIC_ROOT"):
+            if not base.get(name) or base[name] == values.get(name):
+                continue
+            copies = [
+                place
+                for own, place, text in self._shipped.texts()
+                if text == base[name] and not re.search("FALLBACKS|DIRS?$", own)
+            ]
+            variables = [
+                key for key, value in self._environment.items() if name == "SECRET_KEY" and value == base[name]
+            ]
+            if variables:
+                message = f"The site takes its SECRET_KEY from {variables[0]}, but the machines use another key."
+                lines = ["SECRET_KEY_FALLBACKS = [SECRET_KEY]", f'SECRET_KEY = os.environ["{variables[0]}"]']
+                yield Finding("E117", message, f"Add to {self._file}:", lines)
+            elif copies:
+                message = f"{listing(copies)}: this is the {name} of development, which the machines replace."
+                hint = "Unless stored data is encrypted with it, add" if name == "SECRET_KEY" else "Add"
+                yield Finding("E117", message, f"{hint} to {self._file}:", [f"{place} = {name}" for place in copies])
+
+    def _check_local_urls(self) -> Iterator[Finding]:
+        variables, lines = [], []
+        for name, place, text in self._shipped.texts():
+            if (local := _LOCAL_URL.fullmatch(text)) and not _ONLY_ALLOWS.search(name):
+                url = f"https://{self._project.deploy.domains[0]}{(local['path'] or '').partition('?')[0]}"
+                variable = next((it for it in self._shipped.variables if it in (place, f"DJANGO_{place}")), None)
+                variables += [(place, f"{variable}={url}")] if variable else []
+                lines += [] if variable else [(place, f"{place} = {json.dumps(url)}")]
+        for file, found in ((self._env_file, dict(variables)), (self._file, dict(lines))):
+            if found:
+                message = (
+                    f"{listing(found)}: the URL leads to localhost, where visitors and the machines find no server."
+                )
+                yield Finding("E118", message, f"If it is the site's own address, add to {file}:", list(found.values()))
+
+    def _check_local_servers(self) -> Iterator[Finding]:
+        places: dict[str, list[str]] = {}
+        for name, place, text in self._shipped.texts():
+            local = LOCAL_SERVER.fullmatch(re.sub("//.*@", "//", text).partition("?")[0])
+            if local and re.search("CACHES|CHANNEL|BROKER|CELERY|HUEY|RQ_|Q_CLUSTER", name):
+                package = "rabbitmq-server" if "amqp" in text else "memcached" if "11211" in text else "redis-server"
+                places.setdefault(package, []).append(place)
+        deploy = self._project.deploy
+        for package, found in places.items():
+            message = f"{listing(found)}: the site expects {package} on its own machine."
+            hint = "Use a server that all machines reach, or a backend that needs none."
+            limit = " Each machine would have its own, with other data." * (len(deploy.data_nodes) > 1)
+            if package not in deploy.packages:
+                line = f'LITEFS_DEPLOY.setdefault("PACKAGES", []).append("{package}")'
+                yield Finding("E119", message + limit, f"{hint} To install it, add to {self._file}:", [line])
+            elif limit:
+                yield Finding("W106", message + limit, hint)
+
+    def _check_apps(self) -> Iterator[Finding]:
+        values = self._shipped.values
+        installed = {each.partition(".apps.")[0] for each in values.get("INSTALLED_APPS", ())}
+        if debugging := installed & _DEBUGGING_APPS:
+            message = f"INSTALLED_APPS: the machines would run tools for development: {listing(debugging)}."
+            yield Finding("E120", message, 'Install them, their middleware and their URLs only under "if DEBUG:".')
+        workers = [command for name, command in _WORKERS.items() if name in installed or values.get(name)]
+        if workers and not self._project.deploy.workers:
+            line = f'LITEFS_DEPLOY["WORKERS"] = {json.dumps(workers)}'
+            yield Finding("W107", "The site has a task queue, but no worker.", f"Add to {self._file}:", [line])
+        if not values["LITEFS"].get("BACKUP"):
+            yield Finding("W108", "The site has no backup.", f'Set LITEFS["BACKUP"] in {self._file}.')
+
+
+def _depending_on_debug(path: Path, *, is_final: bool) -> Iterator[int]:
+    """Yield the lines that read DEBUG. If no other module of the site turns it off, also conditions that set it."""
+    for node in ast.walk(ast.parse(path.read_bytes())):
+        if isinstance(node, ast.Name) and node.id == "DEBUG" and isinstance(node.ctx, ast.Load):
+            yield node.lineno
+        elif is_final and isinstance(node, ast.If | ast.Assign):
+            source = ast.unparse(node)
+            is_derived = isinstance(node, ast.If) or re.search(r"\b\w*(ENV|MODE|PROD|DEV)", source)
+            if is_derived and re.search(r"^\s*DEBUG =", source, re.MULTILINE):
+                yield node.lineno

@@ -1,0 +1,78 @@
+"""A settings module that runs the settings on stdin, prints their values and what they have read, and exits.
+
+manage.py imports it, because that file may change the path and the variables first.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import traceback
+from collections.abc import Mapping
+from typing import Any
+
+from litefs_django.deploy import layout
+
+_MAX_DEPTH = 8
+
+
+def _plain(value: Any, depth: int = 0) -> Any:
+    """Return a value for JSON."""
+    kind = type(value)  # isinstance() would evaluate a lazy object
+    if value is None or issubclass(kind, str | int | float):
+        return value
+    if issubclass(kind, os.PathLike):
+        return os.fsdecode(value)
+    if issubclass(kind, Mapping) and depth < _MAX_DEPTH:
+        return {key: _plain(each, depth + 1) for key, each in value.items() if issubclass(type(key), str | int)}
+    if issubclass(kind, list | tuple | set | frozenset) and depth < _MAX_DEPTH:
+        items = [_plain(each, depth + 1) for each in value]
+        return items if issubclass(kind, list | tuple) else sorted(items, key=repr)
+    return f"<{kind.__name__}>"
+
+
+def _settings(namespace: Mapping[str, object]) -> dict[str, Any]:
+    return {name: _plain(value) for name, value in namespace.items() if name.isupper()}
+
+
+def _trace(text: str, filename: str, base: str) -> dict[str, Any]:
+    """Return the fields of `LoadedSettings`."""
+    variables: list[str] = []
+    opened: list[str] = []
+    get_variable = type(os.environ).__getitem__
+
+    def on_variable(environ: Any, name: str) -> str:
+        if isinstance(name, str):
+            variables.append(name)
+        return get_variable(environ, name)
+
+    def on_event(event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "open" and isinstance(arguments[0], str | os.PathLike):
+            opened.append(os.fsdecode(arguments[0]))
+
+    type(os.environ).__getitem__ = on_variable  # type: ignore[method-assign]
+    sys.addaudithook(on_event)
+    before, failure = set(sys.modules), None
+    namespace = {"__name__": layout.SETTINGS_MODULE, "__file__": filename}
+    try:
+        exec(compile(text, filename, "exec"), namespace)
+    except (Exception, SystemExit) as error:
+        failure = error
+    read = list(variables)
+    modules = [vars(sys.modules[name]) for name in set(sys.modules) - before if type(sys.modules[name]) is type(sys)]
+    sources = {module["__file__"]: module.get("DEBUG") for module in modules if module.get("__file__")}
+    return {
+        "values": _settings(namespace),
+        "base": _settings(vars(sys.modules[base])) if base in sys.modules else {},
+        "variables": read,
+        "unset": [name for name in read if name not in os.environ],
+        "files": [os.path.abspath(path) for path in (*opened, *sources)],
+        "with_debug": [path for path, debug in sources.items() if isinstance(debug, int | str) and debug],
+        "error": "".join(traceback.format_exception(failure, limit=-4, chain=False)).strip() if failure else "",
+    }
+
+
+sys.stdout.write(f"\n{layout.RESULT}{json.dumps(_trace(**json.load(sys.stdin)))}\n")
+sys.stdout.flush()
+os._exit(0)

@@ -1,0 +1,159 @@
+"""What litefs_deploy finds in a site before it changes a machine, and whether its advice works."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from tests.deploy.checkout import FIRST, Checkout
+
+ROOT = Path(__file__).parents[2]
+SETTINGS = "shop/settings.py"
+MODELS = """
+    from django.db import models
+    class Invoice(models.Model):
+        pdf = models.FileField(upload_to="invoices/%Y")
+"""
+MEDIA = 'MEDIA_ROOT, MEDIA_URL = BASE_DIR / "media", "/media/"'
+GET_UPLOADS = """
+    import io
+    from django.core.files.storage import default_storage
+    from django.core.management import call_command
+    from django.test import Client
+    call_command("migrate", verbosity=0)
+    names = [default_storage.save(name, io.BytesIO(b"text")) for name in ("public/a", "invoices/a", "publication/a")]
+    print(default_storage.__class__.__name__, end="")
+    for name in (*names, "public/../invoices/a", "public/missing"):
+        response = Client(headers={"host": "site.test"}).get(f"/media/{name}", secure=True)
+        print("", response.getvalue().decode() if response.status_code == 200 else response.status_code, end="")
+"""
+
+
+def test_production_settings_with_their_variables(checkout: Checkout) -> None:
+    settings = """
+        DEBUG = bool(int(os.environ.get("SHOP_DEBUG", "1")))
+        PAYMENTS = "sandbox" if DEBUG else "live"
+    """
+    production = """
+        from .settings import *
+        SECRET_KEY, MAIL_KEY = os.environ["SHOP_SECRET"], os.environ["MAIL_KEY"]
+        DATABASES["default"] = {"ENGINE": "django.db.backends.postgresql", "OPTIONS": {"sslmode": "require"}}
+    """
+    checkout.add({SETTINGS: settings, "shop/production.py": production, ".env.production": "MAIL_KEY=a"})
+    result = checkout.deploy(*FIRST)
+    assert result.has_begun, result.refusal
+    assert "extend shop.production" in result.stdout
+    assert "the machines use SQLite like this computer" in result.stdout
+    code = "print(settings.PAYMENTS, settings.SECRET_KEY)"
+    assert checkout.printed_on_machine(code, MAIL_KEY="a") == "live generated"
+    assert checkout.printed_on_machine(code, MAIL_KEY="a", SHOP_SECRET="own") == "live own"
+
+
+def test_one_refusal_whose_lines_are_enough(checkout: Checkout) -> None:
+    online = f"""
+        from .settings import *
+        API_KEY, API_PORT = os.environ["API_KEY"], int(os.getenv("API_PORT"))
+        REGION = os.environ.get("REGION", "")
+        SITE_URL = os.environ.get("SITE_URL", "http://localhost:8000")
+        SIMPLE_JWT = {{"SIGNING_KEY": SECRET_KEY}}
+        CELERY_BROKER_URL = "redis://:hunter2@localhost:6379/0"
+        HUEY = {{"filename": BASE_DIR / "huey.db"}}
+        EXPORTS = BASE_DIR / "var" / "exports"
+        STATIC_ROOT = BASE_DIR / "assets"
+        {MEDIA}
+        if "MAILERS" not in globals():
+            EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
+        if (BASE_DIR / "shop/closed.py").exists():
+            from .closed import *
+    """
+    scan = """
+        from django.core.files.storage import FileSystemStorage
+        class Scan(models.Model):
+            file = models.FileField(storage=FileSystemStorage("scans"))
+        def size(invoice):
+            return len(open(invoice.pdf.path).read())
+    """
+    checkout.add({"shop/online.py": online, "shop/closed.py": "REGISTRATION_OPEN = False", "shop/models.py": MODELS})
+    checkout.add({"shop/models.py": scan, ".gitignore": "closed.py\nbuilt.css\nnotes.txt", "notes.txt": ""})
+    checkout.add({"shop/static/built.css": "", "assets/site.css": "", ".env.production": "EMAIL_PASSWORD=a"})
+    checkout.add({"shop/urls.py": "from django.contrib.auth import urls\nurlpatterns += urls.urlpatterns"})
+    result = checkout.deploy(*FIRST, "--base-settings=shop.online", REGION="west")
+    assert result.errors == {"E101", "E111", "E112", "E113", "E114", "E117", "E118", "E119", "E122", "E123"}
+    assert "these settings differ: REGION, REGISTRATION_OPEN." in result.refusal
+    assert "hunter2" not in result.stdout + result.stderr
+
+    checkout.follow(result)
+    result = checkout.deploy(*FIRST, "--dry-run", REGION="west")
+    assert result.refusal == ""
+    assert result.warnings == {"W103", "W107", "W108", "W110"}
+    assert "keeps data, media, scans, var/exports." in result.stdout
+    assert "notes.txt" not in result.file("files of the project")
+    checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = ["public/"]'})
+    printed = checkout.printed_on_machine(GET_UPLOADS, API_KEY="a", API_PORT="1", EMAIL_PASSWORD="a")
+    assert printed == "FileSystemStorage text 403 403 404 404"
+
+
+def test_development_settings_stop_only_the_first_deploy(checkout: Checkout) -> None:
+    checkout.add({SETTINGS: f'{MEDIA}\nif DEBUG:\n    INSTALLED_APPS += ["silk"]', "silk/__init__.py": ""})
+    checkout.add({"shop/prod.py": "from .settings import *", "package.json": "{}"})
+    checkout.add({"shop/templates/a.html": "{% static 'bundle.js' %}{# {% static 'old.js' %} #}"})
+    checkout.add(
+        {"shop/urls.py": 'from django.views.static import serve\nurlpatterns += [path("media/<path:path>", serve)]'}
+    )
+    checkout.add({"../machine/facts": "listeners=80:nginx", ".env.production": "A=1 # one"})
+    result = checkout.deploy(*FIRST, "--base-settings=shop.settings")
+    found = {"E113", "E115", "E116", "E120", "E121"}
+    assert result.errors == found
+    assert all(text in result.refusal for text in ("missing: bundle.js (for a.html).", "nginx listens", "line 1: A "))
+
+    checkout.add(
+        {"../machine/facts": "listeners=", "litefs_settings.py": 'SILENCED_SYSTEM_CHECKS = ["litefs_django.E120"]'}
+    )
+    checkout.pretend_deployed("export A='1 # one'")
+    result = checkout.deploy()
+    assert result.has_begun, result.refusal
+    assert result.warnings & found == found - {"E120"}
+
+
+def test_uploads_that_are_added_later(checkout: Checkout) -> None:
+    assert checkout.deploy(*FIRST).has_begun
+    checkout.add({SETTINGS: MEDIA, "shop/models.py": MODELS})
+    assert checkout.printed_on_machine(GET_UPLOADS) == "DatabaseStorage 403 403 403 403 403"
+
+    # As 5aab46b wrote the file for a site without uploads.
+    module = checkout.path / "litefs_settings.py"
+    text = re.sub(r'.*"(PUBLIC_UPLOADS|DIRECTORIES|INCLUDE)".*\n|(?s:# Uploads are.*?\n\n)', "", module.read_text())
+    module.write_text(text)
+    checkout.add({SETTINGS: 'DATABASES["log"] = {**DATABASES["default"], "NAME": BASE_DIR / "log.sqlite3"}'})
+    checkout.add({"shop/static/built.css": "", ".gitignore": "built.css"})
+    checkout.pretend_deployed(by_old_code=True)
+    result = checkout.deploy("--dry-run")
+    assert (result.refusal, result.warnings & {"E101", "W102"}) == ("", {"E101", "W102"})
+    assert "shop/static/built.css" in result.file("files of the project")
+
+    checkout.pretend_deployed()
+    result = checkout.deploy("--noinput")
+    assert result.refusal.count("(litefs_django.E101)") == 2
+    checkout.follow(result)
+    checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = ["public/"]'})
+    result = checkout.deploy()
+    assert result.has_begun, result.refusal
+    assert "visitors cannot see uploads of shop.Invoice.pdf (invoices/)" in result.stdout
+    assert checkout.printed_on_machine(GET_UPLOADS) == "DatabaseStorage text 403 403 404 404"
+
+
+def test_package_in_src(checkout: Checkout) -> None:
+    checkout.add({"shop/urls.py": "import forgotten", "src/forgotten.py": "", ".gitignore": "forgotten.py"})
+    (checkout.path / "shop").rename(checkout.path / "src/shop")
+    path = f"{checkout.path}/src:{ROOT}"
+    assert "No module named 'forgotten'" in checkout.deploy(*FIRST, PYTHONPATH=path).refusal
+    checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["INCLUDE"] = ["src/forgotten.py", "src/*.mo"]'})
+    result = checkout.deploy("--dry-run", PYTHONPATH=path)
+    assert result.errors == {"E102"}
+    assert 'PYTHONPATH="$release"/site/src:' in result.file("run")
+
+
+def test_every_id_is_documented() -> None:
+    sources = "".join(path.read_text() for path in (ROOT / "litefs_django/deploy").rglob("*.py"))
+    documented = re.findall(r"^``litefs_django\.(\w+)``", (ROOT / "docs/reference/deploy_checks.rst").read_text(), re.M)
+    assert documented == sorted(set(re.findall(r'"([EW]1\d\d)"', sources)))
