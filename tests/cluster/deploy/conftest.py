@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.deploy.machines import PROGRAMS, Machines, debian_mirror, fill_with_wheels
+from tests.cluster.deploy.machines import PROGRAMS, Machines, debian_mirror, fill_with_wheels, image
 from tests.cluster.deploy.project import DOMAIN, Project, start_pebble
 from tests.requirements import require, require_program
 
@@ -19,26 +19,47 @@ LOG = (
 
 
 @pytest.fixture(scope="session")
-def debs() -> Path:
+def can_boot() -> None:
     require("only root can start machines" if os.geteuid() else None)
-    require(None if sys.version_info[:2] == (3, 11) else "the machines have Python 3.11: use tox run -e deploy")
+    require(None if sys.version_info[:2] == (3, 11) else "the user's computer has Python 3.11: use tox run -e deploy")
     for program in PROGRAMS:
         require_program(program)
-    return debian_mirror("site", "caddy", "ca-certificates", "curl", "fuse3", "python3-venv")
+
+
+@pytest.fixture
+def debian() -> int:
+    """The version on the machines. For another one: @pytest.mark.parametrize("debian", [12])."""
+    return 13
+
+
+@pytest.fixture
+def more_debs() -> list[str]:
+    """Further packages for the mirror. Parametrize it like `debian`."""
+    return []
+
+
+@pytest.fixture
+def debs(can_boot: None, debian: int, more_debs: list[str]) -> Path:
+    packages = ["caddy", "ca-certificates", "curl", "fuse3", "nftables", "python3-venv", *more_debs]
+    return debian_mirror("site", *packages, debian=debian)
 
 
 @pytest.fixture(scope="session")
-def wheels(debs: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def wheels(can_boot: None, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """For both versions of Debian. A test adds its own with fill_with_wheels(machines.wheels, ..., debian=debian)."""
     directory = tmp_path_factory.mktemp("wheels")
-    fill_with_wheels(directory, "django~=5.2.0", "gunicorn", "uvicorn[standard]", "uvicorn-worker")
+    fill_with_wheels(directory, "django~=5.2.0", "gunicorn", "uvicorn[standard]", "uvicorn-worker", debian=13)
     return directory
 
 
 @pytest.fixture
-def machines(debs: Path) -> Iterator[Machines]:
+def machines(debs: Path, debian: int) -> Iterator[Machines]:
     """No machine is on yet. After a failure, their logs are printed."""
     # /tmp may be an overlay, on which no other overlay can be written.
-    with tempfile.TemporaryDirectory(dir="/var/tmp") as directory, Machines(Path(directory), debs) as machines:
+    with (
+        tempfile.TemporaryDirectory(dir="/var/tmp") as directory,
+        Machines(Path(directory), debs, image(debian)) as machines,
+    ):
         yield machines
         for number in machines.running if hasattr(sys, "last_value") else ():  # pytest sets it
             print(f"Machine {number}:\n{machines.ssh(number, LOG).stdout}")

@@ -128,7 +128,8 @@ class Project:
         programs = self.machines.directory / "bin"
         if not (programs / "litefs").exists():
             (programs / "litefs").symlink_to(litefs())
-        return {name: value for name, value in os.environ.items() if name != "DJANGO_SETTINGS_MODULE"}
+        inherited = {name: value for name, value in os.environ.items() if name != "DJANGO_SETTINGS_MODULE"}
+        return inherited | {"SSL_CERT_FILE": str(self.machines.directory / "root.pem")}
 
     def write(self, name: str, text: str) -> None:
         (self.path / name).parent.mkdir(parents=True, exist_ok=True)

@@ -67,7 +67,7 @@ def python_image(target: Path) -> None:
 
 
 @pytest.fixture
-def docker(debs: Path) -> Iterator[Machines]:
+def docker(can_boot: None) -> Iterator[Machines]:
     """Machine 1, with Docker and Compose."""
     packages = debian_mirror("docker", "curl", "docker.io", "iptables", "openssl")
     with tempfile.TemporaryDirectory(dir="/var/tmp") as directory, Machines(Path(directory), packages) as machines:
@@ -186,7 +186,7 @@ ask apply --dry-run=server --validate=strict --filename "$0"
 """
 
 
-def test_kubernetes_accepts_the_manifest(debs: Path, tmp_path: Path) -> None:
+def test_kubernetes_accepts_the_manifest(can_boot: None, tmp_path: Path) -> None:
     programs = ":".join(str(conda_package(each)) for each in ("etcd", "kubernetes-client", "kubernetes-server"))
     manifest = ROOT / "docs/howto/containers/kubernetes.yaml"
     output = run("unshare", "--net", "bash", "-ec", f"PATH={programs}:$PATH{_API_SERVER}", manifest, cwd=tmp_path)
