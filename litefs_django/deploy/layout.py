@@ -21,6 +21,7 @@ NEWEST_GENERATION = STATE / "newest_generation"  # the highest one that another 
 
 RUN = Path("/run/litefs-site")
 SERVER_STATUS = RUN / "server"
+STARTED = RUN / "started"  # a link to the release of litefs_run
 WORKERS_LOCK = RUN / "workers"
 
 HOLD_WORKERS = Path("/run/litefs-deploy/hold-workers")

@@ -23,6 +23,7 @@ from litefs_django._litefs.system.atomic_file import write_atomically
 from litefs_django._litefs.system.paths import exists
 from litefs_django._litefs.system.threads import Loop, call_for_each
 from litefs_django.deploy import layout
+from litefs_django.deploy.on_machine.variables import without_site_variables
 
 logger = logging.getLogger(__name__)
 
@@ -141,7 +142,8 @@ class ServerRunner:
             self._wait_until(lambda: self._server is None or self._server.poll() is not None)
 
     def _migrate(self) -> bool:
-        process = subprocess.Popen([self._order.release / "run", "python", "manage.py", "litefs_migrate"])
+        command = [str(self._order.release / "run"), "python", "manage.py", "litefs_migrate"]
+        process = subprocess.Popen(command, env=without_site_variables())
         try:
             self._wait_until(lambda: process.poll() is not None)
         finally:
@@ -153,7 +155,7 @@ class ServerRunner:
         release, ready = self._order.release, layout.RUN / "ready"
         ready.unlink(missing_ok=True)
         gunicorn = ["sh", "-c", 'LISTEN_PID=$$ exec gunicorn --config "$0"', str(release / "gunicorn.conf.py")]
-        environment = os.environ | {"LITEFS_READY_FILE": str(ready)}
+        environment = without_site_variables() | {"LITEFS_READY_FILE": str(ready)}
         process = subprocess.Popen([release / "run", *gunicorn], env=environment, pass_fds=[_SOCKET])
         unused: subprocess.Popen[bytes] | None = process
         try:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import fcntl
 import json
-import os
 import secrets
 import signal
 import subprocess
@@ -16,6 +15,7 @@ from pathlib import Path
 from litefs_django._litefs.system.node_file import RUN_ID_VARIABLE
 from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy import layout
+from litefs_django.deploy.on_machine.variables import without_site_variables
 
 _INTERVAL = 0.1  # seconds
 _RESTART_DELAY = 2.0
@@ -37,10 +37,11 @@ def run_workers(release: Path, stop: threading.Event) -> None:
     processes: dict[int, subprocess.Popen[bytes]] = {}
     next_start = dict.fromkeys(range(len(commands)), 0.0)
     # Tasks that the last stop has interrupted must not count as crashes.
-    environment = os.environ | {RUN_ID_VARIABLE: secrets.token_hex(8)}
+    environment = without_site_variables() | {RUN_ID_VARIABLE: secrets.token_hex(8)}
     while not stop.is_set() and served_release() == release:
         for number, command in enumerate(commands):
             if number in processes and (code := processes[number].poll()) is not None:
+                # worker_check.py of later versions reads this line.
                 print(f"{' '.join(command)} exited with {code}", flush=True)  # noqa: T201
                 del processes[number]
                 next_start[number] = time.monotonic() + _RESTART_DELAY
