@@ -8,13 +8,17 @@ import sys
 from collections.abc import Sequence
 from datetime import UTC, datetime
 
-from litefs_django.deploy import layout
+from litefs_django._litefs.system.json_fields import known_fields
+from litefs_django._litefs.system.threads import run_in_thread
+from litefs_django.deploy import health, layout
 from litefs_django.deploy.cluster import Cluster
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machine import Machine
+from litefs_django.deploy.packing.release import Release
 
 _LOG_LINES = 100
+_MANAGE = (f"{layout.CURRENT}/run", "python", "manage.py")
 
 
 def _deployed(cluster: Cluster) -> list[Machine]:
@@ -34,17 +38,16 @@ def manage(cluster: Cluster, arguments: Sequence[str]) -> int:
     machine = cluster.primary or next((each for each in machines if each in cluster.running), machines[0])
     if machine is not cluster.primary:
         sys.stderr.write(f"No primary answers, so the command runs on {machine.name}.\n")
-    return _run(machine, arguments)
-
-
-def _run(machine: Machine, arguments: Sequence[str]) -> int:
     options = ("-t", "-oLogLevel=ERROR") if sys.stdin.isatty() and sys.stdout.isatty() else ("-T",)
-    return subprocess.call(machine.command(f"{layout.CURRENT}/run", "python", "manage.py", *arguments, options=options))
+    return subprocess.call(machine.command(*_MANAGE, *arguments, options=options))
 
 
 def show_status(cluster: Cluster, console: Console) -> int:
-    """Print the release of each machine, and litefs_status. Return 1 if something is wrong."""
+    """Print the release of each machine, litefs_status, and what fails for visitors. Return 1 if something is wrong."""
     machines = _deployed(cluster)
+    manifest = machines[0].ask("release_file", machines[0].facts["current"], "release.json")
+    release = Release(**known_fields(Release, json.loads(manifest.rpartition("\n")[2])))
+    visit = run_in_thread(lambda: health.visit_site(cluster, release))
     is_whole = not cluster.absent
     for machine in cluster.machines:
         state = machine.facts["service"] if machine.is_witness else machine.facts["server"].partition(" ")[0]
@@ -54,10 +57,26 @@ def show_status(cluster: Cluster, console: Console) -> int:
     for error in cluster.absent.values():
         console.note(str(error))
     console.note("")
-    code = _run(next((each for each in machines if each.facts["service"] == "active"), machines[0]), ["litefs_status"])
+    node = next((each for each in machines if each.facts["service"] == "active"), machines[0])
+    status = subprocess.run(node.command(*_MANAGE, "litefs_status"), input=b"", stdout=subprocess.PIPE)
+    # The last paragraph is its verdict, which covers only the nodes.
+    tables, _, verdict = status.stdout.decode(errors="replace").strip().rpartition("\n\n")
+    console.note(f"{tables}\n")
+    problems, warnings = visit.result()
     if not is_whole:
-        console.note("\nWarning: not all machines serve the newest release. Start those that are down, and deploy.")
-    return code or int(not is_whole)
+        problems.append("Not all machines serve the newest release. Start those that are down, and deploy.")
+    if release.workers:
+        cluster.read_status()
+        problems += health.worker_problems(cluster, release)
+    for warning in warnings:
+        console.note(f"Warning: {warning}")
+    if status.returncode:
+        console.note(verdict or f"Not healthy:\n- litefs_status fails on {node.name}.")
+    else:
+        console.note("Not healthy:" if problems else "Healthy.")
+    if problems:
+        console.note(health.as_list(problems))
+    return int(bool(status.returncode or problems))
 
 
 def show_logs(cluster: Cluster, console: Console, *, follows: bool) -> None:

@@ -4,22 +4,21 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
-from litefs_django.deploy import installing, layout
+from litefs_django.deploy import health, installing, layout, new_cluster
 from litefs_django.deploy.cluster import Cluster
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, NotServing
+from litefs_django.deploy.finishing import finish
 from litefs_django.deploy.installing import names, page_arguments
 from litefs_django.deploy.local_data import LocalData
 from litefs_django.deploy.machine import Machine
 from litefs_django.deploy.packing.release import Release
-from litefs_django.deploy.switching import Switch
+from litefs_django.deploy.switching import Switch, can_forward_page
 
 _FIRST_ELECTION_TIMEOUT = 120.0  # seconds
-_CERTIFICATE_TIMEOUT = 180.0
-_SETTLE_TIME = 10.0
 
 
 class Rollout:
@@ -32,16 +31,31 @@ class Rollout:
         facts = cluster.newest.facts if cluster.newest else {}
         self._current, self._previous = facts.get("current", ""), facts.get("previous", "")
 
-    def deploy(self, release: Release, archive: Path, data: LocalData | None, *, keeps_serving: bool) -> None:
+    def deploy(
+        self,
+        release: Release,
+        archive: Path,
+        data: LocalData | None,
+        *,
+        keeps_serving: bool,
+        is_new_site: bool,
+        backup: str,
+    ) -> None:
+        """`is_new_site` is True if the user has named the domain and the machines. `backup` is its URL, or ""."""
         cluster, is_new = self._cluster, release.id != self._current
         # After an interrupted deploy, some machines still run the release before.
         is_mixed = any(machine.facts["server"].startswith(f"serving {self._previous} ") for machine in cluster.running)
         previous = self._current if is_new else self._previous
         way_back = (self._current, self._previous) if is_new else (self._previous if is_mixed else "", "")
         running = cluster.running
+        may_have_data = bool(backup) or any("data" in machine.facts for machine in cluster.machines)
+        if is_new_site and not self._current:
+            new_cluster.mark_as_new_site(cluster)
         installing.install(cluster, self._console, release, archive)
         is_migrated = self._try(release)
         self._ensure_primary(release)
+        if not self._current and not (may_have_data and self._primary().task(release.id, "databases_with_tables")):
+            self._begin_without_data(backup, data)
         if data is not None:
             with self._console.step(f"Copying {data}"):
                 data.copy_to(cluster, self._primary(), release, self._directory, self._console)
@@ -63,7 +77,14 @@ class Rollout:
             switch.complete(cluster.machines)
         except NotServing as error:
             raise self._recover(error, release, *way_back, running) from error
-        self._finish(release)
+        finish(self._cluster, self._console, release)
+
+    def _begin_without_data(self, backup: str, data: LocalData | None) -> None:
+        if backup:
+            new_cluster.refuse_unless_new_site(self._cluster, backup)
+        if data is None:
+            reason = f"{backup} contains no backup" if backup else "there is no backup to restore"
+            self._console.note(f"The site starts with an empty database: the machines are new, and {reason}.")
 
     def _try(self, release: Release) -> bool:
         """Start the release for a trial where it does not serve yet. Return True if it needs no migration."""
@@ -72,11 +93,19 @@ class Rollout:
         machines = [each for each in machines if not (each.is_witness and each.facts["current"] == release.id)]
         if not machines:
             return True
+        can_forward = can_forward_page(cluster, release)
+
+        def try_on(machine: Machine) -> Any:
+            path = release.check_path if can_forward or machine is cluster.primary else ""
+            return machine.task(release.id, "trial", **page_arguments(release) | {"path": path})
+
         with self._console.step(f"Trying the release on {names(machines)}"):
             try:
-                found = cluster.each(lambda each: each.task(release.id, "trial", **page_arguments(release)), machines)
+                found = cluster.each(try_on, machines)
             except DeployError as error:
                 raise DeployError(f"{error}\n\nThe trial has failed. No machine was switched.") from error
+            if cluster.primary in found:  # a replica may have got its page from the primary's release
+                health.refuse_new_flaws(cluster, release, found[cluster.primary]["flaws"])
         if cluster.primary in found and found[cluster.primary]["has_later_migrations"]:
             self._check_not_older(release)
         return cluster.primary is not None and (cluster.primary not in found or found[cluster.primary]["is_migrated"])
@@ -147,6 +176,7 @@ class Rollout:
                 found = self._primary().task(release.id, "rehearse", **page_arguments(release))
             except DeployError as error:
                 raise DeployError(f"{error}\n\nThe trial has failed. The database is unchanged.") from error
+            health.refuse_new_flaws(self._cluster, release, found["flaws"])
         if not found["names"]:
             return False
         console.note(f"Migrations: {', '.join(found['names'])} ({found['seconds']:.1f} s on the copy)")
@@ -189,7 +219,7 @@ class Rollout:
             raise DeployError(
                 "There is no release to roll back to: the machines keep only the one before the last deploy."
             )
-        self._finish(self._go_back(source, target, "", self._cluster.machines, asks=True))
+        finish(self._cluster, self._console, self._go_back(source, target, "", self._cluster.machines, asks=True))
 
     def _go_back(self, source: str, target: str, previous: str, machines: Sequence[Machine], *, asks: bool) -> Release:
         cluster, console = self._cluster, self._console
@@ -249,25 +279,3 @@ class Rollout:
             raise DeployError(f"A rollback is not possible: release {id} has other nodes ({', '.join(release.nodes)}).")
         installing.install(cluster, self._console, release, archive)
         return release
-
-    def _finish(self, release: Release) -> None:
-        cluster = self._cluster
-        with self._console.step("Checking HTTPS and the cluster"):
-            cluster.each(lambda machine: self._open_to_visitors(machine, release), cluster.data_nodes, may_die=True)
-            installing.clean(cluster, self._console, release)
-            with suppress(DeployError):
-                cluster.wait_until_healthy(cluster.machines, _SETTLE_TIME)
-        self._console.note(f"https://{release.domain}/ runs release {release.id} on {names(cluster.data_nodes)}.")
-        self._console.note("Healthy." if cluster.status.get("healthy") else f"Not healthy:\n{cluster.problems}")
-
-    def _open_to_visitors(self, machine: Machine, release: Release) -> None:
-        machine.change("configure_public", release.id)
-        deadline = time.monotonic() + _CERTIFICATE_TIMEOUT
-        while missing := machine.ask("without_certificate", release.domain, *release.other_domains).split():
-            if time.monotonic() > deadline:
-                raise DeployError(
-                    f"Log of Caddy:\n{machine.ask('certificate_errors')}\n\n{machine.name} runs the release, but has "
-                    f"no certificate for {', '.join(missing)} yet. Check the DNS records, and that port 80 is open. "
-                    "Caddy keeps trying."
-                )
-            time.sleep(0.5)

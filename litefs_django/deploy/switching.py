@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 
 from litefs_django.deploy.check_page import page_problem
 from litefs_django.deploy.cluster import Cluster
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, NotServing, Unreachable
+from litefs_django.deploy.health import is_caddy_running
 from litefs_django.deploy.installing import names
 from litefs_django.deploy.machine import Machine
 from litefs_django.deploy.packing.release import Release
@@ -18,6 +19,25 @@ from litefs_django.deploy.packing.release import Release
 _START_TIMEOUT = 3600.0  # seconds; a node may first have to copy or to migrate a large database
 _READY_TIMEOUT = 60.0
 _MEMBER_TIMEOUT = 120.0
+
+
+def can_forward_page(cluster: Cluster, release: Release) -> bool:
+    """True if replicas can forward the page to the primary. If not, a page that writes fails there in any release."""
+    primary = cluster.primary
+    if primary is None or len(cluster.data_nodes) == 1 or not primary.facts["server"].startswith("serving"):
+        return False
+    with suppress(Unreachable):
+        return is_caddy_running(primary) and not _page_problem(primary, release)
+    return False
+
+
+def _page_problem(machine: Machine, release: Release) -> str:
+    return page_problem(partial(_status_of, machine, release), release.domain, release.check_path)
+
+
+def _status_of(machine: Machine, release: Release, path: str) -> tuple[int, str]:
+    status, _, location = machine.ask("status_of", release.domain, path).partition(" ")
+    return int(status or 0), location
 
 
 class Switch:
@@ -45,6 +65,7 @@ class Switch:
 
     def one_by_one(self, *, primary_first: bool = False, needs_health: bool = True) -> None:
         """Switch without a pause. For some seconds, both releases serve."""
+        primary_first = primary_first or not can_forward_page(self._cluster, self._release)
         for machine in reversed(self._running) if primary_first else self._running:
             with self._console.step(f"Switching {machine.name}"):
                 if needs_health:
@@ -142,6 +163,9 @@ class Switch:
         self._cluster.each(
             lambda it: self._await_vote(it) if it.is_witness else self._await_server(it), machines, may_die=True
         )
+        # Only now: a page that writes needs the primary's server, too.
+        servers = [each for each in machines if not each.is_witness and each.name in self._cluster.members]
+        self._cluster.each(self._check_page, servers, may_die=True)
 
     def _await_vote(self, witness: Machine) -> None:
         """A node votes only some seconds after its start. Until then, no other one may stop."""
@@ -159,23 +183,19 @@ class Switch:
             raise DeployError(f"{error} The other machines keep running it.") from error
 
     def _await_server(self, machine: Machine) -> None:
-        def get(path: str) -> tuple[int, str]:
-            status, _, location = machine.ask("status_of", release.domain, path).partition(" ")
-            return int(status or 0), location
-
-        release, deadline = self._release, time.monotonic() + _START_TIMEOUT
+        deadline = time.monotonic() + _START_TIMEOUT
         while not (state := machine.ask("await_server", str(self._generation))) and time.monotonic() < deadline:
             self._console.note(f"  {machine.name}: {machine.ask('recent_log', 'litefs-site', '1')}")
         if state != "serving":
             raise self._as_failure(machine, "does not start")
-        if machine.name not in self._cluster.members:
-            return
+
+    def _check_page(self, machine: Machine) -> None:
         deadline = time.monotonic() + _READY_TIMEOUT
-        while get("/litefs/readiness")[0] != 200:
+        while _status_of(machine, self._release, "/litefs/readiness")[0] != 200:
             if time.monotonic() > deadline:
                 raise self._as_failure(machine, "does not become ready")
             time.sleep(0.2)
-        if problem := page_problem(get, release.domain, release.check_path):
+        if problem := _page_problem(machine, self._release):
             raise self._as_failure(machine, problem)
 
     def _as_failure(self, machine: Machine, problem: str) -> NotServing:

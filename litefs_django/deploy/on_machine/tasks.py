@@ -39,7 +39,7 @@ def certificates() -> list[str]:
     return [identity.key_and_certificate, identity.authorities]
 
 
-def trial(release: str, domain: str, path: str) -> dict[str, bool]:
+def trial(release: str, domain: str, path: str) -> dict[str, Any]:
     """Check this machine, and start the server. Return how the databases here compare with the migrations."""
     messages = [*run_checks(), *run_checks(tags=["litefs_machine", "litefs_binary"], include_deployment_checks=True)]
     if errors := check_texts(message for message in messages if message.is_serious()):
@@ -50,15 +50,16 @@ def trial(release: str, domain: str, path: str) -> dict[str, bool]:
             is_migrated = not any(map(migrations.pending_migrations, conf.databases()))
             has_later = any(map(migrations.has_unknown_migrations, conf.databases()))
         connections.close_all()
+    flaws = {}
     if not conf.read().cluster.this_node.is_witness:
-        try_server(Path(release), domain, path if is_migrated else None, {})
-    return {"is_migrated": is_migrated, "has_later_migrations": has_later}
+        flaws = try_server(Path(release), domain, path if is_migrated else None, {})
+    return {"is_migrated": is_migrated, "has_later_migrations": has_later, "flaws": flaws}
 
 
 def rehearse(release: str, domain: str, path: str) -> dict[str, Any]:
     """Migrate a copy of the databases, and request the page from it. Return what the user should know."""
     pending = [each for alias in conf.databases() for each in migrations.pending_migrations(alias)]
-    seconds = 0.0
+    seconds, flaws = 0.0, {}
     if pending:
         directory = layout.STATE / "rehearsal"
         shutil.rmtree(directory, ignore_errors=True)
@@ -74,10 +75,15 @@ def rehearse(release: str, domain: str, path: str) -> dict[str, Any]:
             if subprocess.call(command, env=os.environ | variables, stdout=sys.stderr):
                 raise DeployError("The migrations fail on a copy of the database.")
             seconds = time.monotonic() - began
-            try_server(Path(release), domain, path, variables)
+            flaws = try_server(Path(release), domain, path, variables)
         finally:
             shutil.rmtree(directory, ignore_errors=True)
-    return {"names": sorted(set(map(str, pending))), "obstacles": migrations.obstacles(pending), "seconds": seconds}
+    return {
+        "names": sorted(set(map(str, pending))),
+        "obstacles": migrations.obstacles(pending),
+        "seconds": seconds,
+        "flaws": flaws,
+    }
 
 
 def _export(directory: Path) -> None:

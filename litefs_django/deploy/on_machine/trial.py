@@ -3,28 +3,39 @@
 from __future__ import annotations
 
 import os
+import re
 import socket
 import subprocess
 import sys
 import tempfile
-from collections.abc import Mapping
-from contextlib import closing, suppress
+from collections.abc import Mapping, Sequence
 from functools import partial
-from http.client import HTTPConnection, HTTPException
 from pathlib import Path
+from urllib.parse import unquote, urlsplit
+
+from django.conf import settings
 
 from litefs_django._litefs.system import unix_socket
+from litefs_django.deploy import layout
 from litefs_django.deploy.check_page import page_problem
 from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.visit import Get, Response, Visit, fetch
 
 _TIMEOUT = 120.0  # seconds
-_MAX_PAGE = 1 << 20
 
 
-def try_server(release: Path, domain: str, path: str | None, variables: Mapping[str, str]) -> None:
-    """Raise DeployError, after the server has printed its error. Without a `path`, no view runs."""
+def try_server(release: Path, domain: str, path: str | None, variables: Mapping[str, str]) -> dict[str, str]:
+    """Return the flaws of the page. Without a `path`, no view runs.
+
+    Raise DeployError if the server fails, after it has printed its error.
+    """
     with tempfile.TemporaryDirectory() as directory:
-        get = partial(_get, f"{directory}/socket", domain)
+        get = partial(_get, Path(directory, "socket"))
+
+        def status_of(path: str) -> tuple[int, str]:
+            response = get(f"https://{domain}{path}", {})
+            return response.status, response.location
+
         with socket.socket(socket.AF_UNIX) as listener:
             listener.bind(f"{directory}/socket")
             listener.listen()
@@ -36,22 +47,36 @@ def try_server(release: Path, domain: str, path: str | None, variables: Mapping[
                 pass_fds=[listener.fileno()],
             )
         try:
-            if not (status := get("/litefs/liveness")[0]):
+            if not (status := status_of("/litefs/liveness")[0]):
                 raise DeployError("The server does not start.")
             if "LITEFS_REHEARSAL" not in variables and status not in (200, 503):
                 raise DeployError("The server does not use LiteFSMiddleware. Does wsgi.py force other settings?")
-            if path and (problem := page_problem(get, domain, path)):
+            if path and (problem := page_problem(status_of, domain, path)):
                 raise DeployError(f"The server {problem}.")
+            domains = settings.LITEFS_DEPLOY["DOMAINS"]  # type: ignore[misc]
+            return find_flaws(get, release, domains, path) if path else {}
         finally:
             server.terminate()
             server.wait()
 
 
-def _get(socket_path: str, domain: str, path: str) -> tuple[int, str]:
-    with suppress(OSError, HTTPException), closing(HTTPConnection(domain)) as connection:
-        connection.sock = unix_socket.connect(Path(socket_path), _TIMEOUT)
-        connection.request("GET", path, headers={"X-Forwarded-Proto": "https", "Connection": "close"})
-        with connection.getresponse() as response:
-            response.read(_MAX_PAGE)
-            return response.status, response.getheader("Location", "")
-    return 0, ""
+def find_flaws(get: Get, release: Path, domains: Sequence[str], path: str) -> dict[str, str]:
+    """Of the site's own assets, check only static files: the site may have configured Caddy to serve the others."""
+    prefix = settings.STATIC_URL or ""
+
+    def is_static(path: str) -> bool:
+        return bool(prefix.strip("/")) and path.startswith(prefix)
+
+    def get_like_caddy(url: str, headers: Mapping[str, str]) -> Response:
+        if not is_static(path := urlsplit(url).path):
+            return get(url, headers)
+        name = unquote(path.removeprefix(prefix))
+        # A page from the site's cache still has the hashes of the running release.
+        roots = [release, layout.CURRENT] if re.search(r"\.[0-9a-f]{12}\.", name) else [release]
+        return Response(200 if any(os.path.exists(f"{root}/static/{name}") for root in roots) else 404)
+
+    return Visit(get_like_caddy, domains, is_static).check(path).flaws
+
+
+def _get(socket_path: Path, url: str, headers: Mapping[str, str]) -> Response:
+    return fetch(lambda _: unix_socket.connect(socket_path, _TIMEOUT), url, {**headers, "X-Forwarded-Proto": "https"})

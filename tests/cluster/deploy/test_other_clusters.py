@@ -40,7 +40,7 @@ def test_asgi_from_one_machine_to_three(project: Project, machines: Machines) ->
     project.write("guestbook/management/commands/note.py", WORKER)
     (project.path / "requirements.txt").unlink()
     project.write("pyproject.toml", '[project]\nname = "mysite"\ndependencies = ["django>=5.2", "litefs-django"]\n')
-    project.deploy(DOMAIN, "root@10.0.0.1", "--no-copy-data")
+    assert "starts with an empty database" in project.deploy(DOMAIN, "root@10.0.0.1", "--no-copy-data")
     assert "uvicorn" in machines.run(1, "journalctl --unit=litefs-site; ls /srv/litefs-site/current/venv/bin")
     with visitors(machines, 1) as visits:
         odd = """50% of $HOME "é" \\n ;"""
@@ -96,6 +96,14 @@ def test_witness_and_the_loss_of_all_machines(project: Project, machines: Machin
     )
     project.replace(SETTINGS, '"WITNESSES": []', '"WITNESSES": ["witness"]')
     project.manage("migrate", "--verbosity=0")
+    for number in (2, 3):
+        machines.run(number, "install -d -m 777 /typo")
+    project.replace(SETTINGS, "///backup", "///typo")
+    output = project.deploy("--copy-data", "--noinput", code=1)
+    assert "have found no backup in file:///typo" in output
+    assert f"litefs_deploy {DOMAIN} root@10.0.0.2 root@10.0.0.3 --witness=root@10.0.0.4\n" in output
+    assert request(machines, 2)[0] == 0
+    project.replace(SETTINGS, "///typo", "///backup")
     assert "the cluster already has data" in project.deploy("--copy-data")
     assert texts(machines, 2) == texts(machines, 3) == ["kept"]
     assert machines.ssh(4, "command -v caddy").returncode == 1

@@ -17,6 +17,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.deploy, pytest.mark.timeout(1800)
 
 SECRET = """$(touch /tmp/run) `id` "a" \\n #b"""
 MODELS, URLS = "guestbook/models.py", "mysite/urls.py"
+WRITE_IN_CHECKS = "if request.META['REMOTE_ADDR'] == '127.0.0.1': Entry.objects.filter(pk=1).update(text='local')"
 
 
 def page(machines: Machines, number: int) -> dict[str, Any]:
@@ -42,6 +43,7 @@ def test_life_of_a_site(project: Project, machines: Machines, length: str) -> No
             deploy_secret(project, machines)
             deploy_with_interruption(project, machines)
     assert visits.failures == []
+    report_failures(project, machines)
     lose_and_replace_the_primary(project, machines)
 
 
@@ -51,7 +53,18 @@ def deploy_first(project: Project, machines: Machines) -> None:
     project.write("media/a.txt", "an upload")
     project.write("guestbook/static/first.css", "first")
     project.write(".env.production", f"API_KEY='{SECRET}'\n")
-    output = project.deploy(DOMAIN, "root@10.0.0.1", "admin@10.0.0.2", "root@10.0.0.3", answers="y\n")
+    project.replace(URLS, "    last =", f"    {WRITE_IN_CHECKS}\n    last =")
+    # The first attempt ends with a migrated database and no server, so replicas cannot forward the page, which writes.
+    with project.start(
+        "litefs_deploy", DOMAIN, "root@10.0.0.1", "admin@10.0.0.2", "root@10.0.0.3", "--copy-data"
+    ) as process:
+        assert process.stdout is not None
+        output = ""
+        while not output.endswith("Migrating, and") and (character := process.stdout.read(1)):
+            output += character
+        process.kill()
+    assert output.endswith("Migrating, and"), output
+    output += project.deploy(answers="y\n")
     assert output.endswith("Healthy.\n")
     for number in (1, 2, 3):
         found = page(machines, number)
@@ -136,6 +149,15 @@ def deploy_broken_releases(project: Project, machines: Machines) -> None:
     assert "No module named 'forgotten_dependency'" in output
     assert "Switching" not in output
 
+    project.write(URLS, urls)
+    project.append(URLS, "from django.http import HttpResponse")
+    project.append(
+        URLS, "urlpatterns[0] = path('', lambda _: HttpResponse('<link rel=stylesheet href=static/no.css>'))"
+    )
+    output = project.deploy(code=1)
+    assert f"The stylesheet https://{DOMAIN}/static/no.css has the status 404" in output
+    assert "Switching" not in output
+
     # This one passes the trial, and fails on the machine that is switched last or first.
     project.write(URLS, urls)
     project.next_release()
@@ -167,6 +189,17 @@ def deploy_with_interruption(project: Project, machines: Machines) -> None:
     assert [page(machines, number)["release"] for number in (1, 2, 3)] == [release] * 3
 
 
+def report_failures(project: Project, machines: Machines) -> None:
+    machines.run(1, "systemctl stop caddy")
+    machines.run(2, "nft 'add table ip t; add chain ip t c { type filter hook input priority 0; tcp dport 443 drop; }'")
+    output = project.deploy("--status", code=1)
+    assert "Healthy." not in output
+    assert "- web1: Caddy is not running" in output
+    assert "- web2: This computer cannot connect to port 443 of 10.0.0.2" in output
+    machines.run(1, "systemctl start caddy")
+    machines.run(2, "nft delete table ip t")
+
+
 def lose_and_replace_the_primary(project: Project, machines: Machines) -> None:
     lost = int(json.loads(request(machines, 1, text="where")[1])["node"].removeprefix("web"))
     others = [number for number in (1, 2, 3) if number != lost]
@@ -179,7 +212,12 @@ def lose_and_replace_the_primary(project: Project, machines: Machines) -> None:
         project.append(MODELS, "    views = models.IntegerField(default=0)")
         project.manage("makemigrations", "--name=views")
         release = project.next_release()
-        assert f"Continuing without web{lost}" in project.deploy()
+        project.append("litefs_settings.py", 'LITEFS_DEPLOY["WORKERS"] = ["sleep 1d", "not-installed"]')
+        output = project.deploy(code=1)
+        assert f"Continuing without web{lost}" in output
+        assert 'The worker "not-installed" keeps exiting (code 127).' in output
+        assert "is deployed nevertheless" in output
+        project.replace("litefs_settings.py", ', "not-installed"', "")
 
         # The machine returns, and passes its requests to the others until the next deploy.
         machines.boot(lost)

@@ -1,0 +1,76 @@
+"""The end of a deploy and of a rollback: opens the site to visitors, and reports whether it works."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+
+from litefs_django._litefs.system.threads import run_in_thread
+from litefs_django.deploy import health, installing
+from litefs_django.deploy.cluster import Cluster
+from litefs_django.deploy.console import Console
+from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.installing import names
+from litefs_django.deploy.machine import Machine
+from litefs_django.deploy.packing.release import Release
+
+_CERTIFICATE_TIMEOUT = 180.0  # seconds
+_CHALLENGE_TIME = 20.0
+_SETTLE_TIME = 10.0
+_PAGE_PATIENCE = 5.0  # Caddy or a balancer may not have noticed yet that a server is ready
+
+
+def finish(cluster: Cluster, console: Console, release: Release) -> None:
+    """Raise DeployError unless the site is healthy."""
+    with console.step("Checking HTTPS and the cluster"):
+        _open_to_visitors(cluster, release)
+        # The visit must not find static files in a release that is about to be removed.
+        installing.clean(cluster, console, release)
+        visit = run_in_thread(lambda: health.visit_site(cluster, release, _PAGE_PATIENCE))
+        _settle(cluster)
+        workers = health.worker_problems(cluster, release)
+        flaws, warnings = visit.result()
+    for warning in warnings:
+        console.note(f"Warning: {warning}")
+    console.note(f"https://{release.domain}/ runs release {release.id} on {names(cluster.data_nodes)}.")
+    problems = [*map(str, cluster.absent.values()), *flaws, *workers]
+    if problems or not cluster.status.get("healthy"):
+        console.note("\n".join(filter(None, ["Not healthy:", cluster.problems, health.as_list(problems)])))
+        raise DeployError(f"Release {release.id} is deployed nevertheless. To check again, run litefs_deploy --status.")
+    console.note("Healthy.")
+
+
+def _settle(cluster: Cluster) -> None:
+    deadline = time.monotonic() + _SETTLE_TIME
+    with suppress(DeployError):
+        cluster.wait_until_healthy(cluster.machines, _SETTLE_TIME)
+    while not cluster.status.get("healthy") and not cluster.absent and time.monotonic() < deadline:
+        time.sleep(0.3)
+        cluster.read_status()
+
+
+def _open_to_visitors(cluster: Cluster, release: Release) -> None:
+    def missing_after(machine: Machine, seconds: float) -> list[str]:
+        deadline = time.monotonic() + seconds
+        while True:
+            missing = machine.ask("without_certificate", release.domain, *release.other_domains).split()
+            if not missing or time.monotonic() >= deadline:
+                return missing
+            time.sleep(0.3)
+
+    def configure(machine: Machine) -> list[str]:
+        machine.change("configure_public", release.id)
+        return missing_after(machine, _CHALLENGE_TIME)
+
+    def wait(machine: Machine) -> None:
+        if missing := missing_after(machine, deadline - time.monotonic()):
+            raise DeployError(
+                f"Log of Caddy:\n{machine.ask('certificate_errors')}\n\n{machine.name} runs the release, but has "
+                f"no certificate for {', '.join(missing)} yet. Check the DNS records, and that port 80 is open. "
+                "Caddy keeps trying."
+            )
+
+    deadline = time.monotonic() + _CERTIFICATE_TIMEOUT
+    # One by one: a challenge can pass through any machine, and a reload there resets its connection.
+    late = [each for each in cluster.data_nodes if cluster.each(configure, [each], may_die=True).get(each)]
+    cluster.each(wait, late, may_die=True)

@@ -1,0 +1,225 @@
+"""Loads a page and its assets as a browser does, and finds their flaws. It requests only the site's own domains."""
+
+from __future__ import annotations
+
+import re
+import socket
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
+from html.parser import HTMLParser
+from http.client import HTTPConnection, HTTPException
+from string import punctuation
+from urllib.parse import quote, urldefrag, urljoin, urlsplit
+
+_ADMIN = "/admin/login/"
+_CHECK_PATH = 'LITEFS_DEPLOY["CHECK_PATH"]'
+_REFUSALS = (401, 403, 405, 406, 429)  # a site that works can answer so
+_MAX_REDIRECTS = 10
+_MAX_PAGE = 2 << 20  # bytes
+_MAX_IMAGES = 20
+_CONNECTIONS = 6
+_LOCALHOST = re.compile(r"(.*\.)?localhost|127(\.\d+){3}|0\.0\.0\.0|::1")
+
+
+@dataclass(frozen=True)
+class Response:
+    """Without a response, `status` is 0 and `error` has the reason. `html` is None for other types of content."""
+
+    status: int
+    location: str = ""
+    html: str | None = None
+    cookies: Sequence[str] = ()
+    policy: str = ""
+    error: str = ""
+
+    def __str__(self) -> str:
+        if self.location:
+            return "redirects in a loop"
+        return f"has the status {self.status}" if self.status else f"does not answer ({self.error})"
+
+
+Get = Callable[[str, Mapping[str, str]], Response]  # takes a URL and headers
+
+
+@dataclass
+class Findings:
+    """The keys of `flaws` stay the same across releases. `is_down` is True if visitors get an error for the page."""
+
+    flaws: dict[str, str] = field(default_factory=dict)
+    warnings: list[str] = field(default_factory=list)
+    is_down: bool = False
+
+
+def fetch(connect: Callable[[str], socket.socket], url: str, headers: Mapping[str, str]) -> Response:
+    """Send a GET request through the socket that `connect` returns for the URL's domain."""
+    parts = urlsplit(url)
+    try:
+        with closing(HTTPConnection(parts.hostname or "")) as connection:
+            connection.sock = connect(connection.host)
+            target = (parts.path or "/") + (parts.query and f"?{parts.query}")
+            connection.request("GET", target, headers={**headers, "Connection": "close"})
+            with connection.getresponse() as response:
+                is_html = response.headers.get_content_type() == "text/html"
+                return Response(
+                    response.status,
+                    location=response.getheader("Location", "") if 300 <= response.status < 400 else "",
+                    html=response.read(_MAX_PAGE).decode(errors="replace") if is_html else None,
+                    cookies=response.headers.get_all("Set-Cookie", ()),
+                    policy=response.getheader("Content-Security-Policy", ""),
+                )
+    except (OSError, HTTPException) as error:
+        return Response(0, error=getattr(error, "strerror", None) or type(error).__name__)
+
+
+def _join(base: str, reference: str) -> str:
+    """Return an absolute URL in printable ASCII; "" for an invalid one."""
+    with suppress(ValueError):
+        url = urldefrag(urljoin(base, quote(reference.strip(), safe=punctuation))).url
+        urlsplit(url).port  # noqa: B018
+        return url
+    return ""
+
+
+def _is_local(url: str) -> bool:
+    return bool(_LOCALHOST.fullmatch(urlsplit(url).hostname or ""))
+
+
+class _Assets(HTMLParser):
+    """`kinds` has "stylesheet", "script" or "image" for each URL."""
+
+    def __init__(self, url: str) -> None:
+        super().__init__()
+        self.kinds: dict[str, str] = {}
+        self._base = url
+        self._open_templates = 0
+
+    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        values = {name: (value or "").strip() for name, value in attrs}
+        relations = values.get("rel", "").lower().split() if tag == "link" else []
+        reference = values.get("href" if tag in ("base", "link") else "src")
+        self._open_templates += tag == "template"
+        if self._open_templates or not reference or not (url := _join(self._base, reference)):
+            return
+        if tag == "base":
+            self._base = url
+        elif "stylesheet" in relations:
+            self.kinds[url] = "stylesheet"
+        elif "modulepreload" in relations or (
+            tag == "script" and re.fullmatch("|module|.*/javascript", values.get("type", "").lower())
+        ):
+            self.kinds[url] = "script"
+        elif tag == "img" or "icon" in relations:
+            self.kinds.setdefault(url, "image")
+
+    def handle_endtag(self, tag: str) -> None:
+        if tag == "template" and self._open_templates:
+            self._open_templates -= 1
+
+
+class Visit:
+    """One visitor, with cookies. It requests only the assets whose path passes `checks_asset`."""
+
+    def __init__(self, get: Get, domains: Sequence[str], checks_asset: Callable[[str], bool] = bool) -> None:
+        self._get = get
+        self._domains = domains
+        self._checks_asset = checks_asset
+        self._cookies: dict[str, str] = {}
+        self._found = Findings()
+
+    def check(self, path: str) -> Findings:
+        """Load the page with its assets from the first domain, and the page alone from the others."""
+        path = "/" if path.startswith("/litefs/") else path  # Caddy hides these from visitors
+        self._check_page(self._domains[0], path)
+        for domain in self._domains[1:]:
+            url, page = self._follow(f"https://{domain}{path}")
+            if page and page.status != 404 and (flaw := _page_flaw(url, page)):  # it may have other pages
+                self._found.flaws[domain] = flaw
+        return self._found
+
+    def _check_page(self, domain: str, path: str) -> None:
+        found = self._found
+        url, page = self._follow(f"https://{domain}{path}")
+        if page and page.status == 404 and path == urlsplit(url).path == "/":
+            missing = f"{url} {page}"
+            url, page = self._follow(f"https://{domain}{_ADMIN}")
+            has_admin = not page or page.status != 404
+            checked = f"{_ADMIN} was checked instead" if has_admin else "no stylesheet or script was checked"
+            found.warnings.append(f"{missing}, so {checked}. Name a page of the site in {_CHECK_PATH}.")
+            if not has_admin:
+                return
+        if page is None and _is_local(url):
+            found.flaws[domain] = f"{path} redirects to {url}, on the visitor's own computer. Correct the site's URL."
+        elif page is None:
+            found.warnings.append(f"{path} redirects to {urlsplit(url).netloc}, which was not checked.")
+        elif flaw := _page_flaw(url, page):
+            found.flaws[domain], found.is_down = flaw, page.status != 404
+        elif page.status not in _REFUSALS:
+            self._check_assets(url, page)
+
+    def _is_own(self, url: str) -> bool:
+        parts = urlsplit(url)
+        return parts.scheme in ("http", "https") and parts.hostname in self._domains and parts.port in (None, 80, 443)
+
+    def _follow(self, url: str, accept: str = "text/html,*/*;q=0.8") -> tuple[str, Response | None]:
+        """Return the last URL and its response; None if it belongs to another site."""
+        for _ in range(_MAX_REDIRECTS):
+            if not self._is_own(url):
+                return url, None
+            url = last = urlsplit(url)._replace(scheme="https").geturl()  # as Caddy does on port 80
+            headers = {"Accept": accept, "User-Agent": "litefs_deploy"}
+            if self._cookies:
+                headers["Cookie"] = "; ".join(self._cookies.copy().values())
+            response = self._get(url, headers)
+            self._cookies |= {each.partition("=")[0]: each.partition(";")[0] for each in response.cookies}
+            if not response.location:
+                break
+            url = _join(url, response.location)
+        return last.partition("?")[0] if response.location else last, response
+
+    def _check_assets(self, url: str, page: Response) -> None:
+        parser, html = _Assets(url), page.html or ""
+        with suppress(AssertionError):  # for an unknown "<![" section
+            parser.feed(html)
+        kinds = parser.kinds
+        if "upgrade-insecure-requests" in page.policy + html:
+            kinds = {re.sub("^http:", "https:", each): kind for each, kind in kinds.items()}
+        for image in [each for each, kind in kinds.items() if kind == "image"][_MAX_IMAGES:]:
+            del kinds[image]
+        with ThreadPoolExecutor(_CONNECTIONS) as pool:
+            flaws = list(pool.map(self._asset_flaw, kinds, kinds.values()))
+        for (asset, kind), flaw in zip(kinds.items(), flaws, strict=True):
+            if flaw and kind == "image":
+                self._found.warnings.append(f"The image {asset} {flaw}")
+            elif flaw:
+                without_version = re.sub(r"\?.*|[.-](?=[a-z_]*[A-Z\d])\w{8,}(?=\.\w+(\?|$))", "", asset)
+                self._found.flaws[without_version] = f"The {kind} {asset} {flaw}"
+
+    def _asset_flaw(self, url: str, kind: str) -> str:
+        if _is_local(url):
+            return "is on the visitor's own computer. Turn the development mode off, and build the assets."
+        if url.startswith("http:") and kind != "image":
+            return "is blocked by browsers. Load it with https://."
+        response = self._follow(url, "*/*")[1] if self._checks_asset(urlsplit(url).path) else None
+        if response is None or response.status == 429:
+            return ""
+        if 200 <= response.status < 300:
+            return "is answered with HTML. Check its URL, and STATIC_URL." if response.html else ""
+        if response.status == 403:
+            return f'{response}. If it is an upload for everyone, add its prefix to LITEFS_DEPLOY["PUBLIC_UPLOADS"].'
+        if response.status == 404 and kind != "image":
+            return f'{response}. Check STATIC_URL, and that LITEFS_DEPLOY["BUILD"] creates and collects the file.'
+        return f"{response}."
+
+
+def _page_flaw(url: str, page: Response) -> str:
+    if 200 <= page.status < 300 or page.status in _REFUSALS:
+        return ""
+    fixes = {
+        400: f"Check ALLOWED_HOSTS, or name another page in {_CHECK_PATH}.",
+        404: f"Add the page, or name another one in {_CHECK_PATH}.",
+    }
+    if page.location:
+        return f"{url} {page}. Check SECURE_PROXY_SSL_HEADER, and the site's own redirects."
+    return f"{url} {page}. {fixes.get(page.status, 'See litefs_deploy --logs.')}"

@@ -1,0 +1,109 @@
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+
+import pytest
+from django.test import override_settings
+
+from litefs_django.deploy.on_machine.trial import find_flaws
+from litefs_django.deploy.visit import Findings, Response, Visit
+
+PAGES = {
+    "/ok": Response(200),
+    "/html": Response(200, html="<p>"),
+    "/media/a.png": Response(403),
+    "/elsewhere": Response(302, "https://other.test/"),
+}
+
+
+def visit(pages: Mapping[str, Response], path: str = "/") -> Findings:
+    def get(url: str, headers: Mapping[str, str]) -> Response:
+        assert url.startswith("https://site.test/")
+        return {**PAGES, **pages}.get(url.removeprefix("https://site.test"), Response(404))
+
+    return Visit(get, ["site.test"]).check(path)
+
+
+def page(html: str) -> Response:
+    return Response(200, html=html)
+
+
+@pytest.mark.parametrize(
+    ("response", "flaw"),
+    [
+        (Response(400), "ALLOWED_HOSTS"),
+        (Response(502), "status 502"),
+        (Response(0, error="reset"), "does not answer (reset)"),
+        (Response(301, "http://site.test/"), "redirects in a loop"),
+        (Response(302, "/login/"), "/login/ has the status 404"),
+        (Response(302, "http://localhost:8000/"), "visitor's own computer"),
+        (page('<base href="/a/"><LINK rel="Stylesheet" href="é b.css">'), "/a/%C3%A9%20b.css has the status 404"),
+        (page('<script src="/html"></script>'), "answered with HTML"),
+        (page('<script type="module" src="//localhost:5173/a.js"></script>'), "visitor's own computer"),
+        (page('<script src="http://other.test/a.js"></script>'), "blocked by browsers"),
+    ],
+)
+def test_flaws(response: Response, flaw: str) -> None:
+    (found,) = visit({"/": response}).flaws.values()
+    assert flaw in found
+
+
+@pytest.mark.parametrize(
+    "response",
+    [
+        Response(401),
+        Response(403),
+        page('<script src="ok#a"></script><script src="//other.test/a"></script><script src="/elsewhere"></script>'),
+        page('<!-- <script src="a"></script> --><template><img src="a"></template><script type="text/plain" src="a">'),
+        page('<img src="data:,"><img src="//[a"><img src="//site.test:a/"><img src><link rel="next" href="a"><![a]>'),
+        Response(200, html='<script src="http://site.test/ok">', policy="upgrade-insecure-requests"),
+    ],
+)
+def test_no_flaw(response: Response) -> None:
+    assert visit({"/": response}) == Findings()
+
+
+@pytest.mark.parametrize(
+    ("response", "warning"),
+    [
+        (page('<link rel="shortcut icon" href="a.ico">'), "a.ico has the status 404"),
+        (page('<img src="/media/a.png">'), "PUBLIC_UPLOADS"),
+        (Response(302, "/elsewhere"), "other.test, which was not checked"),
+        (Response(404), "no stylesheet or script was checked"),
+    ],
+)
+def test_warnings(response: Response, warning: str) -> None:
+    found = visit({"/": response})
+    assert not found.flaws
+    assert warning in found.warnings[0]
+
+
+def test_missing_page() -> None:
+    found = visit({"/admin/login/": page('<link rel="stylesheet" href="/a.css">')})
+    assert "/admin/login/ was checked instead" in found.warnings[0]
+    assert list(found.flaws) == ["https://site.test/a.css"]
+    assert "CHECK_PATH" in visit({}, "/typo/").flaws["site.test"]
+    assert not visit({}, "/litefs/readiness").flaws
+
+
+def test_cookies_and_other_domains() -> None:
+    def get(url: str, headers: Mapping[str, str]) -> Response:
+        if url == "https://b.test/":
+            return Response(400)
+        return Response(200) if headers.get("Cookie") == "a=1" else Response(302, "/", cookies=["a=1; Secure"])
+
+    assert list(Visit(get, ["a.test", "b.test", "c.test"]).check("/").flaws) == ["b.test"]
+
+
+@pytest.mark.parametrize("name", ["a.js?v=2", "a.0123456789ab.js", "a-BxK3_d9q.js"])
+def test_a_new_version_has_the_same_flaw(name: str) -> None:
+    assert list(visit({"/": page(f'<script src="{name}">')}).flaws) == ["https://site.test/a.js"]
+
+
+@override_settings(STATIC_URL="/static/")
+def test_trial_reads_the_static_directory(tmp_path: Path) -> None:
+    (tmp_path / "static").mkdir()
+    (tmp_path / "static/a b.css").touch()
+    html = "".join(f'<link rel="stylesheet" href="{it}">' for it in ("static/a b.css?1", "static/c.css", "caddy.css"))
+    assert list(find_flaws(lambda *_: page(html), tmp_path, ["site.test"], "/")) == ["https://site.test/static/c.css"]

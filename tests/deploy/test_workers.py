@@ -1,0 +1,28 @@
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from litefs_django.deploy import layout
+from litefs_django.deploy.environment_file import as_shell
+from litefs_django.deploy.on_machine.variables import without_site_variables
+from litefs_django.deploy.on_machine.worker_check import Worker, failing_commands
+
+
+@pytest.mark.parametrize(
+    ("codes", "age", "fails"),
+    [([127, 127], 0, True), ([1, -9], 20, True), ([0] * 5, 1, True), ([1, 0, 0], 9, False), ([1, 1], 300, False)],
+)
+def test_exits(codes: list[int], age: float, fails: bool) -> None:
+    log = "".join(f"web1 python | work (a) exited with {code}\n" for code in codes)
+    found = failing_commands(["work (a)", "(a)"], [Worker(age, False), Worker(900, False)], log)
+    assert found == [f'"work (a)" keeps exiting (code {codes[-1]})'] * fails
+
+
+def test_variables_of_an_earlier_release(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "environment").write_text(as_shell({"REMOVED": "it's\nexport KEPT=1"}))
+    monkeypatch.setattr(layout, "STARTED", tmp_path)
+    monkeypatch.setenv("REMOVED", "1")
+    monkeypatch.setenv("KEPT", "1")
+    assert without_site_variables().keys() & {"REMOVED", "KEPT"} == {"KEPT"}
