@@ -1,15 +1,12 @@
-"""LITEFS_DEPLOY, the environment file, the requirements and the files of the project."""
+"""LITEFS_DEPLOY, the environment file and the files of the project."""
 
 from __future__ import annotations
 
-import json
 import re
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
-import django
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -17,7 +14,6 @@ from hypothesis import strategies as st
 from litefs_django.deploy.configuration import parse_deploy_settings
 from litefs_django.deploy.environment_file import as_shell, check_not_committed, from_shell, read_environment_file
 from litefs_django.deploy.errors import DeployError
-from litefs_django.deploy.packing.requirements import find_requirements
 
 VALID = {"DOMAINS": ["example.com"], "MACHINES": {"web1": "root@203.0.113.1"}}
 
@@ -114,41 +110,3 @@ def test_environment_file_must_be_ignored(tmp_path: Path) -> None:
     subprocess.run(["git", "add", "--force", "secrets"], cwd=tmp_path, check=True)
     with pytest.raises(DeployError, match="git rm --cached"):
         check_not_committed(tmp_path / "secrets")
-
-
-def test_requirements_txt(tmp_path: Path) -> None:
-    own = "litefs-django[raft] @ file:///Users/me/checkout\n-e git+https://example.com/r#egg=litefs_django\ngo-bin==1.2"
-    files = {"requirements.txt": f"-r more/base.txt  # why\n{own}\nlitefs-django-addon\n-e ./lib", ".git/HEAD": ""}
-    files |= {"more/base.txt": "a==1 \\\n --hash=sha256:0\n-c limits.txt\n-r ../requirements.txt", "src/manage.py": ""}
-    create(tmp_path, files | {"src/pyproject.toml": "[tool.ruff]"})
-    found = find_requirements(tmp_path / "src")
-    assert found.lines == ["a==1   --hash=sha256:0", "-c site/more/limits.txt", "litefs-django-addon", "./lib"]
-    assert (found.root, found.uses_project_files) == (tmp_path, True)
-
-
-def test_requirements_of_powershell(tmp_path: Path) -> None:
-    (tmp_path / "requirements.txt").write_bytes("a==1\r\nb==2\r\n".encode("utf-16"))
-    assert find_requirements(tmp_path).lines == ["a==1", "b==2"]
-
-
-def test_pyproject(tmp_path: Path) -> None:
-    create(tmp_path, {"pyproject.toml": '[project]\nrequires-python = ">=3.99"\ndependencies = ["a", "litefs_django"]'})
-    found = find_requirements(tmp_path)
-    assert (found.lines, found.python, found.uses_project_files) == (["a"], (3, 99), False)
-
-
-def test_without_requirements(tmp_path: Path) -> None:
-    found = find_requirements(tmp_path)
-    assert found.lines == ["django~={}.{}.0".format(*django.VERSION)]
-    assert found.python == ((3, 12) if django.VERSION >= (6, 0) else (3, 11))
-
-
-def test_uv_lock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PATH", str(Path(sys.executable).parent))
-    monkeypatch.setenv("UV_CACHE_DIR", str(tmp_path / "cache"))
-    project = '[project]\nname = "{}"\nversion = "1"\ndependencies = {}\n'
-    own = project.format("site", json.dumps(["library"])) + '[tool.uv.sources]\nlibrary = {path = "library"}\n'
-    create(tmp_path, {"pyproject.toml": own, "library/pyproject.toml": project.format("library", [])})
-    subprocess.run(["uv", "lock", "--offline", f"--python={sys.executable}"], cwd=tmp_path, check=True)
-    found = find_requirements(tmp_path)
-    assert (found.source, found.lines, found.uses_project_files) == ("uv.lock", ["./library"], True)

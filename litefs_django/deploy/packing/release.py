@@ -25,7 +25,6 @@ from litefs_django.deploy.site import Site
 
 _MANIFEST = "release.json"
 _SCRIPTS = ("run", "start", "install", "build", "add-hosts")
-_SERVERS = {False: ["gunicorn>=25.1"], True: ["gunicorn>=25.1", "uvicorn[standard]>=0.36", "uvicorn-worker>=0.4"]}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -87,7 +86,8 @@ class ReleaseBuilder:
             "run_path": shlex.quote(site.run_path),
             "wheel": shlex.quote(wheel),
             "static_releases": ("current", "next", "previous"),
-            "servers": shlex.join(_SERVERS[site.is_asgi]),
+            "servers": shlex.join(self._requirements.servers(is_asgi=site.is_asgi)),
+            "requirements": self._requirements,
             "build": [shlex.join(shlex.split(command)) for command in deploy.build],
             "application": repr(f"{'asgi' if site.is_asgi else 'wsgi'}({site.application!r})"),
         }
@@ -132,7 +132,7 @@ class ReleaseBuilder:
             venv=venv,
             fingerprint=_digest(salt, venv, units, site.node_settings, environment),
             nodes=sorted(site.deploy.machines),
-            packages=[*site.deploy.packages, *(["git"] if "git+" in self.rendered["requirements.txt"] else [])],
+            packages=[*site.deploy.packages, *self._requirements.packages],
             workers=[shlex.split(command) for command in site.deploy.workers],
             domain=site.deploy.domains[0],
             other_domains=site.deploy.domains[1:],

@@ -2,144 +2,230 @@
 
 from __future__ import annotations
 
+import os
 import re
-import subprocess
-import tomllib
-from collections.abc import Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import cached_property
 from importlib import metadata
+from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
 
 import django
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
-from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy.errors import DeployError
-from litefs_django.deploy.packing.own_package import PACKAGE
+from litefs_django.deploy.packing import dependency_files, pip_format
+from litefs_django.deploy.packing.declarations import Pyproject
+from litefs_django.deploy.packing.lock_files import LEFT_OUT
+from litefs_django.deploy.packing.pip_format import PLATFORMS, applies, local_path, may_apply, package_name, parse
 
-_FILES = ("uv.lock", "requirements.txt", "pyproject.toml")
-# The machines get litefs_django from this computer, and need no Go.
-_LEFT_OUT = re.compile(r"(litefs[-_.]django|go[-_.]bin)(?![\w.-])|.*[#&]egg=litefs[-_]django(?![\w.-])", re.IGNORECASE)
-_INCLUDE = re.compile(r"(?:-(?P<short>[rc])\s*|--(?P<long>requirement|constraint)[=\s]+)(?P<path>(?!https?:).+)")
-_LOCAL = re.compile(r"(?:(?:-e|--editable|-f|--find-links)[=\s]*)?(?P<path>\.\S*|[\w-]+/\S*)|-c .*")
-_VERSIONED = re.compile(r"(?P<name>[\w.-]+)(\[.*\])?\s*(==|~=|>=)\s*(?P<version>\d+\.\d+)[^;]*")
+_OWN_REPOSITORY = re.compile(r"(-e\s*)?git\+\S*/litefs[-_]django(\.git)?(@[^\s#]*)?")
 _OLDEST_PYTHON = (3, 11)
+_COMPILER = ("gcc", "libc6-dev", "python3-dev")
+# Packages that publish no wheels for Linux, and what they need from Debian besides the compiler.
+_SOURCE_ONLY = {
+    "gssapi": ["libkrb5-dev"],
+    "mysqlclient": ["default-libmysqlclient-dev", "pkg-config"],
+    "netifaces": [],
+    "psycopg-c": ["libpq-dev"],
+    "psycopg2": ["libpq-dev"],
+    "pycairo": ["libcairo2-dev", "pkg-config"],
+    "python-ldap": ["libldap-dev", "libsasl2-dev"],
+    "systemd-python": ["libsystemd-dev", "pkg-config"],
+    "uwsgi": [],
+}
+_BRINGS = {"psycopg[c]": "psycopg-c", "django-auth-ldap": "python-ldap", "django-heroku": "psycopg2"}
 
 
 @dataclass(frozen=True)
 class Requirements:
-    """`root` is the directory to deploy, and `source` the file in it that names the dependencies; "" without one."""
+    """`root` is the directory to deploy. `source` is the file that names the dependencies, relative to it, or ""."""
 
     root: Path
     source: str
     lines: list[str]
     python: tuple[int, ...]
     python_reason: str
+    constraints: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+
+    @property
+    def is_locked(self) -> bool:
+        """True if the lines also name all indirect dependencies."""
+        return Path(self.source).name in dependency_files.LOCKS
 
     @property
     def uses_project_files(self) -> bool:
         """True if pip reads other files of the project, which may change without these lines."""
-        return any(_LOCAL.fullmatch(line) for line in self.lines)
+        return any(line.startswith((".", "--find-links .", "-c site/")) for line in self.lines)
+
+    @cached_property
+    def _wanted(self) -> list[Requirement]:
+        return [each for each in map(parse, self.lines) if each and may_apply(each)]
+
+    @property
+    def packages(self) -> list[str]:
+        """The Debian packages that pip needs to install these lines."""
+        names = {each.name for each in self._wanted if not (each.url or "").endswith(".whl")}
+        names |= {f"{each.name}[{extra}]" for each in self._wanted for extra in each.extras}
+        built = {_BRINGS.get(name, name) for name in names} & set(_SOURCE_ONLY)
+        packages = {package for name in built for package in (*_COMPILER, *_SOURCE_ONLY[name])}
+        return sorted(packages | {"git" for line in self.lines if "git+" in line})
+
+    def servers(self, *, is_asgi: bool) -> list[str]:
+        """Return the requirements of the application server. gunicorn 20 needs pkg_resources, which is gone."""
+        if not is_asgi:
+            return ["gunicorn>=21.2"]
+        # Older workers call a method that uvicorn 0.36 has removed, and do not declare that limit.
+        limit = ",<0.36" if self._pins_against(Requirement("uvicorn-worker>=0.4")) else ""
+        return ["gunicorn>=21.2", f"uvicorn[standard]>=0.23{limit}", "uvicorn-worker>=0.2"]
+
+    def conflicts(self, extras: Collection[str], *, is_asgi: bool) -> list[str]:
+        """Return a text for each pin that litefs_django, with these extras, or its server cannot work with."""
+        needed = [*_own_requirements(extras), *map(Requirement, self.servers(is_asgi=is_asgi))]
+        texts = []
+        for each in needed:
+            if pins := self._pins_against(each):
+                line = f"{each.name}{each.specifier}"
+                tool = {"uv.lock": "uv add", "poetry.lock": "poetry add", "Pipfile.lock": "pipenv install"}
+                command = tool.get(Path(self.source).name)
+                fix = f'Run: {command} "{line}"' if command else f'Write "{line}" instead, or pin such a version.'
+                texts.append(f"{self.source} requires {' and '.join(pins)}, but litefs_deploy needs {line}. {fix}")
+        return list(dict.fromkeys(texts))
+
+    def _pins_against(self, needed: Requirement) -> list[str]:
+        """Return the requirements that exclude `needed` on every kind of machine. pip finds the other conflicts."""
+        same = [each for each in (*self._wanted, *map(Requirement, self.constraints)) if each.name == needed.name]
+        pins = [each for each in same if not _overlap(each, needed)]
+        platforms = [each for each in PLATFORMS if tuple(map(int, each["python_version"].split("."))) >= self.python]
+        is_certain = all(any(applies(pin, platform) for pin in pins) for platform in platforms)
+        return [f"{pin.name}{pin.specifier}" for pin in pins if is_certain]
+
+    def lacking(self, modules: Iterable[str]) -> list[str]:
+        """Return "name==version" for the packages with these top-level modules that the machines certainly lack."""
+        unnamed = [line for line in self.lines if not parse(line) and re.match(r"[^-]|-[er]|--(edit|requirem)", line)]
+        names, is_complete = ({each.name for each in self._wanted}, True) if self.is_locked else _closure(self._wanted)
+        if not is_complete or (unnamed and not self.is_locked):
+            return []
+        names |= _closure([*_own_requirements(["raft", "backup", "prometheus"]), Requirement("gunicorn")])[0]
+        names |= {*LEFT_OUT, Pyproject(self.root).name, *map(package_name, unnamed)}
+        lacking = set()
+        for owners in _owners(modules):
+            # A package from a directory or a URL may be one of the lines without a name.
+            if not any(
+                canonicalize_name(each.name) in names or (unnamed and each.read_text("direct_url.json"))
+                for each in owners
+            ):
+                lacking |= {f"{each.name}=={each.version}" for each in owners}
+        return sorted(lacking)
 
 
 def find_requirements(project: Path) -> Requirements:
     """Look beside manage.py, then in the directories above it that belong to the same git repository."""
-    directories = [project, *project.parents]
-    last = next((index for index, each in enumerate(directories) if exists(each / ".git")), 0)
-    candidates = (directory / name for directory in directories[: last + 1] for name in _FILES)
-    path = next((each for each in candidates if each.is_file() and _names_dependencies(each)), None)
-    root = project if path is None else path.parent
-    lines = ["django~={}.{}.0".format(*django.VERSION)] if path is None else list(_read(path))
-    checkout = str(PACKAGE.parent)
-    lines = [line for line in lines if not _LEFT_OUT.match(line) and line.removeprefix("-e ") != checkout]
-    # Later releases share the environment, so it must not refer to the files of this one.
-    lines = [re.sub(r"^(-e|--editable)[=\s]*", "", line) if _LOCAL.fullmatch(line) else line for line in lines]
-    python, reason = max(_oldest_pythons(root, lines), key=lambda pair: pair[0])
-    return Requirements(root, path.name if path else "", lines, python, reason)
+    root, path = dependency_files.choose(project)
+    pyproject = Pyproject(root)
+    if path is None:
+        lines = ["django~={}.{}.0".format(*django.VERSION)]
+        return Requirements(root, "", lines, *_oldest_python(pyproject, "", lines))
+    used: set[Path] = set()
+    base = root if path.is_relative_to(root) else path.parent
+    lines = [line for line in dependency_files.read(root, path, used) if not _is_left_out(line, base, pyproject.name)]
+    if any((local := local_path(line, base)) and not local.is_relative_to(root) for line in lines):
+        root = base  # with the other members of the workspace
+    lines = [pip_format.relocate(line, base, root) for line in lines]
+    for line in lines:
+        if not parse(line) and not re.search(r"^[-./]|://|\$\{", line):
+            raise DeployError(f'{path}: "{line}" is not a valid requirement. Write NAME==VERSION.')
+    constraint_files: set[Path] = set()
+    constraints = [
+        f"{each.name}{each.specifier}{f' ; {each.marker}' if each.marker else ''}"
+        for each in map(parse, pip_format.read_constraints(lines, root, constraint_files))
+        if each and each.name not in LEFT_OUT
+    ]
+    source = os.path.relpath(path, root)
+    warnings = [
+        f"The machines get the dependencies in {source}, not those in {other.relative_to(root)}. "
+        f"If they differ, update {source}{'' if path.name == 'pyproject.toml' else ' or remove it'}."
+        for other in dependency_files.ignored_files(project, root, {path.resolve(), *used, *constraint_files})
+    ]
+    return Requirements(root, source, lines, *_oldest_python(pyproject, source, lines), constraints, warnings)
 
 
-def _names_dependencies(path: Path) -> bool:
-    if path.name != "pyproject.toml":
-        return True
-    content = _read_toml(path)
-    if "dependencies" in content.get("project", {}):
-        return True
-    if "poetry" in content.get("tool", {}) or "dependencies" in content.get("project", {}).get("dynamic", ()):
-        raise DeployError(f"{path} has no list [project] dependencies. Export the dependencies to requirements.txt.")
-    return False
+def _is_left_out(line: str, directory: Path, project_name: str) -> bool:
+    name, path = package_name(line), local_path(line, directory)
+    is_checkout = path is not None and os.path.isdir(path / "litefs_django/deploy")
+    # "pip freeze" lists the site itself with the URL of its repository.
+    is_site = bool(name) and name == project_name and "git+" in line
+    return name in LEFT_OUT or is_checkout or is_site or bool(_OWN_REPOSITORY.fullmatch(line))
 
 
-def _read(path: Path) -> Iterator[str]:
-    if path.name == "pyproject.toml":
-        if set(_uv_settings(path).get("sources", ())) - {"litefs-django"} or "index" in _uv_settings(path):
-            raise DeployError(f'{path} names sources that only uv reads. Run "uv lock", and commit uv.lock.')
-        return map(str, _read_toml(path)["project"]["dependencies"])
-    return _lines(_export(path) if path.name == "uv.lock" else _read_text(path), [path])
+def _own_requirements(extras: Collection[str]) -> list[Requirement]:
+    with suppress(metadata.PackageNotFoundError):  # make_wheel() reports it
+        return [
+            each for each in map(parse, metadata.requires("litefs-django") or ()) if each and may_apply(each, extras)
+        ]
+    return []
 
 
-def _uv_settings(pyproject: Path) -> dict[str, Any]:
-    return dict(_read_toml(pyproject).get("tool", {}).get("uv", {}))
+def _overlap(first: Requirement, second: Requirement) -> bool:
+    """Return True if some version meets both. Then there is one at a bound, or just above it."""
+    both = first.specifier & second.specifier
+    bounds = [each.version.removesuffix(".*") for each in both if re.match(r"v?\d", each.version)]
+    above = [f"{found[0]}.0.0.1" for bound in bounds if (found := re.search(r"\d+(\.\d+)*", bound))]
+    return any(both.contains(version, prereleases=True) for version in ("0", "9999", *bounds, *above))
 
 
-def _export(lock: Path) -> str:
-    command = ["uv", "export", "--frozen", "--no-default-groups", "--no-emit-project", "--no-editable"]
-    # pip cannot check packages from git or a directory. But a public package must not replace a private one.
-    command += [] if "index" in _uv_settings(lock.with_name("pyproject.toml")) else ["--no-hashes"]
-    try:
-        ended = subprocess.run(command, cwd=lock.parent, capture_output=True, text=True, check=False)
-    except FileNotFoundError:
-        raise DeployError(f"Reading {lock} needs uv, which is not on PATH. Install it.") from None
-    if ended.returncode:
-        raise DeployError(f"uv cannot export {lock}:\n{ended.stderr.strip()}")
-    return ended.stdout
-
-
-def _lines(text: str, files: list[Path]) -> Iterator[str]:
-    """Yield the lines of the last of `files`, without comments, and with those of the files that it includes."""
-    for raw in text.replace("\\\n", " ").splitlines():
-        line = re.sub(r"(^|\s)#.*", "", raw).strip()
-        if (include := _INCLUDE.fullmatch(line)) is None:
-            yield from filter(None, [line])
+def _closure(requirements: Iterable[Requirement]) -> tuple[set[str], bool]:
+    """Return the names of these packages and of their dependencies, and whether all are installed as required."""
+    waiting, is_complete = list(requirements), True
+    seen: set[tuple[str, str, frozenset[str]]] = set()
+    while waiting:
+        wanted = waiting.pop()
+        if (key := (wanted.name, str(wanted.specifier), frozenset(wanted.extras))) in seen:
             continue
-        path, root = (files[-1].parent / include["path"]).resolve(), files[0].parent.resolve()
-        if (include["short"] or include["long"]).startswith("r"):
-            yield from () if path in files else _lines(_read_text(path), [*files, path])
-        elif path.is_relative_to(root):
-            yield f"-c {(Path('site') / path.relative_to(root)).as_posix()}"  # relative to the file for pip
-        else:
-            raise DeployError(f"{files[-1]} names {path}, which is outside of the project. Move it into {root}.")
+        seen.add(key)
+        try:
+            installed = metadata.metadata(wanted.name)
+        except metadata.PackageNotFoundError:
+            # Backports for other versions of Python, and packages that are only compiled in production, bring no apps.
+            is_complete &= wanted.name in {*_SOURCE_ONLY, "gunicorn"} or "python_" in str(wanted.marker)
+            continue
+        is_complete &= wanted.specifier.contains(installed["Version"], prereleases=True)
+        needs = map(parse, installed.get_all("Requires-Dist") or ())
+        waiting += [each for each in needs if each and may_apply(each, wanted.extras)]
+    return {name for name, *_ in seen}, is_complete
 
 
-def _read_text(path: Path) -> str:
-    try:
-        data = path.read_bytes()
-        # "pip freeze" in PowerShell writes UTF-16.
-        return data.decode("utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig").replace("\r\n", "\n")
-    except (OSError, UnicodeError) as error:
-        raise DeployError(f"{path} cannot be read: {getattr(error, 'strerror', error)}.") from error
+def _owners(modules: Iterable[str]) -> Iterator[list[metadata.Distribution]]:
+    """Yield, for each module, the distributions that have installed the file from which it is imported."""
+    records = [(each, f"\n{each.read_text('RECORD')}") for each in metadata.distributions()]
+    for module in set(modules):
+        with suppress(ImportError, ValueError):
+            if (spec := find_spec(module)) and spec.origin:
+                yield [
+                    each
+                    for each, record in records
+                    if f"\n{Path(os.path.relpath(spec.origin, str(each.locate_file('')))).as_posix()}," in record
+                ]
 
 
-def _read_toml(path: Path) -> dict[str, Any]:
-    try:
-        return tomllib.loads(_read_text(path))
-    except tomllib.TOMLDecodeError as error:
-        raise DeployError(f"{path} is not valid TOML: {error}.") from error
-
-
-def _oldest_pythons(root: Path, lines: list[str]) -> Iterator[tuple[tuple[int, ...], str]]:
-    """Yield the oldest Python that something needs, and its name, as far as this computer knows."""
-    yield _OLDEST_PYTHON, "litefs_django"
-    specifiers = {}
-    if (path := root / "pyproject.toml").is_file():
-        specifiers["requires-python in pyproject.toml"] = str(
-            _read_toml(path).get("project", {}).get("requires-python")
-        )
-    for wanted in filter(None, map(_VERSIONED.fullmatch, lines)):
+def _oldest_python(project: Pyproject, source: str, lines: list[str]) -> tuple[tuple[int, ...], str]:
+    """Return the oldest Python for the site, and the name of what needs it, as far as this computer knows."""
+    specifiers = {"requires-python in pyproject.toml": str(project.get("project.requires-python"))}
+    if source == "poetry.lock":
+        specifiers["python in pyproject.toml"] = str(project.get("tool.poetry.dependencies.python"))
+    for wanted in filter(None, map(parse, lines)):
+        version = re.search(r"(?:==|~=|>=)(\d+\.\d+)", str(wanted.specifier))
         with suppress(metadata.PackageNotFoundError):
-            installed = metadata.metadata(wanted["name"])
-            if f"{installed['Version']}.".startswith(f"{wanted['version']}."):
-                specifiers[f"{wanted['name']} {wanted['version']}"] = str(installed.json.get("requires_python"))
+            if version and not wanted.marker:
+                installed = metadata.metadata(wanted.name)
+                if f"{installed['Version']}.".startswith(f"{version[1]}."):
+                    specifiers[f"{wanted.name} {version[1]}"] = str(installed.json.get("requires_python"))
+    oldest = [(_OLDEST_PYTHON, "litefs_django")]
     for name, specifier in specifiers.items():
-        if found := re.search(r"(?:>=|~=|==)\s*(\d+)\.(\d+)", specifier):
-            yield (int(found[1]), int(found[2])), name
+        if found := re.search(r"(?:>=|~=?|==|\^)\s*(\d+)\.(\d+)", specifier):
+            oldest.append(((int(found[1]), int(found[2])), name))
+    return max(oldest, key=lambda pair: pair[0])

@@ -1,0 +1,125 @@
+"""The dependencies that a project declares in pyproject.toml, Pipfile, setup.cfg or setup.py."""
+
+from __future__ import annotations
+
+import ast
+import re
+import tomllib
+from collections.abc import Iterable, Iterator
+from configparser import ConfigParser
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from packaging.utils import canonicalize_name
+
+from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.packing.pip_format import parse, read_lines, read_text, split_lines
+
+PRODUCTION = ("production", "prod")  # names of groups, extras and files
+
+
+def read_toml(path: Path) -> dict[str, Any]:
+    """Return {} for a missing file."""
+    try:
+        return tomllib.loads(read_text(path)) if path.is_file() else {}
+    except tomllib.TOMLDecodeError as error:
+        raise DeployError(f"{path} is not valid TOML: {error}.") from error
+
+
+class Pyproject:
+    """A pyproject.toml, which may be missing. `extras` and `groups` are the names of those for production."""
+
+    def __init__(self, directory: Path) -> None:
+        self.path = directory / "pyproject.toml"
+        self._content = read_toml(self.path)
+        self.name = canonicalize_name(self.get("project.name") or self.get("tool.poetry.name") or "")
+        self.extras = [name for name in PRODUCTION if name in self.get("project.optional-dependencies")]
+        self.groups = [name for name in PRODUCTION if name in self.get("dependency-groups")]
+        self.has_list = "dependencies" in self.get("project")
+        self.is_dynamic = "dependencies" in self.get("project.dynamic")
+
+    def get(self, keys: str) -> Any:
+        """Return {} for a missing value."""
+        value = self._content
+        for key in keys.split("."):
+            value = value.get(key, {})
+        return value
+
+    def declared(self) -> list[str]:
+        """Return the requirements for production from the standard tables."""
+        own = [f"{self.name}[{extra}]" for extra in self.extras]
+        groups = [{"include-group": name} for name in self.groups]
+        return list(self._expand([*self.get("project.dependencies"), *own, *groups], []))
+
+    def _expand(self, entries: Iterable[Any], seen: list[Any]) -> Iterator[str]:
+        for entry in (each for each in entries if each not in seen):
+            seen.append(entry)
+            if isinstance(entry, dict):
+                yield from self._expand(self.get("dependency-groups")[entry["include-group"]], seen)
+            elif (requirement := parse(entry)) and requirement.name == self.name:
+                for extra in sorted(requirement.extras):
+                    yield from self._expand(self.get("project.optional-dependencies")[extra], seen)
+            else:
+                yield entry
+
+    def poetry_table(self) -> dict[str, Any]:
+        tables = ["dependencies", *(f"group.{name}.dependencies" for name in PRODUCTION)]
+        entries = (entry for table in tables for entry in self.get(f"tool.poetry.{table}").items())
+        return {name: value for name, value in entries if name != "python"}
+
+    def read_unlocked(self, seen: set[Path]) -> list[str]:
+        """Return the lines for pip. Refuse what only another tool can resolve."""
+        directory = self.path.parent
+        uv_sources, of_poetry = (
+            set(map(canonicalize_name, names)) - {"litefs-django"}
+            for names in (self.get("tool.uv.sources"), self.poetry_table())
+        )
+        for is_needed, command in (
+            (uv_sources or self.has_uv_index(), "uv lock"),
+            (of_poetry or self.get("tool.poetry.source"), "poetry lock"),
+            (self.get("tool.pdm.source"), "pdm export --prod -o requirements.txt"),
+        ):
+            if is_needed:
+                raise DeployError(f'{self.path} has dependencies or sources that pip does not read. Run "{command}".')
+        if not self.is_dynamic:
+            return self.declared()
+        if files := self.get("tool.setuptools.dynamic.dependencies.file"):
+            names = [files] if isinstance(files, str) else files
+            return [line for name in names for line in read_lines(directory / name, directory, seen)] + self.declared()
+        return read_setup(directory, seen) + self.declared()
+
+    def has_uv_index(self) -> bool:
+        keys = {*self.get("tool.uv"), *read_toml(self.path.with_name("uv.toml"))}
+        return bool(keys & {"index", "index-url", "extra-index-url", "find-links"})
+
+
+def from_table(table: dict[str, Any]) -> Iterator[str]:
+    """Yield the unconditional requirements in a table of Poetry or Pipenv. ^ and ~ give only a lower bound."""
+    for name, value in table.items():
+        entry = value if isinstance(value, dict) else {"version": value}
+        if isinstance(version := entry.get("version"), str) and set(entry) <= {"version", "extras", "source", "index"}:
+            version = re.sub(r"^(?=\d)", "==", re.sub(r"^[~^](?=\d)", ">=", version))
+            yield name + version if parse(name + version) else name
+
+
+def read_setup(directory: Path, seen: set[Path]) -> list[str]:
+    """Return install_requires of setup.cfg or setup.py, without running the project's code."""
+    parser = ConfigParser(interpolation=None)
+    parser.read(directory / "setup.cfg", encoding="utf-8")
+    if (text := parser.get("options", "install_requires", fallback="")).startswith("file:"):
+        names = text.removeprefix("file:").split(",")
+        return [line for name in names for line in read_lines(directory / name.strip(), directory, seen)]
+    if text:
+        extras = [parser.get("options.extras_require", name, fallback="") for name in PRODUCTION]
+        return split_lines("\n".join([text, *extras]))
+    with suppress(DeployError, SyntaxError, ValueError, KeyError):
+        nodes = ast.walk(ast.parse(read_text(directory / "setup.py")))
+        arguments = {node.arg: node.value for node in nodes if isinstance(node, ast.keyword)}
+        optional = ast.literal_eval(arguments.get("extras_require", "{}"))
+        values = [ast.literal_eval(arguments["install_requires"]), *(optional.get(name, []) for name in PRODUCTION)]
+        return split_lines("\n".join(each if isinstance(each, str) else "\n".join(each) for each in values))
+    raise DeployError(
+        f"The dependencies of {directory} are computed when it is built. List them in requirements.txt there, "
+        'for example with "pip freeze --exclude-editable > requirements.txt".'
+    )

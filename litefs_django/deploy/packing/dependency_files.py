@@ -1,0 +1,93 @@
+"""Chooses the file that names the site's dependencies, and reads it."""
+
+from __future__ import annotations
+
+import configparser
+from collections.abc import Iterator
+from pathlib import Path
+
+from litefs_django._litefs.system.paths import exists
+from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.packing import lock_files
+from litefs_django.deploy.packing.declarations import PRODUCTION, Pyproject, read_setup
+from litefs_django.deploy.packing.pip_format import read_lines, read_text
+
+LOCKS = {
+    "uv.lock": lock_files.read_uv,
+    "poetry.lock": lock_files.read_poetry,
+    "Pipfile.lock": lock_files.read_pipenv,
+    **{f"pylock.{name}.toml": lock_files.read_pylock for name in PRODUCTION},
+    "pylock.toml": lock_files.read_pylock,
+}
+_FOR_PRODUCTION = [f"requirements{separator}{name}.txt" for name in PRODUCTION for separator in "/-_."]
+_EXPORTS = {"Pipfile": "pipenv lock", "pdm.lock": "pdm export --prod -o requirements.txt"}
+# These come first, also from a directory further up: a new format must not change what a deployed site gets.
+_FIRST = ("uv.lock", "requirements.txt", "pyproject.toml")
+_OTHERS = (*LOCKS, *_FOR_PRODUCTION, "requirements/base.txt", "requirements/common.txt", *_EXPORTS)
+
+
+def choose(project: Path) -> tuple[Path, Path | None]:
+    """Return the directory of the Python project, and the file. A workspace's lock file is above that directory."""
+    for names in (_FIRST, (*_OTHERS, "pyproject.toml", "setup.cfg", "setup.py")):
+        for directory in _directories(project):
+            for path in (directory / name for name in names):
+                if path.is_file() and _names_dependencies(path, needs_list=names is _FIRST):
+                    return directory, next(_more_exact_files(path), path)
+    return project, None
+
+
+def _directories(project: Path) -> list[Path]:
+    """Return the directory of manage.py, and those above it that belong to the same git repository."""
+    directories = [project, *project.parents]
+    last = next((index for index, each in enumerate(directories) if exists(each / ".git")), 0)
+    return directories[: last + 1]
+
+
+def _names_dependencies(path: Path, *, needs_list: bool) -> bool:
+    if path.name == "pyproject.toml":
+        found = Pyproject(path.parent)
+        return bool(found.has_list or found.poetry_table() or (found.is_dynamic and not needs_list))
+    return path.stem != "setup" or "install_requires" in read_text(path)
+
+
+def _more_exact_files(path: Path) -> Iterator[Path]:
+    """Yield the lock files of a pyproject.toml, or the files for production that include a requirements.txt."""
+    directory = path.parent
+    if path.name == "pyproject.toml":
+        yield from filter(None, [lock_files.workspace_lock(project := Pyproject(directory))])
+        names = [name for name in LOCKS if name != "Pipfile.lock"]
+        if not project.declared() and not project.poetry_table():
+            names += _OTHERS
+        yield from filter(Path.is_file, (directory / name for name in names))
+    elif path.name == "requirements.txt":
+        for other in filter(Path.is_file, (directory / name for name in _FOR_PRODUCTION)):
+            seen: set[Path] = set()
+            try:
+                read(directory, other, seen)
+            except DeployError:
+                continue  # `ignored_files` reports it
+            if path.resolve() in seen:
+                yield other
+
+
+def read(directory: Path, path: Path, seen: set[Path]) -> list[str]:
+    """Return the lines for pip. Add the requirements files that they come from to `seen`."""
+    if path.name in _EXPORTS:
+        raise DeployError(f'The machines cannot install from {path}. Run "{_EXPORTS[path.name]}".')
+    try:
+        if path.name in LOCKS:
+            return LOCKS[path.name](path, Pyproject(directory))
+        if path.name == "pyproject.toml":
+            return Pyproject(directory).read_unlocked(seen)
+        return read_setup(directory, seen) if path.stem == "setup" else list(read_lines(path, directory, seen))
+    except (KeyError, TypeError, AttributeError, ValueError, configparser.Error) as error:
+        raise DeployError(
+            f"{path} cannot be read ({type(error).__name__}: {error}). Correct it, or replace it by a requirements.txt."
+        ) from error
+
+
+def ignored_files(project: Path, root: Path, used: set[Path]) -> list[Path]:
+    """Return the other files that the owner may expect the machines to install."""
+    names = (*LOCKS, "pdm.lock", "requirements.txt", *_FOR_PRODUCTION)
+    paths = (each / name for each in _directories(project) if each.is_relative_to(root) for name in names)
+    return [path for path in paths if path.is_file() and path.resolve() not in used]

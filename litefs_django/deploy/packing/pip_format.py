@@ -1,0 +1,150 @@
+"""pip's format for requirements files, into which all other formats are converted."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from urllib.parse import unquote
+
+from packaging.requirements import InvalidRequirement, Requirement
+from packaging.utils import canonicalize_name
+
+from litefs_django.deploy.errors import DeployError
+
+# The values of markers on each kind of machine.
+PLATFORMS = [
+    {
+        "os_name": "posix",
+        "sys_platform": "linux",
+        "platform_system": "Linux",
+        "platform_release": "6.1",
+        "platform_machine": processor,
+        "python_version": f"3.{minor}",
+        "python_full_version": f"3.{minor}.{micro}",
+    }
+    for minor in range(11, 18)
+    for micro in (0, 99)
+    for processor in ("x86_64", "aarch64")
+]
+_ARCHIVES = (".whl", ".zip", ".tar.gz", ".tgz", ".tar.bz2", ".tar.xz")
+_INCLUDE = re.compile(r"(?:-(?P<short>[rc])\s*|--(?P<long>requirement|constraint)[=\s]+)(?P<path>(?!https?:)\S.*)")
+_PARTS = re.compile(
+    r"(?:(?P<editable>-e|--editable)[=\s]*|(?P<links>-f|--find-links)[=\s]*)?"
+    r"(?:(?P<name>[\w.-]+)\s*(?P<extras>\[[^]]*\])?\s*@\s*)?"
+    r"(?P<target>.*?)(?:#[^\s\[]*)?(?P<rest>(?:\[[^]]*\])?(?:\s*;.*|\s+--.*)?)"
+)
+_OWN_EDITABLE = re.compile(r"^# Editable .*\(litefs.django==.*\n(#.*\n)*-e .*", re.MULTILINE)  # from "pip freeze"
+
+
+def read_text(path: Path) -> str:
+    try:
+        data = path.read_bytes()
+        # "pip freeze" in PowerShell writes UTF-16.
+        return data.decode("utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig").replace("\r\n", "\n")
+    except (OSError, UnicodeError) as error:
+        raise DeployError(f"{path} cannot be read: {getattr(error, 'strerror', error)}.") from error
+
+
+def split_lines(text: str) -> list[str]:
+    """Return the logical lines, without comments. As in pip, a line with only a comment is never continued."""
+    text = re.sub(r"(?m)^[ \t]*#.*", "", _OWN_EDITABLE.sub("", text)).replace("\\\n", "")
+    return [line for raw in text.splitlines() if (line := re.sub(r"\s#.*", "", raw).strip())]
+
+
+def read_lines(path: Path, root: Path, seen: set[Path]) -> Iterator[str]:
+    """Yield the lines of this file and of those that it includes, except files in `seen`. Add all to `seen`."""
+    if path.resolve() in seen:
+        return
+    seen.add(path.resolve())
+    for line in split_lines(read_text(path)):
+        if include := _INCLUDE.fullmatch(line):
+            other = (path.parent / include["path"].strip("\"'")).resolve()
+            if (include["short"] or include["long"]).startswith("r"):
+                yield from read_lines(other, root, seen)
+            elif other.is_relative_to(root.resolve()):
+                yield f"-c site/{other.relative_to(root.resolve()).as_posix()}"  # relative to the file for pip
+            else:
+                raise DeployError(f"{path} names {other}, which is outside of the project. Move it into {root}.")
+        elif (parts := _parts(line))["links"] and os.path.isdir(links := path.parent / parts["target"]):
+            yield line if os.path.isabs(parts["target"]) else f"--find-links {os.path.relpath(links, root)}"
+        else:
+            yield line
+
+
+def read_constraints(lines: Iterable[str], root: Path, seen: set[Path]) -> Iterator[str]:
+    """Yield the lines of the constraints files that these lines name."""
+    for line in lines:
+        if line.startswith("-c site/"):
+            yield from (found := list(read_lines(root / line.removeprefix("-c site/"), root, seen)))
+            yield from read_constraints(found, root, seen)
+
+
+def _parts(line: str) -> re.Match[str]:
+    parts = _PARTS.fullmatch(line)
+    assert parts is not None
+    return parts
+
+
+def local_path(line: str, directory: Path) -> Path | None:
+    """Return the file or directory from which pip installs this line if it runs in `directory`."""
+    parts = _parts(line)
+    target = re.sub(r"^(file:///)?\$\{PROJECT_ROOT\}|^\{root:uri\}", ".", parts["target"].strip("\"'"))  # PDM, Hatch
+    is_path = parts["editable"] or parts["links"] or "/" in target or target[:1] == "." or target.endswith(_ARCHIVES)
+    if target.startswith("file:"):
+        target = unquote(re.sub(r"^file:(//(localhost)?)?", "", target))
+    elif not is_path or re.match(r"-|\$|[\w+.@-]{2,}:", target):
+        return None
+    return Path(os.path.normpath(directory / target))
+
+
+def relocate(line: str, directory: Path, root: Path) -> str:
+    """Make a path in this line relative to `root` instead of `directory`.
+
+    The result is never editable: later releases share the environment, so it must not refer to the files of this one.
+    """
+    path, parts = local_path(line, directory), _parts(line)
+    if path is None:
+        return line
+    if not path.is_relative_to(root) and path.resolve().is_relative_to(root.resolve()):
+        path = root / path.resolve().relative_to(root.resolve())
+    if path.is_relative_to(root):
+        name = "." if path == root else f"./{path.relative_to(root).as_posix()}"
+        return f"{'--find-links ' if parts['links'] else ''}{name}{parts['extras'] or ''}{parts['rest']}"
+    exists = os.path.exists(path)
+    if parts["target"].startswith("/") and (parts["links"] or (path.name.endswith(_ARCHIVES) and not exists)):
+        return line  # may be on the machines
+    fix = f"Move it into {root}, or require it from an index or from git."
+    if not exists:
+        fix = 'Write NAME==VERSION instead, as "pip list --format=freeze" does, also under conda.'
+    raise DeployError(f'The requirement "{line}" is outside of the project, so the machines do not have it. {fix}')
+
+
+def parse(line: str) -> Requirement | None:
+    """Return None for an option, and for a path or URL without a name."""
+    if local_path(line, Path()) is None:
+        with suppress(InvalidRequirement):
+            requirement = Requirement(re.split(r"\s+--", line)[0])
+            requirement.name = canonicalize_name(requirement.name)
+            return requirement
+    return None
+
+
+def package_name(line: str) -> str:
+    """Return the normalized name of the package, or "" if the line does not show it."""
+    if requirement := parse(line):
+        return requirement.name
+    found = re.search(r"[#&]egg=([\w.-]+)|([\w.]+)-\d[^/]*\.(?:whl|tar\.gz)\b", line)
+    return canonicalize_name(_parts(line)["name"] or (found[1] or found[2] if found else ""))
+
+
+def applies(requirement: Requirement, platform: dict[str, str], extras: Iterable[str] = ()) -> bool:
+    marker = requirement.marker
+    return marker is None or any(marker.evaluate(platform | {"extra": extra}) for extra in ("", *extras))
+
+
+def may_apply(requirement: Requirement, extras: Iterable[str] = ()) -> bool:
+    """Return True if some kind of machine installs this requirement."""
+    return any(applies(requirement, platform, extras) for platform in PLATFORMS)

@@ -1,0 +1,163 @@
+"""The choice of the file with the dependencies, the formats without a lock, and what follows from the lines."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import django
+import pytest
+
+from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.packing.own_package import PACKAGE
+from litefs_django.deploy.packing.requirements import Requirements, find_requirements
+
+PROJECT = '[project]\nname = "shop"\nversion = "1"\n'
+
+
+def create(root: Path, files: dict[str, str]) -> Path:
+    for name, text in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+    return root
+
+
+def read(root: Path, text: str) -> Requirements:
+    return find_requirements(create(root, {"requirements.txt": text}))
+
+
+def test_requirements_txt(tmp_path: Path) -> None:
+    own = "litefs-django[raft] @ file:///Users/me/checkout\n-e git+https://example.com/r#egg=litefs_django\ngo-bin==1.2"
+    files = {"requirements.txt": f"-r more/base.txt  # why\n{own}\nlitefs-django-addon\n-e ./lib", ".git/HEAD": ""}
+    files |= {"more/base.txt": "a==1 \\\n --hash=sha256:0\n-c limits.txt\n-r ../requirements.txt", "src/manage.py": ""}
+    create(tmp_path, files | {"src/pyproject.toml": "[tool.ruff]", "more/limits.txt": ""})
+    found = find_requirements(tmp_path / "src")
+    assert found.lines == ["a==1  --hash=sha256:0", "-c site/more/limits.txt", "litefs-django-addon", "./lib"]
+    assert (found.root, found.uses_project_files) == (tmp_path, True)
+
+
+def test_requirements_of_powershell(tmp_path: Path) -> None:
+    (tmp_path / "requirements.txt").write_bytes("a==1\r\nb==2\r\n".encode("utf-16"))
+    assert find_requirements(tmp_path).lines == ["a==1", "b==2"]
+
+
+def test_pyproject(tmp_path: Path) -> None:
+    create(tmp_path, {"pyproject.toml": '[project]\nrequires-python = ">=3.99"\ndependencies = ["a", "litefs_django"]'})
+    found = find_requirements(tmp_path)
+    assert (found.lines, found.python, found.uses_project_files) == (["a"], (3, 99), False)
+
+
+def test_without_requirements(tmp_path: Path) -> None:
+    found = find_requirements(tmp_path)
+    assert found.lines == ["django~={}.{}.0".format(*django.VERSION)]
+    assert found.python == ((3, 12) if django.VERSION >= (6, 0) else (3, 11))
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("-e lib", "./lib"),
+        ("--editable=file:lib#egg=lib", "./lib"),
+        ("-e ROOT/lib", "./lib"),
+        ("-e .[production]", ".[production]"),
+        ("lib[a] @ file://ROOT/my%20lib ; os_name == 'posix'", "./my lib[a] ; os_name == 'posix'"),
+        ("a-1-py3-none-any.whl --hash=sha256:0", "./a-1-py3-none-any.whl --hash=sha256:0"),
+        ("-f wheels", "--find-links ./wheels"),
+    ],
+)
+def test_local_packages(tmp_path: Path, line: str, expected: str) -> None:
+    found = read(tmp_path, line.replace("ROOT", str(tmp_path)))
+    assert (found.lines, found.uses_project_files) == ([expected], True)
+
+
+def test_other_lines_stay(tmp_path: Path) -> None:
+    lines = ["-i https://${TOKEN}@example.com/simple", "--extra-index-url=https://example.org", "-f /opt/wheels"]
+    lines += ["-e git+ssh://git@example.com/a@1#egg=a", "b @ https://example.com/b.zip#sha256=0", "c[d] (>=1)", "${E}"]
+    found = read(tmp_path, "\n".join(["# built in C:\\wheels\\", *lines]))
+    assert (found.lines, found.uses_project_files) == (lines, False)
+
+
+def test_pip_freeze(tmp_path: Path) -> None:
+    lines = ["# Editable install with no version control (litefs-django==0.1)", "-e /gone", f"-e {PACKAGE.parent}"]
+    lines += ["-e git+https://example.com/r@1#egg=shop", "../litefs_django-0.1-py3-none-any.whl[raft]", "a==1"]
+    assert read(create(tmp_path, {"pyproject.toml": PROJECT}), "\n".join(lines)).lines == ["a==1"]
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"requirements/production.txt": "-r base.txt\nb", "requirements/base.txt": "a", "requirements/dev.txt": "c"},
+        {"requirements-prod.txt": "-r requirements.txt\nb", "requirements.txt": "a"},
+        {"requirements.txt": "-r requirements/prod.txt", "requirements/prod.txt": "a\nb"},
+        {"pyproject.toml": PROJECT + 'dependencies = ["a"]\noptional-dependencies = {prod = ["shop[x]"], x = ["b"]}'},
+        {"pyproject.toml": PROJECT + 'dependencies = ["a"]\n[dependency-groups]\nproduction = ["b"]\ndev = ["c"]'},
+        {
+            "pyproject.toml": PROJECT
+            + 'dynamic = ["dependencies"]\n[tool.setuptools.dynamic]\ndependencies.file = "x"',
+            "x": "a\nb",
+        },
+        {"setup.cfg": "[options]\ninstall_requires =\n a\n b"},
+        {"setup.cfg": "[flake8]", "setup.py": 'setup(install_requires=["a"], extras_require={"prod": ["b"]})'},
+    ],
+)
+def test_production(tmp_path: Path, files: dict[str, str]) -> None:
+    found = find_requirements(create(tmp_path, files))
+    assert (found.lines, found.warnings) == (["a", "b"], [])
+
+
+@pytest.mark.parametrize("other", ["poetry.lock", "Pipfile.lock", "requirements/production.txt"])
+def test_competing_files(tmp_path: Path, other: str) -> None:
+    found = read(create(tmp_path, {other: "b"}), "a")
+    assert found.lines == ["a"]
+    assert f"not those in {other}" in found.warnings[0]
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "fix"),
+    [
+        ("requirements.txt", "a @ file:///croot/a_123/work", "pip list --format=freeze"),
+        ("requirements.txt", "-e ..", "Move it into"),
+        ("requirements.txt", "--find-links ..", "Move it into"),
+        ("requirements.txt", "a=1.0=py311_0", "Write NAME==VERSION"),
+        ("pyproject.toml", '[tool.poetry.dependencies]\na = "^1"', "poetry lock"),
+        ("pyproject.toml", PROJECT + 'dependencies = ["a"]\n[[tool.poetry.source]]\nname = "own"', "poetry lock"),
+        ("pyproject.toml", PROJECT + 'dependencies = ["a"]\n[tool.uv]\nindex-url = "https://example.com"', "uv lock"),
+        ("Pipfile", "", "pipenv lock"),
+        ("Pipfile.lock", "<<<<<<<", "Correct it"),
+        ("setup.py", "setup(install_requires=compute())", "List them in requirements.txt"),
+    ],
+)
+def test_refusals(tmp_path: Path, name: str, text: str, fix: str) -> None:
+    with pytest.raises(DeployError, match=re.escape(fix)):
+        find_requirements(create(tmp_path, {name: text}))
+
+
+def test_debian_packages(tmp_path: Path) -> None:
+    assert read(tmp_path, "psycopg[binary]\npsycopg2-binary\nuwsgi; sys_platform == 'darwin'").packages == []
+    assert read(tmp_path, "uWSGI\ngit+https://example.com/a").packages == ["gcc", "git", "libc6-dev", "python3-dev"]
+    assert "libpq-dev" in read(tmp_path, "psycopg[c,pool]==3.3").packages
+
+
+@pytest.mark.parametrize(
+    ("text", "needed"),
+    [
+        ("gunicorn==21.2.0\nuvicorn==0.30.*\ndjango>5.2,<5.2.9\nobstore==0.1\npysyncobj", None),
+        ("gunicorn==20.1; python_version < '3.12'", None),
+        ("gunicorn==20.1", "gunicorn>=21.2"),
+        ("PyYAML~=5.4", "pyyaml>=6.0"),
+        ("-c limits.txt", "cryptography>=42"),
+        ("uvicorn==0.36\nuvicorn_worker==0.3", "uvicorn<0.36,>=0.23"),
+    ],
+)
+def test_conflicts(tmp_path: Path, text: str, needed: str | None) -> None:
+    conflicts = read(create(tmp_path, {"limits.txt": "cryptography<42"}), text).conflicts(["raft"], is_asgi=True)
+    assert [each.split('"')[1] for each in conflicts] == ([needed] if needed else [])
+
+
+@pytest.mark.parametrize(
+    ("text", "is_lacking"),
+    [("django", True), ("pytest-django", False), ("not-installed", False), ("./lib", False), ("huey==0.1", False)],
+)
+def test_lacking(tmp_path: Path, text: str, is_lacking: bool) -> None:
+    lacking = read(tmp_path, text).lacking(["pytest", "django", "yaml", "litefs_django", "tests", "json", "missing"])
+    assert lacking == ([f"pytest=={pytest.__version__}"] if is_lacking else [])
