@@ -24,7 +24,7 @@ class DeployedSecrets:
     def read(cls, machine: Machine) -> DeployedSecrets:
         facts = machine.facts
         script, manifest = (machine.ask("release_file", facts["current"], it) for it in ("environment", "release.json"))
-        replaced = json.loads(manifest).get("replaced_secrets", [])
+        replaced = json.loads(manifest.rpartition("\n")[2]).get("replaced_secrets", [])
         return cls(from_shell(script), replaced, facts["SECRET_KEY"], facts["LITEFS_SECRET"])
 
     def changed(self, new: Mapping[str, str]) -> list[str]:

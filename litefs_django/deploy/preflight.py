@@ -162,10 +162,13 @@ def _check_python(cluster: Cluster, requirements: Requirements) -> None:
     for machine in cluster.machines:
         version = machine.facts.get("python") or _DEBIAN_PYTHONS.get(machine.facts["os"])
         if version and tuple(int(part) for part in version.split(".")[:2]) < requirements.python:
+            older = ", or require an older version"
+            if "pyproject.toml" in requirements.python_reason:
+                older = f', or write ">={".".join(version.split(".")[:2])}" there and update the lock file'
             raise DeployError(
                 f"{machine} has Python {version}, but {requirements.python_reason} needs "
                 f"{'.'.join(map(str, requirements.python))}. Use a newer release of Debian or Ubuntu on it"
-                f"{'' if requirements.python_reason == 'litefs_django' else ', or require an older version'}."
+                f"{'' if requirements.python_reason == 'litefs_django' else older}."
             )
 
 

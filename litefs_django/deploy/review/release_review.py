@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
 from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError, Refusals
 from litefs_django.deploy.packing.import_paths import import_paths
+from litefs_django.deploy.packing.requirements import Requirements
 from litefs_django.deploy.review import file_checks
 from litefs_django.deploy.review.findings import Finding
 from litefs_django.deploy.review.loading import LoadedSettings, Loader, as_loading_error, base_module, example_value
@@ -21,8 +22,7 @@ from litefs_django.deploy.site import Site
 class ReleaseReview:
     """`text` is the deployment's settings module, which each release has as litefs_settings.py.
 
-    `site` is None if the release does not load. `warnings` are those of Django's checks, and `modules` the top-level
-    packages that the site imports. `findings` lacks the silenced ones.
+    `site` is None if the release does not load. `warnings` cannot stop a deploy. `findings` lacks the silenced ones.
     """
 
     def __init__(self, project: Project, text: str, environment: Mapping[str, str], temporary: Path) -> None:
@@ -38,9 +38,8 @@ class ReleaseReview:
         self.site: Site | None = None
         self.findings: list[Finding] = []
         self.warnings: list[str] = []
-        self.modules: list[str] = []
 
-    def run(self, refusals: Refusals) -> None:
+    def run(self, refusals: Refusals, requirements: Requirements | None) -> None:
         project, found = self._project, {}
         with refusals.collecting():
             self._check_directories()
@@ -63,8 +62,22 @@ class ReleaseReview:
         self.findings += file_checks.check_left_out(project)
         self.findings += file_checks.check_written(project, storages)
         self.findings += file_checks.check_assets(project, found.get("missing_assets", {}))
+        if requirements is not None:
+            self._check_requirements(requirements, found.get("modules", ()), refusals)
         silenced = project.loaded.values.get("SILENCED_SYSTEM_CHECKS", ())
         self.findings = [each for each in self.findings if each.id not in silenced]
+
+    def _check_requirements(self, requirements: Requirements, modules: Iterable[str], refusals: Refusals) -> None:
+        if self.site is not None:
+            refusals.add(*requirements.conflicts(self.site.extras, is_asgi=self.site.is_asgi))
+        if lacking := requirements.lacking(modules):
+            message = "The site uses packages that the machines would not get."
+            hint = f"Add them to the dependencies for production ({requirements.source or 'requirements.txt'}):"
+            self.findings.append(Finding("E125", message, hint, lacking))
+        elif not requirements.source:
+            message = "The project lists no dependencies, so the machines get only Django."
+            self.findings.append(Finding("W113", message, "Write a requirements.txt."))
+        self.findings += [Finding("W113", text, "--dry-run prints what pip gets.") for text in requirements.warnings]
 
     def _check_directories(self) -> None:
         project = self._project
@@ -116,5 +129,4 @@ class ReleaseReview:
         )
         self.findings += [Finding(**each) for each in found["findings"]]
         self.warnings = [each.replace(f"{self._copy}/", "") for each in found["warnings"]]
-        self.modules = found["modules"]
         return found

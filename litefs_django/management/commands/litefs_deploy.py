@@ -101,9 +101,10 @@ def _run(console: Console, options: dict[str, Any], temporary: Path) -> int:
         daily.show_logs(deployment.cluster, console, follows=sys.stdout.isatty())
     elif options["rollback"]:
         deployment.roll_back()
+    elif options["dry_run"]:
+        deployment.dry_run()
     else:
         deployment.deploy(
-            is_dry_run=options["dry_run"],
             copies_data=options["copy_data"],
             keeps_serving=options["keep_serving"],
             replaces_secrets=options["replace_secrets"],

@@ -1,0 +1,135 @@
+"""All that can stop a deploy before it changes a machine."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+from litefs_django._litefs.system.paths import exists
+from litefs_django._litefs.system.threads import run_in_thread
+from litefs_django.deploy import preflight
+from litefs_django.deploy.cluster import Cluster
+from litefs_django.deploy.console import Console
+from litefs_django.deploy.deployed_secrets import DeployedSecrets
+from litefs_django.deploy.environment_file import check_not_committed, read_environment_file, readable_variables
+from litefs_django.deploy.errors import Refusals
+from litefs_django.deploy.packing.release import ReleaseBuilder
+from litefs_django.deploy.packing.requirements import Requirements, find_requirements
+from litefs_django.deploy.review.findings import Finding
+from litefs_django.deploy.review.loading import LoadedSettings
+from litefs_django.deploy.review.project import Project
+from litefs_django.deploy.review.release_review import ReleaseReview
+from litefs_django.deploy.settings_file import SettingsFile
+
+
+class Clearance:
+    """`builder` is None if the release does not load, and `deployed` before the first deploy.
+
+    `needs_editing` is True if a refusal asks for lines in the settings file.
+    """
+
+    def __init__(
+        self, file: SettingsFile, loaded: LoadedSettings, cluster: Cluster, console: Console, temporary: Path
+    ) -> None:
+        self._file = file
+        self._loaded = loaded
+        self._cluster = cluster
+        self._console = console
+        self._temporary = temporary
+        self.refusals = Refusals()
+        self.warnings: list[str] = []
+        self.needs_editing = False
+        self.builder: ReleaseBuilder | None = None
+        self.deployed: DeployedSecrets | None = None
+
+    def run(self, stack: ExitStack | None, *, is_new_site: bool) -> None:
+        """Check the site and the machines at the same time. With a `stack`, lock the machines until it closes."""
+        cluster, refusals = self._cluster, self.refusals
+        requirements = machines = None
+        with refusals.collecting():
+            requirements = find_requirements(self._file.project)
+        with refusals.collecting():
+            cluster.connect(stack)
+            machines = run_in_thread(lambda: preflight.check_all(cluster, requirements, self.warnings.append))
+            if cluster.newest is not None and preflight.has_domain(cluster, cluster.newest):
+                self.deployed = DeployedSecrets.read(cluster.newest)
+        have_all_answered = not cluster.absent and all(each.facts for each in cluster.machines)
+        is_first = self.deployed is None and (is_new_site or have_all_answered)
+        # Machines that do not answer may have the variables that this computer lacks.
+        if is_first or self.deployed is not None or not self._loaded.stand_ins:
+            with refusals.collecting():
+                self.builder = self._review(requirements, self._environment(self.deployed), is_first_deploy=is_first)
+        if machines is not None:
+            with refusals.collecting():
+                machines.result()
+
+    def _environment(self, deployed: DeployedSecrets | None) -> Mapping[str, str]:
+        """Return this computer's variables, or without a file those of the last deploy."""
+        path, old = self._cluster.deploy.environment_path(self._file.project), deployed.variables if deployed else {}
+        if not exists(path):
+            if old:
+                self._console.note(f"This computer has no {path.name}, so the machines keep their variables.")
+            return old
+        with self.refusals.collecting():
+            check_not_committed(path)
+        with self.refusals.collecting():
+            read_environment_file(path, old, self.warnings.append)
+        return readable_variables(path)
+
+    def _review(
+        self, requirements: Requirements | None, environment: Mapping[str, str], *, is_first_deploy: bool
+    ) -> ReleaseBuilder | None:
+        file = self._file
+        project = Project(
+            directory=file.project,
+            root=requirements.root if requirements else file.project,
+            deployment=file.name,
+            file=file.path.name,
+            deploy=self._cluster.deploy,
+            loaded=self._loaded,
+            foreign=[file.project / Path(each.env_file).expanduser() for each in file.others()],
+        )
+        review = ReleaseReview(project, file.text, environment, self._temporary)
+        review.run(self.refusals, requirements)
+        self.needs_editing = review.site is None
+        self.warnings += review.warnings
+        self._sort_findings(review.findings, is_first_deploy=is_first_deploy)
+        return ReleaseBuilder(review.site, requirements, review.files) if review.site and requirements else None
+
+    def _sort_findings(self, findings: Sequence[Finding], *, is_first_deploy: bool) -> None:
+        stopping = [each for each in findings if each.stops(is_first_deploy=is_first_deploy)]
+        self.warnings += [str(each) for each in findings if each not in stopping]
+        newest = self._cluster.newest
+        # The upgrade must go through: until then, a deploy with the old code deletes the files.
+        if newest is not None and "keeps_files" not in newest.facts:
+            self.warnings += [f"{each}\n\tThe next deploy stops until this is mended." for each in stopping]
+        elif stopping:
+            silenced = [*self._loaded.values.get("SILENCED_SYSTEM_CHECKS", ()), stopping[0].id]
+            self.needs_editing = True
+            self.refusals.add(*map(str, stopping))
+            self.refusals.footer = (
+                f"If a finding with an id does not apply, silence it in {self._file.path.name}, like this: "
+                f"SILENCED_SYSTEM_CHECKS = {json.dumps(silenced)}\n"
+                f"If you create {self._cluster.deploy.env_file}, add it to .gitignore."
+            )
+
+    def check_secrets(self, *, has_consent: bool) -> None:
+        """Name the variables that change, and ask before one is lost."""
+        if self.builder is None or self.deployed is None:
+            return
+        deployed, new = self.deployed, self.builder.site.environment
+        console, name = self._console, self._cluster.deploy.env_file
+        if changed := deployed.changed(new):
+            console.note(f"{name} changes these variables: {', '.join(changed)}")
+        key_names = [each for each, value in new.items() if value == self._loaded.values.get("SECRET_KEY")]
+        if losses := deployed.losses(new, key_names):
+            problem = f"{name} may be an old file. It would {'; and '.join(losses)}."
+            if has_consent:
+                console.note(f"Warning: {problem}")
+            elif self.refusals or not console.agrees(f"{problem}\nDeploy nevertheless"):
+                self.refusals.add(
+                    f"{problem} Correct the file, or move it away to keep the machines' variables. If the change is "
+                    "intended, add --replace-secrets."
+                )
