@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.deploy, pytest.mark.timeout(1800)
 
 SECRET = """$(touch /tmp/run) `id` "a" \\n #b"""
 MODELS, URLS = "guestbook/models.py", "mysite/urls.py"
-WRITE_IN_CHECKS = "if request.META['REMOTE_ADDR'] == '127.0.0.1': Entry.objects.filter(pk=1).update(text='local')"
+FIRST = (DOMAIN, "root@10.0.0.1", "admin@10.0.0.2", "root@10.0.0.3")
 
 
 def page(machines: Machines, number: int) -> dict[str, Any]:
@@ -34,7 +34,7 @@ def node_process(machines: Machines, number: int) -> str:
 @pytest.mark.parametrize("length", ["short", "long"])
 def test_life_of_a_site(project: Project, machines: Machines, length: str) -> None:
     machines.boot(1, 2, 3)
-    deploy_first(project, machines)
+    deploy_first(project, machines, is_interrupted=length == "long")
     with visitors(machines, 1, 2, 3) as visits:
         deploy_code(project, machines)
         deploy_migrations(project, machines)
@@ -47,24 +47,28 @@ def test_life_of_a_site(project: Project, machines: Machines, length: str) -> No
     lose_and_replace_the_primary(project, machines)
 
 
-def deploy_first(project: Project, machines: Machines) -> None:
-    project.manage("migrate", "--verbosity=0")
-    project.manage("shell", "--command=Entry.objects.create(text='local', picture='a.txt')")
-    project.write("media/a.txt", "an upload")
-    project.write("guestbook/static/first.css", "first")
-    project.write(".env.production", f"API_KEY='{SECRET}'\n")
-    project.replace(URLS, "    last =", f"    {WRITE_IN_CHECKS}\n    last =")
-    # The first attempt ends with a migrated database and no server, so replicas cannot forward the page, which writes.
-    with project.start(
-        "litefs_deploy", DOMAIN, "root@10.0.0.1", "admin@10.0.0.2", "root@10.0.0.3", "--copy-data"
-    ) as process:
+def interrupt_first(project: Project) -> None:
+    """Leave a migrated database and no server. So in the next trial, replicas cannot forward the page, which writes."""
+    write = "if 'LITEFS_TRIAL' in os.environ: Entry.objects.filter(pk=1).update(text='local')"
+    project.replace(URLS, "    last =", f"    {write}\n    last =")
+    with project.start("litefs_deploy", *FIRST, "--copy-data") as process:
         assert process.stdout is not None
         output = ""
         while not output.endswith("Migrating, and") and (character := process.stdout.read(1)):
             output += character
         process.kill()
     assert output.endswith("Migrating, and"), output
-    output += project.deploy(answers="y\n")
+
+
+def deploy_first(project: Project, machines: Machines, *, is_interrupted: bool = False) -> None:
+    project.manage("migrate", "--verbosity=0")
+    project.manage("shell", "--command=Entry.objects.create(text='local', picture='a.txt')")
+    project.write("media/a.txt", "an upload")
+    project.write("guestbook/static/first.css", "first")
+    project.write(".env.production", f"API_KEY='{SECRET}'\n")
+    if is_interrupted:
+        interrupt_first(project)
+    output = project.deploy(*(() if is_interrupted else FIRST), answers="y\n")
     assert output.endswith("Healthy.\n")
     for number in (1, 2, 3):
         found = page(machines, number)

@@ -1,0 +1,38 @@
+"""Decisions of a rollout, with mocks in place of the machines. The exhaustive tests show them on real ones."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import pytest
+
+from litefs_django.deploy.cluster import Cluster
+from litefs_django.deploy.configuration import DeploySettings
+from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.new_cluster import refuse_unless_new_site
+from litefs_django.deploy.switching import can_forward_page
+
+
+@pytest.mark.parametrize(
+    ("server", "caddy", "status", "can_forward"),
+    [
+        ("serving", b"active", "200", True),
+        ("waiting", b"active", "200", False),
+        ("serving", b"inactive", "200", False),
+        ("serving", b"active", "500", False),
+    ],
+)
+def test_replicas_need_the_primary_for_the_page(server: str, caddy: bytes, status: str, can_forward: bool) -> None:
+    primary = Mock(facts={"server": server}, call=Mock(return_value=caddy), ask=Mock(return_value=status))
+    cluster = Mock(primary=primary, data_nodes=[primary, Mock()])
+    assert can_forward_page(cluster, Mock(domain="site.test", check_path="/")) == can_forward
+
+
+def test_only_a_new_site_starts_without_its_backup() -> None:
+    cluster, machine = Cluster(DeploySettings(domains=["site.test"], machines={"web1": "root@a.test"}), Mock()), Mock()
+    cluster.machines, machine.ask.return_value = [machine], "yes"
+    refuse_unless_new_site(cluster, "file:///typo")
+    machine.change.assert_not_called()
+    machine.ask.return_value = ""
+    with pytest.raises(DeployError, match=r"(?s)no backup in file:///typo.*litefs_deploy site\.test root@a\.test$"):
+        refuse_unless_new_site(cluster, "file:///typo")
