@@ -61,7 +61,7 @@ def show_status(cluster: Cluster, console: Console) -> int:
     status = subprocess.run(node.command(*_MANAGE, "litefs_status"), input=b"", stdout=subprocess.PIPE)
     # The last paragraph is its verdict, which covers only the nodes.
     tables, _, verdict = status.stdout.decode(errors="replace").strip().rpartition("\n\n")
-    console.note(f"{tables}\n")
+    console.note(f"{tables}\n\n")
     problems, warnings = visit.result()
     if not is_whole:
         problems.append("Not all machines serve the newest release. Start those that are down, and deploy.")
