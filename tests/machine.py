@@ -251,6 +251,18 @@ class CleanedUp:
         raise NotImplementedError
 
 
+def suspend(pid: int) -> None:
+    """Send SIGSTOP, and wait until no thread runs. Until then, LiteFS can accept a request that it never answers."""
+
+    def is_running(thread: Path) -> bool:
+        with suppress(FileNotFoundError, ProcessLookupError):
+            return (thread / "stat").read_text().rpartition(") ")[2][0] not in "TtZX"
+        return False
+
+    psutil.Process(pid).suspend()
+    wait_until(lambda: not any(map(is_running, Path(f"/proc/{pid}/task").glob("*"))), f"process {pid} has stopped")
+
+
 def wait_until(
     condition: Callable[[], T],
     what: str | Callable[[], str],

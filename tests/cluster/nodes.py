@@ -23,7 +23,7 @@ from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.install import fusermount
 from tests.cluster.consul import ConsulAgent
-from tests.machine import SESSION_VARIABLE, CleanedUp, free_ports, mount_points, unmount, wait_until
+from tests.machine import SESSION_VARIABLE, CleanedUp, free_ports, mount_points, suspend, unmount, wait_until
 
 DATABASE = "db.sqlite3"
 
@@ -114,10 +114,10 @@ class LiteFSNode:
         self._is_paused = False
 
     def pause(self) -> None:
-        """Send SIGSTOP. Access to the mount hangs until `resume` or `kill`."""
+        """Stop all threads. Access to the mount hangs until `resume` or `kill`."""
         assert self._process is not None
         self._is_paused = True
-        self._process.send_signal(signal.SIGSTOP)
+        suspend(self._process.pid)
 
     def resume(self) -> None:
         assert self._process is not None

@@ -15,7 +15,7 @@ from litefs_django._litefs.config import generate
 from litefs_django._litefs.peers.certificates import issue
 from litefs_django._litefs.peers.identity import API
 from tests.cluster.nodes import DATABASE, LiteFSNode, StaticCluster, wait_for
-from tests.machine import SECRET, free_ports
+from tests.machine import SECRET, free_ports, suspend
 from tests.relays import RelayProcess
 
 pytestmark = pytest.mark.cluster
@@ -102,7 +102,7 @@ def test_stream_is_cut_while_litefs_is_stopped(cluster: RelayedCluster) -> None:
     cluster.write()
     cluster.wait_equal(DATABASE)
     process = psutil.Process(cluster.primary.pid)
-    process.suspend()
+    suspend(process.pid)
     try:
         wait_for(
             lambda: "disconnected from primary" in cluster.replica.log.read_text(),

@@ -16,7 +16,7 @@ from tests.cluster.forwarding.site import Site, SiteNode
 from tests.cluster.run.nodes import raft_nodes
 from tests.cluster.test_check_command import check
 from tests.local_server import LocalServer
-from tests.machine import wait_until
+from tests.machine import suspend, wait_until
 from tests.verdicts import check_duration
 
 pytestmark = pytest.mark.cluster
@@ -152,7 +152,7 @@ def test_liveness(tmp_path: Path, litefs_binary: Path) -> None:
             (server,) = site.nodes
             assert server.fetch("GET", "/litefs/liveness").status == 200
             supervisor = psutil.Process(node.pid)
-            supervisor.suspend()
+            suspend(supervisor.pid)
             try:
                 wait_until(
                     lambda: server.fetch("GET", "/litefs/liveness").status == 503, "litefs_run counts as not running"

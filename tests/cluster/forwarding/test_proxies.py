@@ -18,7 +18,7 @@ from tests.cluster.forwarding.site import environment
 from tests.cluster.forwarding.visitors import Visitors
 from tests.cluster.run.applications import web_server
 from tests.cluster.run.nodes import SupervisedNode, primary_of, raft_nodes, wait_equal
-from tests.machine import free_ports, wait_until
+from tests.machine import free_ports, suspend, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proxies]
 
@@ -138,7 +138,7 @@ def test_litefs_hangs(proxies: dict[str, Proxy]) -> None:
     nodes = proxies["nginx"].nodes
     primary = primary_of(nodes)
     node = next(node for node in nodes if node is not primary)
-    node.litefs_process().suspend()
+    suspend(node.litefs_process().pid)
     replies = [proxies["nginx"].fetch("GET", "/has/?name=x") for _ in nodes]
     assert all(reply.json["node"] != node.name for reply in replies)
     for proxy in (proxies["haproxy"], proxies["caddy"]):

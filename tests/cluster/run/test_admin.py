@@ -15,7 +15,7 @@ import pytest
 from tests.cluster.forwarding.prepare import PASSWORD, USERNAME
 from tests.cluster.forwarding.site import Browser, Reply, Site, SiteNode
 from tests.cluster.run.nodes import DATABASE, SupervisedNode, primary_of, raft_nodes, wait_equal
-from tests.machine import wait_until
+from tests.machine import suspend, wait_until
 
 pytestmark = pytest.mark.cluster
 
@@ -101,7 +101,7 @@ def test_node_that_lags(admin: Admin) -> None:
 def test_node_that_does_not_answer(admin: Admin) -> None:
     primary, replica = admin.roles()
     litefs = replica.litefs_process()
-    litefs.suspend()
+    suspend(litefs.pid)
     try:
         text = admin.promote(replica, primary).text
     finally:

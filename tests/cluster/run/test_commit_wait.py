@@ -16,6 +16,7 @@ from tests.cluster.run.connections import connection_to
 from tests.cluster.run.nodes import SupervisedNode, primary_of
 from tests.cluster.run.test_raft import others
 from tests.cluster.run.test_standby import nodes
+from tests.machine import suspend
 
 __all__ = ["nodes"]
 
@@ -28,7 +29,7 @@ def silent_standby(nodes: list[SupervisedNode], primary: SupervisedNode) -> Iter
     primary.wait_for(primary.has_standby, "there is a standby")
     (standby,) = others(nodes[:2], primary)
     (process,) = standby.lease_processes()
-    process.suspend()
+    suspend(process.pid)
     yield
     if process.is_running():  # its supervisor may have replaced it
         process.resume()

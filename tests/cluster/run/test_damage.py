@@ -22,6 +22,7 @@ from tests.cluster.run.conftest import StartNodes
 from tests.cluster.run.damage import DAMAGE, TABLES, execute, flip
 from tests.cluster.run.nodes import DATABASE, SupervisedNode, primary_of, raft_nodes, wait_equal
 from tests.cluster.run.test_raft import others, status
+from tests.machine import suspend
 
 pytestmark = pytest.mark.cluster
 
@@ -191,7 +192,7 @@ def test_each_kind_of_damage_on_a_replica(start_nodes: StartNodes) -> None:
         execute(primary.mount / DATABASE, "INSERT INTO t VALUES (1)")  # LiteFS would apply a snapshot again
         wait_equal(nodes)
         litefs = replica.litefs_process()
-        litefs.suspend()
+        suspend(litefs.pid)
         damage(files(replica))
         litefs.kill()
         wait_until_healed(replica, count)

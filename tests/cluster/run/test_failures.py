@@ -21,7 +21,7 @@ from tests.cluster.nodes import search_path
 from tests.cluster.run.applications import IDLE, READER, WRITERS, WRITTEN, python
 from tests.cluster.run.conftest import StartNodes
 from tests.cluster.run.nodes import DATABASE, SupervisedNode
-from tests.machine import free_ports, mount_points, unmount
+from tests.machine import free_ports, mount_points, suspend, unmount
 from tests.verdicts import check_duration
 
 pytestmark = pytest.mark.cluster
@@ -56,7 +56,7 @@ def test_litefs_hangs(node: SupervisedNode) -> None:
     """It is restarted, also without a lease that could expire. SIGSTOP stands for LiteFS's deadlock, which is rare."""
     node.start_and_wait("--migrate", application=python(READER))
     node.wait_for_line("connected after")
-    node.litefs_process().suspend()
+    suspend(node.litefs_process().pid)
     node.wait_for_line("LiteFS has not responded for")
     node.wait_for_line("LiteFS exited: SIGKILL")
     node.wait_for_line("connected after", count=2)

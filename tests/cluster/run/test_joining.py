@@ -12,7 +12,7 @@ import pytest
 from tests.cluster.run.applications import IDLE, python
 from tests.cluster.run.conftest import StartNodes
 from tests.cluster.run.nodes import DATABASE, SupervisedNode, raft_nodes, wait_equal
-from tests.machine import free_ports, mount_points
+from tests.machine import free_ports, mount_points, suspend
 
 pytestmark = pytest.mark.cluster
 
@@ -151,7 +151,7 @@ def test_nodes_that_do_not_answer_are_ignored(start_nodes: StartNodes) -> None:
     second.start_and_wait()
     litefs = second.litefs_process()
     assert first.stop() == 0
-    litefs.suspend()
+    suspend(litefs.pid)
     try:
         first.start_and_wait()
     finally:

@@ -15,7 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from tests.cluster.run.applications import web_server
 from tests.cluster.run.nodes import SupervisedNode, primary_of, raft_nodes
-from tests.machine import free_ports, wait_until
+from tests.machine import free_ports, suspend, wait_until
 from tests.verdicts import check_duration
 
 pytestmark = pytest.mark.cluster
@@ -141,7 +141,7 @@ def test_proxied_request(nodes: list[SupervisedNode]) -> None:
 def test_litefs_hangs(nodes: list[SupervisedNode]) -> None:
     replica = nodes[1]
     litefs = replica.litefs_process()
-    litefs.suspend()
+    suspend(litefs.pid)
     try:
         began = time.monotonic()
         found = samples(replica)

@@ -16,6 +16,7 @@ from tests.cluster.run.applications import IDLE, WRITERS, WRITTEN, python
 from tests.cluster.run.conftest import StartNodes
 from tests.cluster.run.nodes import SupervisedNode
 from tests.cluster.test_migrate import SLOW, project
+from tests.machine import suspend
 from tests.verdicts import check_duration
 
 # Commands for `--on-primary`; the second one ignores SIGTERM.
@@ -78,12 +79,12 @@ def test_command_stops_while_litefs_hangs(start_nodes: StartNodes) -> None:
     node.start_and_wait("--on-primary", WORKER)
     node.wait_for_line("primary-1 | application runs")
     litefs = node.litefs_process()
-    litefs.suspend()
+    suspend(litefs.pid)
     node.wait_for_line("primary-1 exited")
     assert node.node_file.generation() is not None
     litefs.resume()
     node.wait_for_line("primary-1 | application runs", count=2)
-    litefs.suspend()
+    suspend(litefs.pid)
     started = time.monotonic()
     assert node.stop() == 0
     check_duration(time.monotonic() - started, below=8)

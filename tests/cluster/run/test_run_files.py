@@ -14,6 +14,7 @@ from tests.cluster.run.connections import connection_to
 from tests.cluster.run.nodes import SupervisedNode, primary_of
 from tests.cluster.run.test_raft import CREATE, others
 from tests.cluster.run.test_standby import nodes, wait_for_status
+from tests.machine import suspend
 
 __all__ = ["nodes"]
 
@@ -30,7 +31,7 @@ def test_without_the_state_of_the_standby_nothing_is_written(nodes: list[Supervi
     wait_for_status(primary, healthy=True)
     supervisor = psutil.Process(primary.pid)
     with closing(connection_to(primary)) as connection:
-        supervisor.suspend()  # it would create the file again
+        suspend(supervisor.pid)  # it would create the file again
         try:
             (primary.run_path / "received").unlink()
             with pytest.raises(OperationalError, match="Nothing was written: cannot read the state of the standby"):

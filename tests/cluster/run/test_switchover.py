@@ -24,6 +24,7 @@ from tests.cluster.models import Author
 from tests.cluster.run.connections import connection_to
 from tests.cluster.run.nodes import DATABASE, SupervisedNode, elected_nodes, primary_of, wait_equal
 from tests.cluster.run.writing import Writers
+from tests.machine import suspend
 from tests.verdicts import check_duration
 
 pytestmark = pytest.mark.consul
@@ -190,7 +191,7 @@ def test_hanging_commit(two: Two) -> None:
 def test_target_does_not_answer(two: Two) -> None:
     primary, replica = two
     litefs = replica.litefs_process()
-    litefs.suspend()
+    suspend(litefs.pid)
     try:
         check_unchanged(primary, promote(primary, replica.name), "did not answer within")
     finally:
@@ -306,7 +307,7 @@ def test_commits_are_blocked_while_consul_hangs(tmp_path: Path, litefs_binary: P
         consul = psutil.Process(agent.pid)
         pool = stack.enter_context(ThreadPoolExecutor(1))
         stack.callback(consul.resume)
-        consul.suspend()
+        suspend(consul.pid)
         change = pool.submit(ask, primary.run_path, "promote", timeout=60, node=replica.name)
         primary.wait_for_line("handing the lease")
         with closing(FileLock(commit_lock_path(primary.run_path, DATABASE))) as commit_lock:
