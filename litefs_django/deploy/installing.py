@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from litefs_django._litefs.install import binary
-from litefs_django.deploy import layout
+from litefs_django.deploy import layout, written_files
 from litefs_django.deploy.cluster import Cluster
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.environment_file import as_shell
@@ -63,7 +63,7 @@ def _install_litefs(cluster: Cluster, console: Console) -> None:
 
 def _install_release(machine: Machine, release: Release, archive: Path) -> None:
     machine.change("install_packages", *_PACKAGES, *(() if machine.is_witness else _FOR_DATA_NODES), *release.packages)
-    machine.change("install_release", release.id, release.venv, data=archive)
+    machine.change_files("install_release", release.id, release.venv, data=archive)
 
 
 def _check_configuration(machine: Machine, release: Release) -> None:
@@ -74,8 +74,9 @@ def _check_configuration(machine: Machine, release: Release) -> None:
 
 
 def clean(cluster: Cluster, console: Console, release: Release) -> None:
-    """Remove the releases that are no longer in use."""
-    cluster.each(lambda machine: machine.change("clean"), may_die=True)
+    """Remove the releases that are no longer in use. Keep and report the files that the site has written there."""
+    surveys = cluster.each(lambda machine: written_files.Survey(machine.change_files("clean")), may_die=True)
+    written_files.handle(cluster, console, release, surveys)
 
 
 def page_arguments(release: Release) -> dict[str, str]:

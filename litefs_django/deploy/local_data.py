@@ -1,9 +1,11 @@
-"""Brings the database and the uploaded files of this computer to a new cluster."""
+"""Brings the database, the uploaded files and the named directories of this computer to a new cluster."""
 
 from __future__ import annotations
 
+import os
 import sqlite3
 import tarfile
+from collections.abc import Collection, Iterator
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,6 +13,7 @@ from pathlib import Path
 from litefs_django.deploy.cluster import Cluster
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.keeper.moving import SQLITE_SUFFIXES
 from litefs_django.deploy.machine import Machine
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.site import Site, local_databases, local_uploads
@@ -20,24 +23,34 @@ from litefs_django.deploy.site import Site, local_databases, local_uploads
 class LocalData:
     databases: dict[str, Path]
     uploads: Path | None
+    directories: LocalDirectories
 
     @classmethod
     def find(cls, site: Site) -> LocalData | None:
-        """Return None if there is no database with content."""
+        """Return None if there is no database and no directory with content."""
         files = {
             alias: path
             for alias, path in local_databases().items()
             if f'DATABASES["{alias}"]["NAME"]' in site.node_settings and path.is_file() and path.stat().st_size
         }
         media = local_uploads() if site.stores_uploads else None
-        return cls(files, media if media and media.is_dir() else None) if files else None
+        directories = LocalDirectories(site)
+        if not files and not directories.filled:
+            return None
+        return cls(files, media if files and media and media.is_dir() else None, directories)
 
     def __str__(self) -> str:
-        return " and ".join(str(path) for path in (*self.databases.values(), self.uploads) if path)
+        paths = dict.fromkeys([*self.databases.values(), self.uploads, *self.directories.filled])
+        return " and ".join(str(path) for path in paths if path)
 
     def copy_to(self, cluster: Cluster, primary: Machine, release: Release, directory: Path, console: Console) -> None:
-        """Fill the databases that are empty. `directory` is for temporary files."""
-        filled = primary.task(release.id, "databases_with_tables")
+        """Fill the databases that are empty, and the directories. `directory` is for temporary files."""
+        if self.directories.filled:
+            archive = self.directories.pack(release, directory)
+            cluster.each(
+                lambda each: each.change_files("import_directories", release.id, data=archive), cluster.data_nodes
+            )
+        filled = primary.task(release.id, "databases_with_tables") if self.databases else []
         for alias, path in self.databases.items():
             if alias in filled:
                 console.note(f"Skipped {path}: the cluster already has data, from its backup or an earlier deploy.")
@@ -47,6 +60,65 @@ class LocalData:
             with tarfile.open(directory / "uploads.tar", "w", dereference=True) as tar:
                 tar.add(self.uploads.resolve(), ".")
             primary.change("import_data", release.id, data=directory / "uploads.tar")
+
+
+class LocalDirectories:
+    """LITEFS_DEPLOY["DIRECTORIES"] on this computer. `filled` are those with something to copy."""
+
+    def __init__(self, site: Site) -> None:
+        self._project = site.project
+        self._named = [Path(os.path.normpath(site.project / each)) for each in site.deploy.directories]
+        databases = [
+            path for alias, path in local_databases().items() if f'DATABASES["{alias}"]["NAME"]' in site.node_settings
+        ]
+        self._private = {
+            path.resolve() for path in (*databases, site.project / Path(site.deploy.env_file).expanduser())
+        }
+        self.filled = [each for each in self._named if any(map(os.path.isfile, self._walk(each)))]
+
+    def _walk(self, path: Path, above: Collection[Path] = ()) -> Iterator[Path]:
+        """Yield the directories and the files to copy. Follow links, except those that lead upwards."""
+        try:
+            if path.is_dir() and not any(each.is_relative_to(path.resolve()) for each in above):
+                yield path
+                for child in sorted(path.iterdir()):
+                    yield from self._walk(child, [*above, path.resolve()])
+            elif path.is_file() and self._is_wanted(path):
+                yield path
+        except OSError as error:
+            raise DeployError(f"{path} cannot be read: {error.strerror}. Change its permissions.") from error
+
+    def _is_wanted(self, path: Path) -> bool:
+        if path.name.endswith(SQLITE_SUFFIXES) and _is_sqlite(Path(str(path).rpartition("-")[0])):
+            return False
+        is_private = path.resolve() in self._private or f"{path.name}.".startswith(".env.")
+        return not is_private and path.name not in (".gitignore", ".gitkeep")
+
+    def pack(self, release: Release, directory: Path) -> Path:
+        """Return a tar in `directory`. Its names are relative to the deployed directory, as in the release."""
+        roots = (self._project, *self._project.parents)
+        root = next(each for each in roots if all(each / name in self._named for name in release.directories))
+        archive = directory / "directories.tar"
+        try:
+            with tarfile.open(archive, "w", dereference=True) as tar:
+                for path in (path for name in release.directories for path in self._walk(root / name)):
+                    source = _copy(path, directory / "database") if _is_sqlite(path) else path
+                    tar.add(source, path.relative_to(root).as_posix(), recursive=False, filter=_writable)
+        except OSError as error:
+            raise DeployError(f'LITEFS_DEPLOY["DIRECTORIES"] cannot be copied: {error}.') from error
+        return archive
+
+
+def _writable(entry: tarfile.TarInfo) -> tarfile.TarInfo:
+    entry.mode |= 0o600
+    return entry
+
+
+def _is_sqlite(path: Path) -> bool:
+    if not path.is_file():
+        return False
+    with path.open("rb") as file:
+        return file.read(16) == b"SQLite format 3\0"
 
 
 def _copy(path: Path, target: Path) -> Path:

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from litefs_django._litefs.system.threads import Loop
+from litefs_django.deploy import keeper
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.site import read_result
 
@@ -120,20 +121,36 @@ class Machine:
         """Call a function while this deploy has the lock. `data` is its input."""
         return self.call("locked", self._token, function, *arguments, data=data).decode(errors="replace").strip()
 
+    def change_files(
+        self, function: str, *arguments: str, data: bytes | Path = b"", output: IO[bytes] | None = None
+    ) -> str:
+        """Like `change`, for a function that runs the program in keeper/. Large output goes to the file `output`."""
+        call = ("locked", self._token, "with_keeper", keeper.program(), function, *arguments)
+        return self.call(*call, data=data, output=output).decode(errors="replace").strip()
+
     def task(self, release: str, name: str, /, **arguments: object) -> Any:
         """Return the result of a function of on_machine/tasks.py in this release."""
         command = ("python", "manage.py", "litefs_deploy", f"--task={name}")
         return read_result(self.change("run", release, *command, data=json.dumps(arguments).encode()))
 
-    def call(self, function: str, *arguments: str, data: bytes | Path = b"", may_fail: bool = False) -> bytes:
+    def call(
+        self,
+        function: str,
+        *arguments: str,
+        data: bytes | Path = b"",
+        may_fail: bool = False,
+        output: IO[bytes] | None = None,
+    ) -> bytes:
         with tempfile.TemporaryFile() as stdin:
             stdin.write(_script(function, *arguments))
             _append(stdin, data)
             command = self.command("bash", "-c", _READ_SCRIPT, options=("-T", "-oControlMaster=no"))
-            ended = subprocess.run(command, stdin=stdin, capture_output=True, check=False)
+            ended = subprocess.run(
+                command, stdin=stdin, stdout=output or subprocess.PIPE, stderr=subprocess.PIPE, check=False
+            )
         if ended.returncode == _SSH_FAILED or (ended.returncode and not may_fail):
-            raise self._as_error(ended.returncode, ended.stderr or ended.stdout)
-        return ended.stdout
+            raise self._as_error(ended.returncode, ended.stderr or ended.stdout or b"")
+        return ended.stdout or b""
 
     def _as_error(self, code: int, output: bytes) -> DeployError:
         text = output.decode(errors="replace").strip()

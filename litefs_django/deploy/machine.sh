@@ -66,6 +66,7 @@ facts() {
     echo "litefs=$(cd "$SITE" 2> /dev/null && echo litefs-*/litefs)"
     echo "releases=$(cd "$SITE/releases" 2> /dev/null && echo */installed | sed 's|/installed||g')"
     echo "current=$(link_name "$SITE/current")"
+    [ ! -e "$SITE/current/files.json" ] || echo "keeps_files=yes"
     echo "previous=$(link_name "$SITE/previous")"
     echo "generation=$(content "$SITE/generation")"
     echo "fingerprint=$(content "$SITE/releases/$(link_name "$RUN/started")/fingerprint")"
@@ -152,9 +153,10 @@ install_litefs() {
 
 # install_release ID VENV < ARCHIVE
 install_release() {
-    local release=$SITE/releases/$1 venv=$SITE/venvs/$2
-    rm -rf "$release"
+    local release=$SITE/releases/$1 venv=$SITE/venvs/$2 files
+    [ ! -e "$release" ] || remove_release "$1"
     install -d -m 750 -g litefs-site "$release"
+    [ "$1" = "$(link_name "$SITE/current")" ] || touch "$release/unused"
     install -m 600 /dev/stdin "$release/archive.tar.gz"
     tar --extract --touch --no-same-owner --file "$release/archive.tar.gz" --directory "$release"
     mkdir "$release/static"
@@ -170,7 +172,11 @@ install_release() {
         sync --file-system "$venv"
         touch "$venv.installed"
     fi
+    keeper link "$1"
     [ ! -e "$release/$(node_name)/Caddyfile" ] || quietly "$release/run" "$release/build"
+    files=$(keeper list "$1")
+    write "$release/files.json" -m 640 -g litefs-site <<< "$files"
+    rm -f "$release/unused"
     sync --file-system "$release"
     touch "$release/installed"
 }
@@ -285,21 +291,66 @@ hold_requests() {
 
 end_hold() { rm -f "$DEPLOY"/hold-*; }
 
+# The site's files (keeper/DESIGN.md)
+
+# with_keeper PROGRAM FUNCTION ...
+with_keeper() {
+    local KEEPER=$1 archive
+    # Without a list of its files, a release is compared with its archive. The site can read all its content anyway.
+    for archive in "$SITE"/releases/*/archive.tar.gz; do
+        [[ ! -e $archive || -e ${archive%/*}/files.json ]] || { chgrp litefs-site "$archive"; chmod 640 "$archive"; }
+    done
+    "${@:2}"
+}
+
+keeper() { setpriv --reuid=litefs-site --regid=litefs-site --init-groups /usr/bin/python3 -ISc "$KEEPER" "$SITE" "$STATE" "$@"; }
+# or_warn TEXT COMMAND ...: a failure does not end the deploy. `set -e` has no effect in the command.
+or_warn() { local error; { error=$("${@:2}" 2>&1 >&3) || echo "problem=$1 ${error##*$'\n'}"; } 3>&1; }
+print_survey() { local found; found=$(keeper survey "$("$SITE/current/run" pwd)") && echo "survey=$found"; }
+survey() { or_warn "The files of earlier releases were not listed or imported." print_survey; }
+
+# The release disappears in one step, because in half a release the site's files cannot be told from the others.
+remove_release() {
+    keeper rescue "$1" && rm -rf "$SITE/releases/.removed" && mv -T "$SITE/releases/$1" "$SITE/releases/.removed" &&
+        rm -rf "$SITE/releases/.removed"
+}
+
 # Removes the releases that are not in use, and their virtual environments.
 clean() {
     local path used
     rm -f "$SITE/next"
+    or_warn 'Some files have not arrived in "DIRECTORIES".' keeper link "$(link_name "$SITE/current")"
     used=" $(link_name "$SITE/current") $(link_name "$SITE/previous") $(link_name "$RUN/started") "
     for path in "$SITE"/releases/*; do
         # A server that is still stopping, or a long command, works in its release's directory.
         [[ $used = *" ${path##*/} "* ]] ||
             [ -n "$(find /proc/[0-9]*/cwd -maxdepth 0 -lname "$path/*" 2> /dev/null || true)" ] ||
-            { rm -f "$path/installed"; rm -rf "$path"; }
+            or_warn "Release ${path##*/} was not removed." remove_release "${path##*/}"
     done
     used=$(readlink "$SITE"/releases/*/venv || true)
     for path in "$SITE"/venvs/*/; do
         grep -qxF "${path%/}" <<< "$used" || rm -rf "${path%/}.installed" "$path"
     done
+    survey
+}
+
+# unpack ID < TAR
+unpack() { run "$1" sh -c 'rm -rf "$0" && mkdir "$0" && tar --extract --directory "$0"' "$STATE/imported"; }
+
+# import_directories ID < TAR
+import_directories() {
+    unpack "$1"
+    keeper receive "$STATE/imported"
+    run "$1" rm -rf "$STATE/imported"
+    sync --file-system "$STATE"
+}
+
+# import_uploads ID < TAR. After an error, too, the copy must not fill the disk.
+import_uploads() {
+    local status=0
+    unpack "$1" && run "$1" python manage.py litefs_deploy --task=import_uploads <<< "{\"state\": \"$STATE\"}" || status=$?
+    run "$1" rm -rf "$STATE/imported"
+    return "$status"
 }
 
 # import_data ID ALIAS < DATABASE, or import_data ID < TAR OF UPLOADS
@@ -310,7 +361,7 @@ import_data() {
         run "$1" sh -c 'cat > "$0"' "$copy"
         quietly run "$1" python manage.py litefs_import --noinput -- "$2" "$copy"
     else
-        run "$1" sh -c 'mkdir "$0" && tar --extract --directory "$0"' "$copy"
+        unpack "$1"
         quietly run "$1" python manage.py litefs_migrate
         quietly run "$1" python manage.py litefs_files import "$copy"
     fi

@@ -25,6 +25,7 @@ from litefs_django.checks.base import is_litefs_mounted
 from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.on_machine import migrations
+from litefs_django.deploy.on_machine.old_uploads import import_uploads
 from litefs_django.deploy.on_machine.trial import try_server
 from litefs_django.deploy.review.description import check_texts, describe
 
@@ -118,6 +119,7 @@ _ALL: list[Callable[..., object]] = [
     certificates,
     databases_with_tables,
     describe,
+    import_uploads,
     migrations.known_migrations,
     plan_way_back,
     rehearse,

@@ -1,0 +1,23 @@
+"""The program that keeps the files which a site has written on a machine (DESIGN.md).
+
+It also handles earlier releases, so each deploy sends it along. It uses only the standard library of Python 3.9.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+_MODULES = ("moving", "places", "directories", "uploads", "commands")  # each imports only earlier ones
+_LOADER = """
+import sys, types
+for name, source in {!a}:
+    module = sys.modules[name] = types.ModuleType(name)
+    exec(compile(source, name, "exec"), vars(module))
+module.main(*sys.argv[1:])
+"""
+
+
+def program() -> str:
+    """Return the text for `python3 -c`."""
+    here = Path(__file__).parent
+    return _LOADER.format([(f"{__name__}.{name}", (here / f"{name}.py").read_text("utf-8")) for name in _MODULES])

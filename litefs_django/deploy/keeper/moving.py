@@ -1,0 +1,122 @@
+"""File operations that replace nothing, and treat a symbolic link as a file."""
+
+from __future__ import annotations
+
+import ctypes
+import glob
+import hashlib
+import os
+import re
+import shutil
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import IO
+
+SQLITE_SUFFIXES = ("-journal", "-shm", "-wal")
+
+_PARTIAL_COPY = ".litefs-partial-copy"
+_AT_FDCWD, _RENAME_EXCHANGE = -100, 2
+
+
+def is_plain(path: Path) -> bool:
+    """Return True if no part of the path is a link."""
+    return os.path.realpath(path) == str(path)
+
+
+def walk(directory: Path, skipped: Collection[Path] = ()) -> Iterator[Path]:
+    """Yield the files and links, a journal before its database. Raise OSError if a directory cannot be read."""
+    if directory in skipped or not is_plain(directory) or not directory.is_dir():
+        return
+    for entry in sorted(os.scandir(directory), key=lambda each: each.name, reverse=True):
+        if entry.is_dir(follow_symlinks=False):
+            yield from walk(Path(entry), skipped)
+        elif (entry.is_symlink() or entry.is_file()) and entry.name != _PARTIAL_COPY:
+            yield Path(entry)
+
+
+def stream_digest(file: IO[bytes]) -> str:
+    result = hashlib.sha256()
+    while data := file.read(1 << 18):
+        result.update(data)
+    return result.hexdigest()
+
+
+def digest(path: Path) -> str:
+    """Return a hash of a file, the target of a link, or "" for anything else."""
+    if path.is_symlink():
+        return f"link to {os.readlink(path)}"
+    if not path.is_file():
+        return ""
+    with path.open("rb") as file:
+        return stream_digest(file)
+
+
+def is_same_file(first: Path, second: Path) -> bool:
+    return os.path.samestat(first.lstat(), second.lstat())
+
+
+def differ(first: Path, second: Path) -> bool:
+    """Return True if both exist, with different contents."""
+    both_exist = os.path.lexists(first) and os.path.lexists(second)
+    return both_exist and not is_same_file(first, second) and digest(first) != digest(second)
+
+
+def place(source: Path, target: Path) -> bool:
+    """Make `target` a hard link to `source`, or else a copy. Return False if something different is in the way."""
+    # SQLite would apply a journal to any database beside it.
+    database = re.fullmatch(f"(.*[^.])(?:{'|'.join(SQLITE_SUFFIXES)})", source.name)
+    if not is_plain(target.parent) or (database and differ(source.parent / database[1], target.parent / database[1])):
+        return False
+    try:
+        target.parent.mkdir(parents=True, exist_ok=True)
+    except (FileExistsError, NotADirectoryError):
+        return False
+    try:
+        os.link(source, target, follow_symlinks=False)
+    except OSError:
+        if os.path.lexists(target):
+            return not differ(source, target)
+        _copy(source, target)
+    return True
+
+
+def _copy(source: Path, target: Path) -> None:
+    partial = target.with_name(_PARTIAL_COPY)
+    partial.unlink(missing_ok=True)
+    try:
+        shutil.copy2(source, partial, follow_symlinks=False)
+        if not partial.is_symlink():
+            _sync(partial)
+        os.link(partial, target, follow_symlinks=False)
+    finally:
+        partial.unlink(missing_ok=True)
+    _sync(target.parent)
+
+
+def _sync(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def exchange(first: Path, second: Path) -> bool:
+    """Swap two paths atomically. Return False if that is not possible, as between file systems."""
+    return not ctypes.CDLL(None).renameat2(_AT_FDCWD, bytes(first), _AT_FDCWD, bytes(second), _RENAME_EXCHANGE)
+
+
+def open_files() -> set[str]:
+    """Return the paths that this user's processes have open."""
+    found = set()
+    for link in glob.glob("/proc/[0-9]*/fd/*"):
+        with suppress(OSError):
+            found.add(os.readlink(link))
+    return found
+
+
+def remove_empty_directories(top: Path) -> None:
+    for directory, _, _ in os.walk(top, topdown=False):
+        with suppress(OSError):
+            os.rmdir(directory)

@@ -1,0 +1,37 @@
+"""Imports the uploads that keeper/uploads.py has packed."""
+
+from __future__ import annotations
+
+import io
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from django.core.files.storage import default_storage
+from django.core.management import CommandError, call_command
+
+from litefs_django.deploy.keeper.moving import digest, stream_digest
+from litefs_django.deploy.keeper.places import files_in
+from litefs_django.deploy.keeper.uploads import update_ledger, upload_key
+
+
+def import_uploads(state: str) -> dict[str, Any]:
+    """Import the files, and add them to the ledger. Return their number, the conflicts, and any other errors."""
+    errors = io.StringIO()
+    count, conflicts, has_failed = 0, [], False
+    for directory in sorted(Path(state, "imported").resolve().iterdir()):
+        with suppress(CommandError):
+            call_command("litefs_files", "import", str(directory), verbosity=0, stderr=errors)
+        done = {}
+        for name, path in files_in(directory):
+            own = digest(path)
+            try:
+                with default_storage.open(name) as file:
+                    done[upload_key(name, own)] = is_imported = stream_digest(file) == own
+            except FileNotFoundError:
+                has_failed = True
+            else:
+                count += is_imported
+                conflicts += [] if is_imported else [name]
+        update_ledger(Path(state), done)
+    return {"count": count, "conflicts": conflicts, "errors": errors.getvalue() if has_failed else ""}
