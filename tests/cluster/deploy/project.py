@@ -112,6 +112,7 @@ class Project:
         self.machines = machines
         self.path = machines.directory / name
         self.release = 1
+        self.variables: dict[str, str] = {}  # for manage.py
 
     def create(self) -> None:
         self.path.mkdir()
@@ -129,7 +130,7 @@ class Project:
         if not (programs / "litefs").exists():
             (programs / "litefs").symlink_to(litefs())
         inherited = {name: value for name, value in os.environ.items() if name != "DJANGO_SETTINGS_MODULE"}
-        return inherited | {"SSL_CERT_FILE": str(self.machines.directory / "root.pem")}
+        return inherited | {"SSL_CERT_FILE": str(self.machines.directory / "root.pem")} | self.variables
 
     def write(self, name: str, text: str) -> None:
         (self.path / name).parent.mkdir(parents=True, exist_ok=True)
