@@ -6,6 +6,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
+from litefs_django._litefs.config.validators import redacted
 from litefs_django.deploy import installing, layout, preflight
 from litefs_django.deploy.clearance import Clearance
 from litefs_django.deploy.cluster import Cluster
@@ -86,7 +87,7 @@ class Deployment:
                 data if copies_data else None,
                 keeps_serving=keeps_serving,
                 is_new_site=self._is_new_site,
-                backup=site.node_settings['LITEFS["BACKUP"]'] if "backup" in site.extras else "",
+                backup=redacted(self._loaded.values["LITEFS"]["BACKUP"]) if "backup" in site.extras else "",
             )
 
     def roll_back(self) -> None:

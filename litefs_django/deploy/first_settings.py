@@ -55,7 +55,7 @@ class FirstArguments:
     def check_matches(self, file: SettingsFile, deploy: DeploySettings, loaded: LoadedSettings) -> None:
         wanted = self.as_settings()
         if not (
-            (wanted.domains[0], wanted.machines) == (deploy.domains[0], deploy.machines)
+            (wanted.domains[0], _destinations(wanted)) == (deploy.domains[0], _destinations(deploy))
             and self.backup_url() in (None, loaded.values["LITEFS"].get("BACKUP"))
             and self.balancer <= deploy.balancer
             and self.base_settings in (None, base_module(file.text))
@@ -64,6 +64,11 @@ class FirstArguments:
                 f"{file.path} differs from these arguments. Edit the file, and run litefs_deploy without them. For a "
                 "further site, such as staging, add --deployment NAME."
             )
+
+
+def _destinations(deploy: DeploySettings) -> set[tuple[str, bool]]:
+    """Return the machines and whether they are witnesses. The owner may have changed their names."""
+    return {(destination, name in deploy.witnesses) for name, destination in deploy.machines.items()}
 
 
 def settings_module(file: SettingsFile, first: FirstArguments, checkout: Loader, console: Console) -> str:

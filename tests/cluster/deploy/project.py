@@ -212,7 +212,7 @@ def request(machines: Machines, number: int, path: str = "/", text: str | None =
             headers = {"Content-Type": "application/x-www-form-urlencoded", "X-Forwarded-For": "192.0.2.1"}
             connection.request("GET" if text is None else "POST", path, text and f"text={text}", headers)
             with connection.getresponse() as response:
-                return response.status, response.read().decode()
+                return response.status, response.read().decode(errors="replace")
         except (OSError, HTTPException) as error:
             return 0, repr(error)
 

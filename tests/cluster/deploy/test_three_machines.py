@@ -77,7 +77,7 @@ def deploy_first(project: Project, machines: Machines, *, is_interrupted: bool =
             **{"release": 1, "node": f"web{number}", "last": "local", "secret": SECRET},
             **{"client": "10.0.0.100", "url": f"https://{DOMAIN}/"},
         }
-        assert request(machines, number, "/media/a.txt") == (200, "an upload")
+        assert request(machines, number, "/media/a.txt")[0] == 403
         assert request(machines, number, "/static/first.css") == (200, "first")
         assert request(machines, number, "/%6citefs/readiness")[0] == 404
     ports = re.findall(r"^LISTEN\s+\d+\s+\d+\s+(?!127\.)\S+:(\d+)", machines.run(1, "ss -ltn"), re.MULTILINE)
@@ -90,9 +90,11 @@ def deploy_code(project: Project, machines: Machines) -> None:
     processes = [node_process(machines, number) for number in (1, 2, 3)]
     assert "Switching" not in project.deploy()
     (project.path / "guestbook/static/first.css").rename(project.path / "guestbook/static/second.css")
+    project.append("litefs_settings.py", 'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = True')
     release = project.next_release()
     project.deploy()
     assert [page(machines, number)["release"] for number in (1, 2, 3)] == [release] * 3
+    assert [request(machines, number, "/media/a.txt") for number in (1, 2, 3)] == [(200, "an upload")] * 3
     assert [request(machines, 1, f"/static/{name}.css")[0] for name in ("first", "second", "third")] == [200, 200, 404]
     assert [node_process(machines, number) for number in (1, 2, 3)] == processes
 
@@ -100,7 +102,8 @@ def deploy_code(project: Project, machines: Machines) -> None:
     assert {f"web{number}" for number in (1, 2, 3)} <= set(project.deploy("--logs").split())
     shell = ("--manage", "shell", "--no-imports", "--interface=python")
     assert (
-        project.deploy(*shell, answers="import litefs_django as l; print(l.is_primary()); exit(7)", code=7) == "True\n"
+        project.deploy(*shell, answers="import litefs_django as l; print(l.is_primary()); exit(7)", code=7)
+        == f"Site: {DOMAIN} (litefs_settings.py)\nTrue\n"
     )
 
 
