@@ -156,7 +156,7 @@ class Machines(CleanedUp):
             wait_until(lambda n=number: self.ssh(n, "true").returncode == 0, "it has booted", context=log.read_text)  # type: ignore[misc]
 
     def _turn_on(self, number: int) -> None:
-        disk, name = self.directory / f"machine{number}", f"litefs-test-{os.getpid()}-{number}"
+        disk, name = self.directory / f"machine{number}", f"litefs-test-{self.computer}-{number}"
         system = self._system or image()
         if not disk.exists():
             self._install(number, disk, system)
