@@ -87,7 +87,7 @@ class Deployment:
                 data if copies_data else None,
                 keeps_serving=keeps_serving,
                 is_new_site=self._is_new_site,
-                backup=redacted(self._loaded.values["LITEFS"]["BACKUP"]) if "backup" in site.extras else "",
+                backup=redacted(self._loaded.values["LITEFS"].get("BACKUP") or "BACKUP") * ("backup" in site.extras),
             )
 
     def roll_back(self) -> None:

@@ -25,7 +25,7 @@ def finish(cluster: Cluster, console: Console, release: Release) -> None:
     with console.step("Checking HTTPS and the cluster"):
         _open_to_visitors(cluster, release)
         # The visit must not find static files in a release that is about to be removed.
-        installing.clean(cluster, console, release)
+        uploads = installing.clean(cluster, console, release)
         visit = run_in_thread(lambda: health.visit_site(cluster, release, _PAGE_PATIENCE))
         _settle(cluster)
         workers = health.worker_problems(cluster, release)
@@ -33,7 +33,7 @@ def finish(cluster: Cluster, console: Console, release: Release) -> None:
     for warning in warnings:
         console.note(f"Warning: {warning}")
     console.note(f"https://{release.domain}/ runs release {release.id} on {names(cluster.data_nodes)}.")
-    problems = [*map(str, cluster.absent.values()), *flaws, *workers]
+    problems = [*map(str, cluster.absent.values()), *flaws, *workers, *uploads]
     if problems or not cluster.status.get("healthy"):
         console.note("\n".join(filter(None, ["Not healthy:", cluster.problems, health.as_list(problems)])))
         raise DeployError(f"Release {release.id} is deployed nevertheless. To check again, run litefs_deploy --status.")

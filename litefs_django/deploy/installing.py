@@ -73,10 +73,10 @@ def _check_configuration(machine: Machine, release: Release) -> None:
     machine.read_facts()
 
 
-def clean(cluster: Cluster, console: Console, release: Release) -> None:
-    """Remove the releases that are no longer in use. Keep and report the files that the site has written there."""
+def clean(cluster: Cluster, console: Console, release: Release) -> list[str]:
+    """Remove unused releases, but keep the files that the site has written. Return the problems for visitors."""
     surveys = cluster.each(lambda machine: written_files.Survey(machine.change_files("clean")), may_die=True)
-    written_files.handle(cluster, console, release, surveys)
+    return written_files.handle(cluster, console, release, surveys)
 
 
 def page_arguments(release: Release) -> dict[str, str]:

@@ -57,8 +57,9 @@ class LocalData:
             else:
                 primary.change("import_data", release.id, alias, data=_copy(path, directory / "database"))
         if self.uploads is not None:
+            others = {f"./{prefix.rstrip('/')}" for prefix in release.not_uploads}
             with tarfile.open(directory / "uploads.tar", "w", dereference=True) as tar:
-                tar.add(self.uploads.resolve(), ".")
+                tar.add(self.uploads.resolve(), ".", filter=lambda it: None if it.name in others else it)
             primary.change("import_data", release.id, data=directory / "uploads.tar")
 
 

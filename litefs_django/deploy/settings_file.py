@@ -90,7 +90,7 @@ class SettingsFile:
                 'LITEFS["BACKUP"]': bool(backup) and backup == their_backup,
             }
             if names := [name for name, is_shared in shared.items() if is_shared]:
-                raise DeployError(f"{self.path} shares {' and '.join(names)} with {other.path.name}. Give it its own.")
+                raise DeployError(f"{self.path} shares {' and '.join(names)} with {other.path.name}. They must differ.")
 
 
 def _backup_place(loaded: LoadedSettings) -> str:
@@ -126,9 +126,10 @@ def check_same_site(file: SettingsFile, deploy: DeploySettings) -> None:
 def _as_other_site(file: SettingsFile) -> DeployError:
     module = settings.SETTINGS_MODULE
     return DeployError(
-        f"The settings {module} are not those of {file.path.name}, which imports {base_module(file.text)}. Nothing was "
-        f"done.\nFor that site, use your settings for development, and add: --deployment {file.name}\nFor another one, "
-        f"run: manage.py litefs_deploy DOMAIN MACHINE ... --deployment NAME --base-settings {module}"
+        f"Cannot choose a deployment: this command runs with {module}, but {file.path.name} imports "
+        f"{base_module(file.text)}. Nothing was changed.\n"
+        f"To act on {file.name}, use your settings for development, and add: --deployment {file.name}\n"
+        f"To create another one, run: litefs_deploy DOMAIN MACHINE ... --deployment NAME --base-settings {module}"
     )
 
 

@@ -21,7 +21,8 @@ class Site:
     """`project` is the directory of manage.py, and `environment` has the site's own variables.
 
     `node_settings` are those that only a restart of litefs_run changes. `import_paths` and `media_root` are relative to
-    the deployed directory; `media_root` is "" if it is not in there.
+    the deployed directory; `media_root` is "" if it is not in there. `not_uploads` are the prefixes in it that belong
+    to other storages. Their files may be private, and must not reach the default storage.
     """
 
     project: Path
@@ -37,6 +38,7 @@ class Site:
     static_prefix: str
     stores_uploads: bool
     media_root: str
+    not_uploads: Sequence[str]
 
 
 def read_result(output: str) -> Any:

@@ -155,7 +155,9 @@ class Visit:
             found.warnings.append(f"{path} redirects to {urlsplit(url).netloc}, which was not checked.")
         elif flaw := _page_flaw(url, page):
             found.flaws[domain], found.is_down = flaw, page.status != 404
-        elif page.status not in _REFUSALS:
+        elif page.status in _REFUSALS:
+            found.warnings.append(f"{url} {page}, so no page was checked. Name a public one in {_CHECK_PATH}.")
+        else:
             self._check_assets(url, page)
 
     def _is_own(self, url: str) -> bool:

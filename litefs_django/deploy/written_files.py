@@ -35,7 +35,8 @@ class Survey:
         self.has_uploads = bool(found.get("has_uploads"))
 
 
-def handle(cluster: Cluster, console: Console, release: Release, surveys: Mapping[Machine, Survey]) -> None:
+def handle(cluster: Cluster, console: Console, release: Release, surveys: Mapping[Machine, Survey]) -> list[str]:
+    """Return the problems that visitors notice."""
     for machine, survey in surveys.items():
         for problem in survey.problems:
             console.note(f"Warning: on {machine.name}: {problem}")
@@ -43,10 +44,12 @@ def handle(cluster: Cluster, console: Console, release: Release, surveys: Mappin
         try:
             _import_uploads(cluster, console, release, sources)
         except DeployError as error:
-            console.note(f"{error}\nWarning: some uploads of earlier releases are not in the database. Deploy again.")
+            console.note(str(error))
         surveys = cluster.each(lambda machine: Survey(machine.change_files("survey")), may_die=True)
     if any(survey.groups for survey in surveys.values()):
         console.note("\n".join(_describe(cluster, surveys)))
+    lacking = [machine.name for machine, survey in surveys.items() if survey.has_uploads]
+    return [f"{name}: uploads of earlier releases are not in the database yet. Deploy again." for name in lacking]
 
 
 def _describe(cluster: Cluster, surveys: Mapping[Machine, Survey]) -> Iterator[str]:

@@ -115,6 +115,11 @@ def test_development_settings_stop_only_the_first_deploy(checkout: Checkout) -> 
     assert result.warnings & found == found - {"E120"}
 
 
+def test_only_settings_for_development(checkout: Checkout) -> None:
+    checkout.add({"shop/development.py": "from .settings import *"})
+    assert checkout.deploy(*FIRST, "--settings=shop.development").errors == {"E115"}
+
+
 def test_uploads_that_are_added_later(checkout: Checkout) -> None:
     assert checkout.deploy(*FIRST).has_begun
     checkout.add({SETTINGS: MEDIA, "shop/models.py": MODELS})
@@ -125,10 +130,11 @@ def test_uploads_that_are_added_later(checkout: Checkout) -> None:
     text = re.sub(r'.*"(PUBLIC_UPLOADS|DIRECTORIES|INCLUDE)".*\n|(?s:# Uploads are.*?\n\n)', "", module.read_text())
     module.write_text(text)
     checkout.add({SETTINGS: 'DATABASES["log"] = {**DATABASES["default"], "NAME": BASE_DIR / "log.sqlite3"}'})
-    checkout.add({"shop/static/built.css": "", ".gitignore": "built.css"})
+    checkout.add({"shop/static/built.css": "", "shop/templates/built.css": "", ".gitignore": "built.css"})
     checkout.pretend_deployed(by_old_code=True)
     result = checkout.deploy("--dry-run")
     assert (result.refusal, result.warnings & {"E101", "W102"}) == ("", {"E101", "W102"})
+    assert '.extend(["shop/static", "shop/templates/built.css"])' in result.stdout
     assert "shop/static/built.css" in result.file("files of the project")
 
     checkout.pretend_deployed()
@@ -150,7 +156,7 @@ def test_package_in_src(checkout: Checkout) -> None:
     checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["INCLUDE"] = ["src/forgotten.py", "src/*.mo"]'})
     result = checkout.deploy("--dry-run", PYTHONPATH=path)
     assert result.errors == {"E102"}
-    assert 'PYTHONPATH="$release"/site/src:' in result.file("run")
+    assert '="$release"/site/src:' in result.file("run")
 
 
 def test_every_id_is_documented() -> None:

@@ -52,8 +52,6 @@ def test_flaws(response: Response, flaw: str) -> None:
 @pytest.mark.parametrize(
     "response",
     [
-        Response(401),
-        Response(403),
         page('<script src="ok#a"></script><script src="//other.test/a"></script><script src="/elsewhere"></script>'),
         page('<!-- <script src="a"></script> --><template><img src="a"></template><script type="text/plain" src="a">'),
         page('<img src="data:,"><img src="//[a"><img src="//site.test:a/"><img src><link rel="next" href="a"><![a]>'),
@@ -62,6 +60,13 @@ def test_flaws(response: Response, flaw: str) -> None:
 )
 def test_no_flaw(response: Response) -> None:
     assert visit({"/": response}) == Findings()
+
+
+@pytest.mark.parametrize("status", [401, 403])
+def test_page_behind_a_login(status: int) -> None:
+    found = visit({"/": Response(status)})
+    assert not found.flaws
+    assert f"has the status {status}, so no page was checked" in found.warnings[0]
 
 
 @pytest.mark.parametrize(

@@ -18,8 +18,8 @@ from litefs_django.deploy import installing, local_data
 from litefs_django.deploy.cluster import Cluster
 from litefs_django.deploy.configuration import DeploySettings
 from litefs_django.deploy.console import Console
+from litefs_django.deploy.layout import RESULT
 from litefs_django.deploy.on_machine.old_uploads import import_uploads
-from litefs_django.deploy.site import RESULT
 from tests.database import django_db_setup
 from tests.deploy.disk import Disk, read, write
 
@@ -40,7 +40,8 @@ class Primary(Disk):
 class Disks(Cluster):
     def __init__(self, *disks: Disk) -> None:
         self.output = io.StringIO()
-        self.console = Console(OutputWrapper(self.output), is_interactive=False, verbosity=1)
+        output = OutputWrapper(self.output)
+        self.console = Console(output, output, is_interactive=False, verbosity=1)
         super().__init__(DEPLOY, self.console)
         self.machines = list(disks)
         self.status = {"nodes": [{"name": disks[0].name, "role": "primary"}]}
@@ -61,9 +62,12 @@ def test_uploads_are_imported_once(tmp_path: Path, settings: Any) -> None:
     write(site, {"media/a": "1", "media/\udcff": "", "invoices/2026/1": ""})
     (site / "media/link").symlink_to("../manage.py")
     write(two.state, {"rescued/x/site/media/a": "2", "rescued/x/site/media/ä\n": "", "directories/media/b": "2"})
-    write(absent.state, {"directories/media/b": "2", "directories/media/private/c": ""})
+    write(
+        absent.state,
+        {"directories/media/b": "2", "directories/media/private/c": "", "rescued/x/site/media/scans/d": ""},
+    )
     for disk in (one, two, absent):
-        disk.install("new", uploads="media", directories=["media/private"])
+        disk.install("new", uploads="media", directories=["media/private"], not_uploads=["scans/"])
         disk.switch("new", "old")
 
     output = Disks(one, two).clean()

@@ -84,6 +84,10 @@ class InstalledRelease:
         return str(json.loads((self.path / "release.json").read_bytes()).get("uploads", ""))
 
     @cached_property
+    def not_uploads(self) -> tuple[str, ...]:
+        return tuple(json.loads((self.path / "release.json").read_bytes()).get("not_uploads", ()))
+
+    @cached_property
     def installed(self) -> dict[str, str]:
         """The digests of the files after BUILD. For a release without that list, those of its archive."""
         found = {}

@@ -46,7 +46,7 @@ def find_uploads(places: Places) -> Iterator[tuple[str, str, Path]]:
     for name, path in chain(*in_releases, places.kept_files(root, named), places.rescued_files(prefix)):
         # A link may lead to a secret. What is left out here is reported like any other file.
         with suppress(UnicodeError, OSError):
-            if not path.is_symlink():
+            if not path.is_symlink() and not name.removeprefix(prefix).startswith(places.current.not_uploads):
                 yield upload_key(name.removeprefix(prefix), digest(path)), name.removeprefix(prefix), path
 
 

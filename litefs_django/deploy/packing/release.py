@@ -47,6 +47,7 @@ class Release:
     other_domains: Sequence[str] = ()
     directories: Sequence[str] = ()
     uploads: str = ""
+    not_uploads: Sequence[str] = ()
     replaced_secrets: Sequence[str] = ()
 
     @classmethod
@@ -139,6 +140,7 @@ class ReleaseBuilder:
             check_path=site.deploy.check_path,
             directories=self._outermost_directories(),
             uploads=site.media_root if site.stores_uploads else "",
+            not_uploads=site.not_uploads,
             replaced_secrets=replaced_secrets,
         )
         contents = {

@@ -16,7 +16,7 @@ from django.apps import apps
 from django.conf import settings
 from django.contrib.staticfiles import finders
 from django.core.exceptions import ImproperlyConfigured, SuspiciousOperation
-from django.core.files.storage import default_storage, storages
+from django.core.files.storage import FileSystemStorage, default_storage, storages
 from django.db.models import FileField
 from django.template import engines
 from django.urls import Resolver404, URLResolver, get_resolver, resolve
@@ -54,6 +54,14 @@ def _upload_prefix(field: FileField) -> str:
     """Return the directory of all files of a field, with a slash; "" if it is unknown."""
     directory = "" if callable(field.upload_to) else f"{field.upload_to}/".partition("%")[0].rpartition("/")[0]
     return f"{directory.rstrip('/')}/" if directory else ""
+
+
+def field_directories() -> Iterator[Path]:
+    """Yield the directory of each field whose files are on the disk."""
+    for model in apps.get_models():
+        for field in model._meta.local_fields:
+            if isinstance(field, FileField) and isinstance(field.storage, FileSystemStorage):
+                yield Path(field.storage.location, _upload_prefix(field))
 
 
 def check_uploads(root: Path, deploy: DeploySettings, file: str) -> Iterator[Finding]:
@@ -103,8 +111,11 @@ def _check_paths(root: Path, deploy: DeploySettings, file: str) -> Iterator[Find
             'STORAGES["default"] = {"BACKEND": "django.core.files.storage.FileSystemStorage"}',
             f'LITEFS_DEPLOY.setdefault("DIRECTORIES", []).append({directory})',
         ]
-        one = " deploy to one machine, and" * (len(deploy.data_nodes) > 1)
-        hint = f"Use the file's open() instead. Or{one} keep uploads on the disk, without a backup, in {file}:"
+        hint = (
+            "Use file.open() instead of file.path. Or keep uploads on the disk (one machine only, no backup). On a "
+            f"running site, they are then missing until you run --manage litefs_files export {directory}. For the "
+            f"disk, add to {file}:"
+        )
         yield Finding(
             "E122", f"Uploads are in the database, but this code opens them by path: {listing(places)}.", hint, lines
         )

@@ -49,7 +49,7 @@ def describe(root: str, file: str, env_file: str, static_root: str | None) -> di
         *app_checks.check_mail(deploy, file),
     ]
     return {
-        "site": _site_fields(litefs, copy),
+        "site": _site_fields(litefs, copy) | {"not_uploads": _not_uploads([*storages.values(), *deploy.directories])},
         "nodes": {node.name: node.is_witness for node in litefs.cluster.nodes},
         "storages": {place: os.path.relpath(path, copy) for place, path in inside.items()},
         "missing_assets": app_checks.missing_assets(copy, static_root or ""),
@@ -74,6 +74,13 @@ def _site_fields(litefs: LiteFSSettings, copy: Path) -> dict[str, Any]:
         "stores_uploads": app_checks.stores_uploads(),
         "media_root": media.relative_to(copy).as_posix() if copy in media.parents else "",
     }
+
+
+def _not_uploads(directories: Iterable[Path | str]) -> list[str]:
+    """Return the prefixes in MEDIA_ROOT of these directories, and of the fields with another storage on the disk."""
+    media = Path(os.path.abspath(settings.MEDIA_ROOT))
+    paths = (Path(os.path.abspath(each)) for each in (*directories, *app_checks.field_directories()))
+    return sorted({f"{path.relative_to(media)}/" for path in paths if media in path.parents})
 
 
 def _is_in_release(path: Path, copy: Path) -> bool:

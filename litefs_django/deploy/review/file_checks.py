@@ -18,6 +18,10 @@ _ONE_MACHINE_EACH = (
 
 def adding(project: Project, key: str, paths: Iterable[Path]) -> str:
     """Return the line that adds paths to a list in LITEFS_DEPLOY."""
+    if key == "INCLUDE" and project.deploy.include is None:  # the line replaces the default
+        ignored = list(filter(project.files.is_ignored, project.files.shipped.values()))
+        places = (*project.static_directories, *project.locale_directories)
+        paths = [*paths, *(it for it in places if any(it in path.parents for path in ignored))]
     names = json.dumps(sorted({project.name(path) for path in paths}), ensure_ascii=False)
     if key in project.loaded.values["LITEFS_DEPLOY"]:
         return f'LITEFS_DEPLOY["{key}"] += {names}'
@@ -42,8 +46,7 @@ def check_left_out(project: Project) -> Iterator[Finding]:
         yield Finding("W101", message + copied, f'If the code opens them, add them to "INCLUDE" in {project.file}.')
     if project.deploy.include is None and (ignored := list(filter(files.is_ignored, files.shipped.values()))):
         message = f"The release contains files that git ignores: {listing(map(project.name, ignored))}."
-        places = (*project.static_directories, *project.locale_directories)
-        line = adding(project, "INCLUDE", (it for it in places if any(it in path.parents for path in ignored)))
+        line = adding(project, "INCLUDE", ())
         yield Finding("W102", message, f"Name those that the site needs in {project.file}:", [line])
 
 
@@ -89,6 +92,8 @@ def check_written(project: Project, storages: Mapping[str, Path]) -> Iterator[Fi
         yield Finding("E112", message, hint, [adding(project, "DIRECTORIES", others.values())])
     if kept:
         limit = _ONE_MACHINE_EACH if is_cluster else "No backup has these files: they are lost with the machine."
+        seeds = [it for it in project.files.shipped.values() if it.name[0] != "." and any(map(it.is_relative_to, kept))]
+        limit += f" A deploy does not update {listing(map(project.name, seeds))}." * bool(seeds)
         hint = "Store what must not be lost in the database or in object storage."
         hint += " For Huey's queue, use litefs_django.huey.DatabaseHuey." * any(it.startswith("HUEY") for it in written)
         yield Finding(
@@ -117,6 +122,10 @@ def _as_lost_storage(project: Project, place: str, path: Path) -> Finding:
         lines.append('INSTALLED_APPS = [*INSTALLED_APPS, "litefs_django.files"]')
     if "SITE_URLCONF" not in values:
         lines.append('SITE_URLCONF, ROOT_URLCONF = ROOT_URLCONF, "litefs_django.files.deployed_urls"')
+    if not can_keep:
+        message += " Existing uploads need a copy in a directory of their own, and --manage litefs_files import."
+    elif path != project.path(values.get("MEDIA_ROOT") or ""):  # the deploy imports existing uploads from there
+        lines.append(f"MEDIA_ROOT = os.path.abspath({json.dumps(project.name(path))})")
     hint = f'Store them in the database, or {on_disk} with "DIRECTORIES". For the database, add to {project.file}:'
     return Finding("E101", message, hint, lines)
 
@@ -136,7 +145,8 @@ def check_assets(project: Project, missing: Mapping[str, str]) -> Iterator[Findi
         message = f"Static files are only in {name!r}, where collectstatic does not look: {listing(collected)}."
         lines = [f'STATICFILES_DIRS = [*globals().get("STATICFILES_DIRS", []), {json.dumps(name)}]']
         lines += [adding(project, "INCLUDE", [static_root])] * any(project.files.left_out(static_root))
-        yield Finding("E113", message, f"Remove what collectstatic has copied there, and add to {project.file}:", lines)
+        hint = f"Collect them from there; they then win over the apps' files of the same name. Add to {project.file}:"
+        yield Finding("E113", message, hint, lines)
     unbuilt = {name: user for name, user in missing.items() if name not in collected and name.endswith((".css", ".js"))}
     outputs = [path for name, _, path in project.named_paths() if "WEBPACK" in name or "VITE" in name]
     outputs = [path for path in outputs if path.suffix == ".json" and not os.path.exists(path)]

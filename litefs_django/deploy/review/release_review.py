@@ -50,7 +50,7 @@ class ReleaseReview:
                 lines = "".join(f"\n\t    {name}={example_value(name)}" for name in shipped.stand_ins)
                 env_file = project.deploy.env_file
                 refusals.add(
-                    f"The settings need more variables. Add {env_file} to .gitignore, and write into it:{lines}"
+                    f"The settings need more variables. Let git ignore {env_file}, and add to {env_file}:{lines}"
                 )
             self.findings += SettingsChecks(project, shipped, self._copy, self._environment).run(
                 base_module(self._text)

@@ -92,7 +92,10 @@ class SettingsChecks:
         loaded = set(map(self._in_checkout, self._shipped.files))
         modules = modules_for(self._project.deployment, base) if base else {}
         is_development = is_for_development(base) or self._shipped.base.get("DEBUG")
-        if modules and is_development and loaded.isdisjoint(modules.values()):
+        if not modules and is_for_development(base):
+            hint = f"Import settings for production in {self._file} instead, such as those that {base} extends."
+            yield Finding("E115", f"The machines use {base}, which is for development.", hint)
+        elif modules and is_development and loaded.isdisjoint(modules.values()):
             name, path = next(iter(modules.items()))
             message = f"The machines use {base}, which is for development, and not {name}."
             if is_complete(path):
@@ -142,8 +145,8 @@ class SettingsChecks:
                 lines = ["SECRET_KEY_FALLBACKS = [SECRET_KEY]", f'SECRET_KEY = os.environ["{variables[0]}"]']
                 yield Finding("E117", message, f"Add to {self._file}:", lines)
             elif copies:
-                message = f"{listing(copies)}: this is the {name} of development, which the machines replace."
-                hint = "Unless stored data is encrypted with it, add" if name == "SECRET_KEY" else "Add"
+                message = f"The machines use another {name}, but these settings have the old value: {listing(copies)}."
+                hint = "Unless data is encrypted with the old key, add" if name == "SECRET_KEY" else "Add"
                 yield Finding("E117", message, f"{hint} to {self._file}:", [f"{place} = {name}" for place in copies])
 
     def _check_local_urls(self) -> Iterator[Finding]:
