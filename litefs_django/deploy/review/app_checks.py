@@ -85,7 +85,7 @@ def check_uploads(root: Path, deploy: DeploySettings, file: str) -> Iterator[Fin
         names = listing(f"{label} ({prefix})" if prefix else label for label, prefix in hidden.items()) or "any kind"
         message = f"Under MEDIA_URL, visitors cannot see uploads of {names}. The site's own views can serve them."
         line = f'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = {json.dumps([*public, "DIRECTORY/"])}  # or True, for all'
-        yield Finding("W110", message, f"If a directory of uploads is for everyone, add to {file}:", [line])
+        yield Finding("W110", message, f"If a directory of uploads or thumbnails is for all, add to {file}:", [line])
 
 
 def _check_documents(are_public: bool, file: str) -> Iterator[Finding]:
