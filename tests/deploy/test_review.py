@@ -144,7 +144,7 @@ def test_uploads_that_are_added_later(checkout: Checkout) -> None:
     checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = ["public/"]'})
     result = checkout.deploy()
     assert result.has_begun, result.refusal
-    assert "visitors cannot see uploads of shop.Invoice.pdf (invoices/)" in result.stdout
+    assert "only superusers see uploads of shop.Invoice.pdf (invoices/)" in result.stdout
     assert checkout.printed_on_machine(GET_UPLOADS) == "DatabaseStorage text 403 403 404 404"
 
 

@@ -83,7 +83,7 @@ def check_uploads(root: Path, deploy: DeploySettings, file: str) -> Iterator[Fin
     hidden = {label: prefix for label, prefix in prefixes.items() if not prefix.startswith(public)}
     if hidden or (settings.MEDIA_ROOT and not public and not _upload_fields()):
         names = listing(f"{label} ({prefix})" if prefix else label for label, prefix in hidden.items()) or "any kind"
-        message = f"Under MEDIA_URL, visitors cannot see uploads of {names}. The site's own views can serve them."
+        message = f"Under MEDIA_URL, only superusers see uploads of {names}. The site's own views can serve them."
         line = f'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = {json.dumps([*public, "DIRECTORY/"])}  # or True, for all'
         yield Finding("W110", message, f"If a directory of uploads or thumbnails is for all, add to {file}:", [line])
 
