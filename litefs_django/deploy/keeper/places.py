@@ -71,9 +71,9 @@ class InstalledRelease:
     def __init__(self, path: Path, kept: Path) -> None:
         self.path = path
         self.site = path / "site"
-        self.may_have_run = self.site.exists() and not (path / "unused").exists()
+        self.may_have_run = has_entry(path, "site") and not has_entry(path, "unused")
         self._kept = kept
-        self._has_list = (path / "files.json").exists()
+        self._has_list = has_entry(path, "files.json")
 
     @cached_property
     def directories(self) -> list[str]:
@@ -126,3 +126,11 @@ class InstalledRelease:
         except FileNotFoundError:
             return False
         return began <= status.st_ctime_ns <= ended and status.st_mtime_ns <= ended
+
+
+def has_entry(directory: Path, name: str) -> bool:
+    """Raise OSError if that is unknown. Since Python 3.14, pathlib takes any error for a missing file."""
+    with suppress(FileNotFoundError, NotADirectoryError):
+        os.stat(directory / name)
+        return True
+    return False

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import IO
 
 from litefs_django.deploy.keeper.moving import digest
-from litefs_django.deploy.keeper.places import Places
+from litefs_django.deploy.keeper.places import Places, has_entry
 
 
 def upload_key(name: str, content_digest: str) -> str:
@@ -24,7 +24,7 @@ def upload_key(name: str, content_digest: str) -> str:
 def update_ledger(state: Path, more: Mapping[str, bool]) -> dict[str, bool]:
     """Return the keys of the uploads that are done: True if imported, False if another file had the name."""
     path = state / "imported_uploads.json"
-    known: dict[str, bool] = json.loads(path.read_bytes()) if path.exists() else {}
+    known: dict[str, bool] = json.loads(path.read_bytes()) if has_entry(state, path.name) else {}
     if more.keys() - known.keys():
         known = {**more, **known}
         with path.with_suffix(".new").open("w") as file:
