@@ -20,8 +20,9 @@ from litefs_django._litefs.config.generate import ConfigGenerator
 from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.databases.positions import Position
-from litefs_django._litefs.errors import MountError
+from litefs_django._litefs.errors import LiteFSApiError, MountError
 from litefs_django._litefs.install import fusermount
+from litefs_django._litefs.peers.litefs_api import LiteFSClient, NodeInfo
 from tests.cluster.consul import ConsulAgent
 from tests.machine import SESSION_VARIABLE, CleanedUp, free_ports, mount_points, suspend, unmount, wait_until
 
@@ -150,13 +151,21 @@ class LiteFSNode:
     def position(self, name: str = DATABASE) -> Position | None:
         return self.detector.position(name)
 
+    def _info(self) -> NodeInfo:
+        """Ask the API: looking for a missing file on the mount can deadlock LiteFS while its role changes."""
+        return LiteFSClient(f"http://127.0.0.1:{self.http_port}", timeout=30).info()
+
     def is_primary(self) -> bool:
         """True if this node may write. False if it does not answer."""
-        return self.is_answering and self.detector.is_primary(DATABASE)
+        with suppress(LiteFSApiError):
+            return self.is_answering and self._info().is_primary
+        return False
 
     def follows(self, primary: LiteFSNode) -> bool:
         """True if this node names `primary`, which LiteFS does before it connects, and has been in sync once."""
-        return self.detector.primary_name() == primary.name and self.detector.lag() is not None
+        with suppress(LiteFSApiError):
+            return self._info().primary == primary.name and self.detector.lag() is not None
+        return False
 
 
 class Cluster(CleanedUp):
@@ -177,12 +186,8 @@ class Cluster(CleanedUp):
             if node.pid is None:
                 node.start()
             if node is self.nodes[0]:
-                wait_for(self._has_primary, "a node is primary", self.nodes)
+                wait_for(lambda: any(each.is_primary() for each in self.nodes), "a node is primary", self.nodes)
         self.wait_settled()
-
-    def _has_primary(self) -> bool:
-        """Read only the lag: looking for a missing file can deadlock LiteFS while it becomes the primary."""
-        return any(node.detector.lag() == 0 for node in self.answering)
 
     def clean_up(self) -> None:
         with ExitStack() as stack:
