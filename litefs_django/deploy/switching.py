@@ -165,7 +165,10 @@ class Switch:
         )
         # Only now: a page that writes needs the primary's server, too.
         servers = [each for each in machines if not each.is_witness and each.name in self._cluster.members]
-        self._cluster.each(self._check_page, servers, may_die=True)
+        # The primary first: the first request may write for longer than a replica waits, as for Wagtail's thumbnails.
+        primary = [each for each in servers if each is self._cluster.primary]
+        for group in (primary, [each for each in servers if each not in primary]):
+            self._cluster.each(self._check_page, group, may_die=True)
 
     def _await_vote(self, witness: Machine) -> None:
         """A node votes only some seconds after its start. Until then, no other one may stop."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from unittest.mock import Mock
 
 import pytest
@@ -10,7 +11,7 @@ from litefs_django.deploy.cluster import Cluster
 from litefs_django.deploy.configuration import DeploySettings
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.new_cluster import refuse_unless_new_site
-from litefs_django.deploy.switching import can_forward_page
+from litefs_django.deploy.switching import Switch, can_forward_page
 
 
 @pytest.mark.parametrize(
@@ -26,6 +27,23 @@ def test_replicas_need_the_primary_for_the_page(server: str, caddy: bytes, statu
     primary = Mock(facts={"server": server}, call=Mock(return_value=caddy), ask=Mock(return_value=status))
     cluster = Mock(primary=primary, data_nodes=[primary, Mock()])
     assert can_forward_page(cluster, Mock(domain="site.test", check_path="/")) == can_forward
+
+
+def test_the_primary_gets_the_first_request() -> None:
+    """That one is too slow to be forwarded."""
+    has_thumbnails: list[bool] = []
+
+    def ask(is_primary: bool, function: str, *arguments: str) -> str:
+        if arguments[-1] != "/":
+            return "serving" if function == "await_server" else "200"
+        has_thumbnails.append(is_primary or any(has_thumbnails))
+        return "200" if has_thumbnails[-1] else "504"
+
+    machines = [Mock(is_witness=False, ask=partial(ask, is_primary)) for is_primary in (False, True)]
+    cluster = Mock(running=machines, primary=machines[1], newest=None, members=[each.name for each in machines])
+    cluster.each = lambda function, group, may_die: [function(each) for each in group]
+    Switch(cluster, Mock(), Mock(domain="site.test", check_path="/"), "").verify()
+    assert has_thumbnails == [True, True]
 
 
 def test_only_a_new_site_starts_without_its_backup() -> None:
