@@ -17,7 +17,7 @@ from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.preflight import known_addresses
 
 _PACKAGES = ("ca-certificates", "curl", "python3-venv")
-_FOR_DATA_NODES = ("caddy", "fuse3")
+_FOR_DATA_NODES = ("caddy", "fuse3", "nftables")
 
 
 def cluster_secrets(cluster: Cluster) -> dict[str, str]:

@@ -248,9 +248,26 @@ reload_caddy() {
     if [ -e "$CONFIG/caddy_changed" ] || ! systemctl --quiet is-active caddy; then
         systemctl --quiet enable caddy
         # The package's own configuration has no socket through which it could be replaced.
-        { [ -S /var/lib/caddy/admin.socket ] && systemctl reload caddy 2> /dev/null; } || quietly systemctl restart caddy
+        { [ -S /var/lib/caddy/admin.socket ] && delaying_visitors systemctl reload caddy 2> /dev/null; } ||
+            quietly systemctl restart caddy
         rm -f "$CONFIG/caddy_changed"
     fi
+}
+
+# After a reload, Caddy 2.6 accepts connections before it has loaded its certificates, and their handshakes fail. So the
+# first packet of each new connection is dropped during the command, and the visitor sends it again after a second. If
+# this script dies, the rule expires. Without nftables in the kernel, the command runs anyway.
+delaying_visitors() {
+    local status=0
+    if [ -n "$(ss -Hltn 'sport = 443')" ] && nft -f - <<< 'table inet litefs_reload {
+        set ports { type inet_service; flags timeout; elements = { 443 timeout 10s }; }
+        chain input { type filter hook input priority 0; tcp dport @ports tcp flags & (syn | ack) == syn drop; }
+    }'; then
+        sleep 0.3 # for the handshakes that have begun
+    fi
+    "$@" || status=$?
+    nft delete table inet litefs_reload || true
+    return "$status"
 }
 
 # Switching
