@@ -22,7 +22,7 @@ from litefs_django.deploy.machine import resolve_destination
 from litefs_django.deploy.packing.import_paths import is_in_project
 from litefs_django.deploy.rendering import render
 from litefs_django.deploy.review.loading import LoadedSettings, Loader, as_loading_error, base_module
-from litefs_django.deploy.review.project import SQLITE_SUFFIXES, Project
+from litefs_django.deploy.review.project import DATABASE_EXTENSIONS, Project
 from litefs_django.deploy.review.settings_modules import is_complete, is_for_development, modules_for
 from litefs_django.deploy.settings_file import SettingsFile, is_default_module
 from litefs_django.deploy.site import local_databases
@@ -179,7 +179,7 @@ def _directories(project: Project) -> list[str]:
     is_alone = len(project.deploy.data_nodes) == 1
     written = project.written_paths().items()
     paths = {path for place, path in written if is_alone or place.startswith(("LOG", "CACHES"))}
-    return sorted(project.name(path) for path in paths if path.suffix not in SQLITE_SUFFIXES)
+    return sorted(project.name(path) for path in paths if path.suffix not in DATABASE_EXTENSIONS)
 
 
 def _build_commands(installed: set[str], loaded: LoadedSettings) -> Iterator[str]:

@@ -49,6 +49,13 @@ def test_production_settings_with_their_variables(checkout: Checkout) -> None:
     assert checkout.printed_on_machine(code, MAIL_KEY="a", SHOP_SECRET="own") == "live own"
 
 
+def test_pythonpath_of_the_environment_file_adds_to_the_projects(checkout: Checkout) -> None:
+    checkout.add({"src/prices.py": "", "vendor/taxes.py": "", ".env.production": "PYTHONPATH=vendor"})
+    checkout.add({"shop/production.py": "from .settings import *\nimport prices, taxes"})
+    result = checkout.deploy(*FIRST, PYTHONPATH=str(checkout.path / "src"))
+    assert result.has_begun, result.refusal
+
+
 def test_one_refusal_whose_lines_are_enough(checkout: Checkout) -> None:
     online = f"""
         from .settings import *

@@ -5,10 +5,12 @@ from __future__ import annotations
 import io
 import json
 import sqlite3
+import tarfile
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from django.core.files.storage import default_storage
@@ -18,6 +20,7 @@ from litefs_django.deploy import installing, local_data
 from litefs_django.deploy.cluster import Cluster
 from litefs_django.deploy.configuration import DeploySettings
 from litefs_django.deploy.console import Console
+from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.layout import RESULT
 from litefs_django.deploy.on_machine.old_uploads import import_uploads
 from tests.database import django_db_setup
@@ -82,6 +85,24 @@ def test_uploads_are_imported_once(tmp_path: Path, settings: Any) -> None:
     one.switch("new")
     assert "Imported" not in Disks(absent, one, two).clean()
     assert default_storage.listdir("") == ([], ["ä\n"])
+
+
+def test_uploads_that_were_not_imported_are_a_problem(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Disks(disk := Disk(tmp_path / "web1", tmp_path / "state"))
+    write(disk.install("old"), {"media/a": "1"})
+    disk.install("new", uploads="media")
+    disk.switch("new", "old")
+    monkeypatch.setattr(cluster, "wait_until_healthy", Mock(side_effect=DeployError("There is no primary.")))
+    (problem,) = installing.clean(cluster, cluster.console, RELEASE)
+    assert problem.startswith("web1: uploads of earlier releases are not in the database yet.")
+
+
+def test_files_of_other_storages_are_not_copied_as_uploads(tmp_path: Path) -> None:
+    write(tmp_path / "media", {"a": "", "scans/b": "", "scans.txt": ""})
+    data = local_data.LocalData({}, tmp_path / "media", Mock(filled=[]))
+    data.copy_to(Mock(), primary := Mock(), Mock(not_uploads=["scans/"]), tmp_path, Mock())
+    with tarfile.open(primary.change.call_args.kwargs["data"]) as archive:
+        assert archive.getnames() == [".", "./a", "./scans.txt"]
 
 
 def test_copy_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

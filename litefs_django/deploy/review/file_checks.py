@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 from litefs_django.deploy.review.findings import Finding, listing
-from litefs_django.deploy.review.project import SQLITE_SUFFIXES, Project
+from litefs_django.deploy.review.project import DATABASE_EXTENSIONS, Project
 from litefs_django.deploy.site import local_uploads
 
 _ONE_MACHINE_EACH = (
@@ -80,7 +80,7 @@ def check_written(project: Project, storages: Mapping[str, Path]) -> Iterator[Fi
         yield _as_lost_storage(project, place, path)
     written = project.written_paths()
     others = {place: path for place, path in lost(written).items() if path not in storages.values()}
-    for place in [place for place, path in others.items() if path.suffix in SQLITE_SUFFIXES]:
+    for place in [place for place, path in others.items() if path.suffix in DATABASE_EXTENSIONS]:
         path = others.pop(place)
         message = f"{place}: each release would begin with an empty {project.name(path)}."
         lines = [f"{place} = {json.dumps(f'data/{path.name}')}", adding(project, "DIRECTORIES", [project.path("data")])]

@@ -23,7 +23,7 @@ _NOT_WRITTEN = re.compile(
     "^DATABASES$|STATIC|TEMPLATE|LOCALE|FIXTURE|WEBPACK|VITE|TAILWIND|COMPRESS|SASS|WHITENOISE|TEST"
 )
 _OF_JAVASCRIPT = {"node_modules", "dist", "build"}
-SQLITE_SUFFIXES = (".sqlite3", ".sqlite", ".db")
+DATABASE_EXTENSIONS = (".sqlite3", ".sqlite", ".db")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -127,7 +127,7 @@ class Project:
             is_file = not os.path.isdir(path) and ("." in path.name or os.path.isfile(path))
             if not is_file and path not in filled:
                 found[place] = path
-            elif is_file and path not in filled and (path.suffix in SQLITE_SUFFIXES or name == "LOGGING"):
+            elif is_file and path not in filled and (path.suffix in DATABASE_EXTENSIONS or name == "LOGGING"):
                 if path.parent not in filled:
                     found[place] = path.parent
                 elif name != "LOGGING" and path not in local_databases().values():
