@@ -56,7 +56,7 @@ def _open_to_visitors(cluster: Cluster, release: Release) -> None:
             missing = machine.ask("without_certificate", release.domain, *release.other_domains).split()
             if not missing or time.monotonic() >= deadline:
                 return missing
-            time.sleep(0.3)
+            time.sleep(0.1)
 
     def configure(machine: Machine) -> list[str]:
         machine.change("configure_public", release.id)
@@ -71,6 +71,8 @@ def _open_to_visitors(cluster: Cluster, release: Release) -> None:
             )
 
     deadline = time.monotonic() + _CERTIFICATE_TIMEOUT
-    # One by one: a challenge can pass through any machine, and a reload there resets its connection.
-    late = [each for each in cluster.data_nodes if cluster.each(configure, [each], may_die=True).get(each)]
+    before = cluster.each(lambda machine: missing_after(machine, 0), cluster.data_nodes, may_die=True)
+    # One by one if a certificate is missing: a challenge can pass through any machine, and a reload there resets it.
+    groups = [[each] for each in before] if any(before.values()) else [list(before)]
+    late = [each for group in groups for each, left in cluster.each(configure, group, may_die=True).items() if left]
     cluster.each(wait, late, may_die=True)
