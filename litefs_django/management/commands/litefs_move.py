@@ -14,6 +14,7 @@ from django.core.management import call_command
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import DEFAULT_DB_ALIAS, Error, connection, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.utils import truncate_name
 from django.db.migrations.executor import MigrationExecutor
 from django.utils.duration import duration_microseconds
 
@@ -39,16 +40,17 @@ class Command(BaseCommand):
         with old.execute_wrapper(_refuse_query):
             call_command("migrate", run_syncdb=True, skip_checks=False, interactive=False, verbosity=0)
         old_tables, new_tables = (set(each.introspection.table_names()) for each in (old, connection))
-        tables = sorted((old_tables & new_tables) - {"django_migrations"})
-        self._warnings = {f"Table {name} was not copied: no migration creates it." for name in old_tables - new_tables}
+        tables = _old_names(new_tables - {"django_migrations"}, old_tables, old.ops.max_name_length())
+        left_out = old_tables - {*tables.values(), "django_migrations"}
+        self._warnings = {f"Table {name} was not copied: no migration creates it." for name in left_out}
         step = "starting the transactions"
         try:
             with transaction.atomic(alias), connection.constraint_checks_disabled(), transaction.atomic():
                 rows = 0
-                for table in tables:
+                for table, old_table in tables.items():
                     step = f"copying {table}"
-                    rows += self._copy_rows(old, table)
-                    _copy_sequence(old, table)
+                    rows += self._copy_rows(old, old_table, table)
+                    _copy_sequence(old, old_table, table)
                 step = "checking the foreign keys"
                 connection.check_constraints()
         except (Error, OverflowError, TypeError) as error:
@@ -58,19 +60,19 @@ class Command(BaseCommand):
         if verbosity:
             self.stdout.write(f"Copied {rows} rows of {len(tables)} tables to {file}.")
 
-    def _copy_rows(self, old: BaseDatabaseWrapper, table: str) -> int:
+    def _copy_rows(self, old: BaseDatabaseWrapper, old_table: str, table: str) -> int:
         """Replace the rows that the migrations have created. Return the number of rows."""
         quote, count = connection.ops.quote_name, 0
         with old.cursor() as reader, connection.cursor() as writer:
             is_generated = dict(writer.execute("SELECT name, hidden FROM pragma_table_xinfo(%s)", [table]).fetchall())
-            names = [each.name for each in old.introspection.get_table_description(reader, table)]
+            names = [each.name for each in old.introspection.get_table_description(reader, old_table)]
             for name in set(names) - set(is_generated):
                 self._warnings.add(f"Column {table}.{name} was not copied: no migration creates it.")
             columns = [name for name in names if name in is_generated and not is_generated[name]]
             types = _field_types(table)
             writer.execute(f"DELETE FROM {quote(table)}")
             insert = f"INSERT INTO {quote(table)} ({', '.join(map(quote, columns))})"
-            for batch in _read(old, table, columns):
+            for batch in _read(old, old_table, columns):
                 rows = [[_adapt(row[index], types.get(name)) for index, name in enumerate(columns)] for row in batch]
                 writer.executemany(f"{insert} VALUES ({', '.join(['%s'] * len(columns))})", rows)
                 count += len(rows)
@@ -92,6 +94,19 @@ def _check_databases(alias: str) -> None:
 
 def _refuse_query(*arguments: Any) -> None:
     raise CommandError("A migration uses the old database. Set DATABASE_ROUTERS = [], or give it another alias.")
+
+
+def _old_names(tables: set[str], old_tables: set[str], limit: int | None) -> dict[str, str]:
+    """Return the old name of each table that has one. Only SQLite has no limit for the length of names."""
+    found = {}
+    for table in sorted(tables):
+        # Django shortens the name of a model's table before it appends that of a many-to-many field.
+        stems = [truncate_name(each, limit) + table[len(each) :] for each in sorted(tables) if table.startswith(each)]
+        names = [table, *(truncate_name(each, limit) for each in stems), table[:limit]]  # PostgreSQL cuts a db_table
+        names += [each.lower() for each in names]  # MySQL's lower_case_table_names
+        if name := next((each for each in names if each in old_tables), None):
+            found[table] = name
+    return found
 
 
 def _field_types(table: str) -> dict[str | None, str]:
@@ -135,15 +150,15 @@ def _is_too_precise(value: object) -> bool:
     return isinstance(value, Decimal) and any(value.as_tuple().digits[_DIGITS:])
 
 
-def _copy_sequence(old: BaseDatabaseWrapper, table: str) -> None:
+def _copy_sequence(old: BaseDatabaseWrapper, old_table: str, table: str) -> None:
     """Keep new rows from getting the ids of deleted ones."""
     with old.cursor() as reader, connection.cursor() as writer:
-        column = old.introspection.get_primary_key_column(reader, table)
+        column = old.introspection.get_primary_key_column(reader, old_table)
         if column is None or old.vendor not in _LAST_ID:
             return
         if old.vendor == "mysql":
             reader.execute("/*!80003 SET information_schema_stats_expiry = 0 */")  # the default is one day
-        reader.execute(_LAST_ID[old.vendor], [table, column])
+        reader.execute(_LAST_ID[old.vendor], [old_table, column])
         if last := int(reader.fetchone()[0] or 0):
             writer.execute("UPDATE sqlite_sequence SET seq = max(seq, %s) WHERE name = %s", [last, table])
             if not writer.rowcount:
