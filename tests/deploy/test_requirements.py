@@ -112,6 +112,14 @@ def test_competing_files(tmp_path: Path, other: str) -> None:
     assert f"not those in {other}" in found.warnings[0]
 
 
+@pytest.mark.parametrize("pins", ["requirements/base.txt", "requirements/main.txt", "requirements.lock"])
+def test_pins_beside_pyproject(tmp_path: Path, pins: str) -> None:
+    create(tmp_path, {"pyproject.toml": PROJECT + 'dependencies = ["a"]', pins: "a==1"})
+    (warning,) = find_requirements(tmp_path).warnings
+    found = read(tmp_path, warning.split('"')[1])
+    assert (found.lines, found.warnings) == (["a==1"], [])
+
+
 @pytest.mark.parametrize(
     ("name", "text", "fix"),
     [

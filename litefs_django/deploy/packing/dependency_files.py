@@ -23,7 +23,10 @@ _FOR_PRODUCTION = [f"requirements{separator}{name}.txt" for name in PRODUCTION f
 _EXPORTS = {"Pipfile": "pipenv lock", "pdm.lock": "pdm export --prod -o requirements.txt"}
 # These come first, also from a directory further up: a new format must not change what a deployed site gets.
 _FIRST = ("uv.lock", "requirements.txt", "pyproject.toml")
-_OTHERS = (*LOCKS, *_FOR_PRODUCTION, "requirements/base.txt", "requirements/common.txt", *_EXPORTS)
+_SHARED = ("requirements/base.txt", "requirements/common.txt")
+_OTHERS = (*LOCKS, *_FOR_PRODUCTION, *_SHARED, *_EXPORTS)
+# pip-tools and Rye write the pins for a pyproject.toml or a setup.py into such files.
+_COMPILED = (*_SHARED, "requirements/main.txt", "requirements/requirements.txt", "requirements.lock")
 
 
 def choose(project: Path) -> tuple[Path, Path | None]:
@@ -88,6 +91,8 @@ def read(directory: Path, path: Path, seen: set[Path]) -> list[str]:
 
 def ignored_files(project: Path, root: Path, used: set[Path]) -> list[Path]:
     """Return the other files that the owner may expect the machines to install."""
-    names = (*LOCKS, "pdm.lock", "requirements.txt", *_FOR_PRODUCTION)
+    names = [*LOCKS, "pdm.lock", "requirements.txt", *_FOR_PRODUCTION]
+    if any(path.name in ("pyproject.toml", "setup.cfg", "setup.py") for path in used):
+        names += _COMPILED
     paths = (each / name for each in _directories(project) if each.is_relative_to(root) for name in names)
     return [path for path in paths if path.is_file() and path.resolve() not in used]

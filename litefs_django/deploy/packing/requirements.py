@@ -148,10 +148,18 @@ def find_requirements(project: Path) -> Requirements:
     source = os.path.relpath(path, root)
     warnings = [
         f"The machines get the dependencies in {source}, not those in {other.relative_to(root)}. "
-        f"If they differ, update {source}{'' if path.name == 'pyproject.toml' else ' or remove it'}."
+        + _advice(source, other.relative_to(root))
         for other in dependency_files.ignored_files(project, root, {path.resolve(), *used, *constraint_files})
     ]
     return Requirements(root, source, lines, *_oldest_python(pyproject, source, lines), constraints, warnings)
+
+
+def _advice(source: str, ignored: Path) -> str:
+    if Path(source).stem not in ("pyproject", "setup"):
+        return f"If they differ, update {source} or remove it."
+    if ignored.parts[0].startswith("requirements"):
+        return f'To use that file, write "-r {ignored}" into requirements.txt.'
+    return "To use its versions, export them to requirements.txt."
 
 
 def _is_left_out(line: str, directory: Path, project_name: str) -> bool:
