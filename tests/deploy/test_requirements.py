@@ -112,6 +112,15 @@ def test_competing_files(tmp_path: Path, other: str) -> None:
     assert f"not those in {other}" in found.warnings[0]
 
 
+def test_the_lock_of_pipenv_beside_pyproject(tmp_path: Path) -> None:
+    lock = '{"default": {"a": {"version": "==1"}}}'
+    create(tmp_path, {"pyproject.toml": PROJECT + 'dependencies = ["a"]', "Pipfile.lock": lock})
+    assert find_requirements(tmp_path).lines == ["a==1"]
+    create(tmp_path, {"pyproject.toml": PROJECT + 'dependencies = ["a", "b"]'})
+    with pytest.raises(DeployError, match="it lacks b"):
+        find_requirements(tmp_path)
+
+
 @pytest.mark.parametrize("pins", ["requirements/base.txt", "requirements/main.txt", "requirements.lock"])
 def test_pins_beside_pyproject(tmp_path: Path, pins: str) -> None:
     create(tmp_path, {"pyproject.toml": PROJECT + 'dependencies = ["a"]', pins: "a==1"})

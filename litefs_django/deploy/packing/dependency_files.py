@@ -58,7 +58,7 @@ def _more_exact_files(path: Path) -> Iterator[Path]:
     directory = path.parent
     if path.name == "pyproject.toml":
         yield from filter(None, [lock_files.workspace_lock(project := Pyproject(directory))])
-        names = [name for name in LOCKS if name != "Pipfile.lock"]
+        names = list(LOCKS)
         if not project.declared() and not project.poetry_table():
             names += _OTHERS
         yield from filter(Path.is_file, (directory / name for name in names))

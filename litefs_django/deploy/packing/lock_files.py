@@ -98,7 +98,7 @@ def read_pipenv(lock: Path, project: Pyproject) -> list[str]:
     ]
     pipfile = read_toml(lock.with_name("Pipfile"))
     declared = [line for category in ("packages", *PRODUCTION) for line in from_table(pipfile.get(category, {}))]
-    _check_current(lock, declared, packages, "pipenv lock")
+    _check_current(lock, [*declared, *project.get("project.dependencies")], packages, "pipenv lock, or remove it")
     urls = [re.sub(r"\$(\w+)", r"${\1}", source["url"]) for source in content.get("_meta", {}).get("sources", ())]
     lines = [*_index_options("--index-url", urls[:1]), *_index_options("--extra-index-url", urls[1:])]
     for package in packages:
