@@ -12,7 +12,6 @@ from contextvars import ContextVar
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any
 
-from django.conf import settings
 from django.db.utils import OperationalError
 
 from litefs_django import conf
@@ -39,7 +38,6 @@ class RequestState:
 
     def __init__(self, read_only_request: HttpRequest | None, *, skips_cache_writes: bool) -> None:
         self.is_open = True
-        self.request = read_only_request  # the middleware sets it for all requests
         self.read_only_request = read_only_request
         self.skips_cache_writes = skips_cache_writes
         # Aliases for which ATOMIC_REQUESTS has begun a transaction without the writer lock.
@@ -68,11 +66,6 @@ class RequestState:
         if self.stopped_by is None:
             self.stopped_by, self.reason = error, reason
         return ForwardRequest(error)
-
-    @property
-    def route(self) -> str | None:
-        """The URL pattern of the view, once it is known."""
-        return getattr(getattr(self.request, "resolver_match", None), "route", None)
 
     def record_commit(self, alias: str) -> None:
         self.written.add(alias)
@@ -137,16 +130,6 @@ def raise_if_forwarding() -> None:
         raise ForwardRequest(state.stopped_by)
 
 
-def is_expected_to_read() -> bool:
-    """Return True if the request is expected only to read, has not committed, and can run again.
-
-    Always False with several databases: a commit to another one would prevent the request from running again.
-    """
-    state = get_forwardable()
-    is_reading = state is not None and state.read_only_request is not None and not state.has_written
-    return is_reading and len(settings.DATABASES) == 1
-
-
 def begin_read_only_view(alias: str) -> bool:
     """Return True if ATOMIC_REQUESTS is beginning the transaction of a view that is expected only to read.
 
@@ -163,15 +146,9 @@ def begin_read_only_view(alias: str) -> bool:
     return True
 
 
-def record_commit(alias: str) -> None:
-    """Record a commit to a database on LiteFS."""
-    if state := get():
-        state.record_commit(alias)
-
-
 def record_unknown_commit(error: CommitOutcomeUnknown) -> None:
-    record_commit(error.alias)
     if state := get():
+        state.record_commit(error.alias)
         state.unknown = state.unknown or error
 
 

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import pytest
 
 from litefs_django._litefs.system.node_file import NodeFile
-from litefs_django.db.backends.sqlite3 import read_lock
+from litefs_django.db.backends.sqlite3.reading import read_lock
 from tests.machine import wait_until
 
 

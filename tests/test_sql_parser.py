@@ -74,7 +74,7 @@ def verdict(sql: str, connection: sqlite3.Connection) -> StatementKind:
         ("BEGIN", StatementKind.BEGIN),
         ("BEGIN DEFERRED TRANSACTION", StatementKind.BEGIN),
         ("BEGIN IMMEDIATE", StatementKind.BEGIN_WRITE),
-        ("BEGIN /* with the writer lock */", StatementKind.BEGIN_QUEUED),
+        ("BEGIN IMMEDIATE /*route='a'*/", StatementKind.BEGIN_WRITE),
         ("begin exclusive transaction", StatementKind.BEGIN_WRITE),
         ("BEGIN/* */IMMEDIATE", StatementKind.BEGIN_WRITE),
         ("BEGIN--\nIMMEDIATE", StatementKind.BEGIN_WRITE),

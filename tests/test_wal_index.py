@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django.db.backends.sqlite3 import wal_index
-from litefs_django.db.backends.sqlite3.wal_index import WalIndex
+from litefs_django.db.backends.sqlite3.writing import wal_index
+from litefs_django.db.backends.sqlite3.writing.wal_index import WalIndex
 from tests.test_database_file import database_file
 
 HEADERS = 96  # bytes of both copies

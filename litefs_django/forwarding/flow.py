@@ -13,9 +13,9 @@ from django.utils.encoding import escape_uri_path
 from litefs_django import conf, current_request, node
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django.current_request import RequestState, StopReason
-from litefs_django.db.backends.sqlite3 import standby_wait
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.error_handling import DiskFull
+from litefs_django.db.backends.sqlite3.writing import standby_wait
 from litefs_django.exceptions import NotPrimaryError
 from litefs_django.forwarding import (
     cache_changes,
@@ -202,7 +202,6 @@ def _run_view(
     """
     read_only_request = None if is_write else request
     with current_request.track_request(read_only_request, skips_cache_writes=skips_cache_writes) as state:
-        state.request = request
         try:
             response = yield from _run(request, wait, state)
         finally:

@@ -72,7 +72,7 @@ def open_reader(database: DatabaseWrapper) -> Iterator[DatabaseWrapper]:
     try:
         connect(reader)
         yield reader
-        reader.connection.raise_if_canceled()
+        reader.connection.reads.raise_if_canceled()
     finally:
         reader.close()
 
@@ -118,7 +118,7 @@ def read_into_cache(database: DatabaseWrapper, progress: InterruptibleProgress, 
     For SQLite's own reads, the kernel would ask LiteFS for each page separately.
     """
     file = database.database_file
-    descriptor = file.find_descriptor(suffix, database.connection.device)
+    descriptor = file.find_descriptor(suffix, database.connection.role.device)
     if descriptor is None:
         return
     size = os.fstat(descriptor).st_size
@@ -192,7 +192,7 @@ def open_like_site(database: DatabaseWrapper, path: Path) -> Iterator[tuple[sqli
     """
     with ExitStack() as stack:
         connection = stack.enter_context(open_reader(database)).connection
-        connection.is_customized = True  # prevents reuse
+        connection.setup.is_custom = True  # prevents reuse
         cursor, schema = sqlite3.Cursor(connection), _SCHEMA
         try:
             cursor.execute(f"ATTACH ? AS {schema}", [_uri(path, "mode=ro")])

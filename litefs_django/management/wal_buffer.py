@@ -11,7 +11,7 @@ from pathlib import Path
 
 from litefs_django._litefs.databases import wal
 from litefs_django.db.backends.sqlite3.connection import GuardedConnection
-from litefs_django.db.backends.sqlite3.wal_index import committed_frames
+from litefs_django.db.backends.sqlite3.writing.wal_index import committed_frames
 from litefs_django.management.progress import InterruptibleProgress
 
 _CHUNK = 1 << 20  # bytes
@@ -28,7 +28,7 @@ class WalBuffer:
         self._connection = connection
         self._directory = directory
         self._progress = progress
-        found = list(connection.database_file.find_descriptors("-wal", connection.device))
+        found = list(connection.database_file.find_descriptors("-wal", connection.role.device))
         self._descriptor = found[0] if len(found) == 1 else None  # SQLite's
         self._mounted: int | None = None  # the real WAL, while SQLite's descriptor refers to the temporary file
 
@@ -55,7 +55,7 @@ class WalBuffer:
             if header != wal.read_header(self._mounted):  # SQLite has begun a new log
                 os.pwrite(self._mounted, header, 0)
                 os.fsync(self._mounted)  # as SQLite does: after a power loss, it would apply a part of the old log
-            index = self._connection.wal_index.find_index()
+            index = self._connection.transaction.wal_index.find_index()
             assert index is not None
             start = wal.end_of_frames(self._descriptor, committed_frames(index))
             self._copy(self._descriptor, self._mounted, start, "Writing")

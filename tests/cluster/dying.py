@@ -11,7 +11,8 @@ from django.core.management import call_command
 from django.db import connection, models, transaction
 
 from litefs_django import conf
-from litefs_django.db.backends.sqlite3 import large_transactions, opening  # noqa: F401  # before the fork
+from litefs_django.db.backends.sqlite3 import opening  # noqa: F401  # before the fork
+from litefs_django.db.backends.sqlite3.writing import large_transactions
 from tests.cluster.models import Tag
 from tests.cluster.tracer import run_until
 

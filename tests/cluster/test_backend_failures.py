@@ -75,7 +75,7 @@ def test_litefs_stops_while_django_checks_the_connection_between_requests(
 ) -> None:
     """The moment cannot be hit from outside, so that the first answer is faked."""
     answers = itertools.chain([False], itertools.repeat(True))
-    monkeypatch.setattr(raw(connection), "litefs_has_stopped", lambda: next(answers))
+    monkeypatch.setattr(connection.connection.role, "litefs_has_stopped", lambda: next(answers))
     supervisor.kill()
     connection.close_if_unusable_or_obsolete()
     assert connection.connection is None
@@ -396,7 +396,7 @@ def test_rows_that_are_fetched_one_by_one_without_a_supervisor(
             pytest.raises((OperationalError, LiteFSUnavailable), match="LiteFS on node 'node1' has stopped"),
         ):
             list(rows)
-        assert opened[kind].connection.litefs_has_stopped()
+        assert opened[kind].connection.role.litefs_has_stopped()
 
 
 @pytest.mark.slow
@@ -660,14 +660,14 @@ def test_a_commit_before_litefs_is_killed_is_unknown(
     litefs: LiteFSNode | Supervisor = request.getfixturevalue(who)
     connection: DatabaseWrapper = request.getfixturevalue("connection")
     below: Any = raw(connection)
-    confirm = below._confirm_commit
+    confirm = below.transaction.confirmation.confirm
 
-    def kill_first() -> None:
+    def kill_first(*args: Any, **kwargs: Any) -> None:
         if node.pid:
             litefs.kill()
-        confirm()
+        confirm(*args, **kwargs)
 
-    monkeypatch.setattr(below, "_confirm_commit", kill_first)
+    monkeypatch.setattr(below.transaction.confirmation, "confirm", kill_first)
     hooks: list[int] = []
     with pytest.raises(CommitOutcomeUnknown) as caught, transaction.atomic(using=connection.alias):  # noqa: PT012
         create(connection)

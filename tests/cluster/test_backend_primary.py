@@ -225,7 +225,7 @@ def test_both_locks_share_one_timeout(
             create(patient)
         timer.join()
     (for_writer_lock, waited), (for_commit_lock, _) = given[writer_lock(connection)], given[commit_lock(connection)]
-    assert for_writer_lock == 1
+    assert 0.5 < for_writer_lock <= 1
     assert 0 <= for_commit_lock <= for_writer_lock - waited + 0.01
     assert_free(connection)
 

@@ -7,16 +7,20 @@ import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
+from typing import Any
+from weakref import ref
 
 import pytest
 from django.db import ProgrammingError, transaction
 from django.db.backends.signals import connection_created
 
-from litefs_django.db.backends.sqlite3 import pool, read_lock
+from litefs_django.db.backends.sqlite3 import pool
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
+from litefs_django.db.backends.sqlite3.reading import read_lock
 from tests.cluster.connections import DjangoConnections, run_python
 from tests.cluster.library import authors, make_library, raw
 from tests.cluster.nodes import StaticCluster
+from tests.cluster.plain import write
 from tests.cluster.run.connections import connection_to
 from tests.cluster.run.nodes import primary_of, raft_nodes
 from tests.cluster.run.test_busy_readers import running
@@ -46,11 +50,43 @@ def connection(supervisor: tuple[StaticCluster, Supervisor], django_connection: 
 
 
 def test_the_next_request_uses_the_same_connection(connection: DatabaseWrapper) -> None:
-    first = raw(connection)
+    first = ref(raw(connection))
     authors(connection).create(name="new")
-    connection.close()
+    connection.close_if_unusable_or_obsolete()
+    assert connection.connection is None
+    assert raw(connection) is first()
+    cursor = raw(connection).execute("SELECT last_insert_rowid(), changes(), total_changes()")
+    assert (cursor.fetchall(), cursor.lastrowid, raw(connection).total_changes) == ([(0, 0, 0)], 0, 0)
+    assert len(raw(connection).execute("PRAGMA database_list").fetchall()) == 1
     assert authors(connection).filter(name="new").exists()
-    assert raw(connection) is first
+
+
+@pytest.mark.parametrize("keep", [raw, lambda connection: raw(connection).cursor()], ids=["connection", "cursor"])
+def test_what_the_site_keeps_is_closed(connection: DatabaseWrapper, keep: Callable[[DatabaseWrapper], Any]) -> None:
+    kept = keep(connection)
+    connection.close()
+    with pytest.raises(sqlite3.ProgrammingError, match="closed"):
+        kept.execute("SELECT 1")
+
+
+def test_new_statistics_are_used(connection: DatabaseWrapper, supervisor: tuple[StaticCluster, Supervisor]) -> None:
+    node, query = supervisor[0].primary, "SELECT * FROM cluster_book WHERE title = '1' AND author_id = 1"
+    for change, index in (("title = id, author_id = 1", "title"), ("title = 1, author_id = id", "cluster_book_author")):
+        execute(query)(connection)
+        connection.close()
+        write(node, f"UPDATE cluster_book SET {change}")
+        write(node, "ANALYZE")
+        assert f"INDEX {index}" in raw(connection).execute(f"EXPLAIN QUERY PLAN {query}").fetchone()[3]
+        connection.close()
+
+
+def test_other_options_get_another_connection(connection: DatabaseWrapper) -> None:
+    connection.close()
+    connection.settings_dict["OPTIONS"]["init_command"] = "PRAGMA case_sensitive_like = ON"
+    first = ref(raw(connection))
+    connection.close()
+    assert raw(connection) is first()
+    assert not authors(connection).filter(name__startswith="A").exists()
 
 
 def execute(sql: str) -> Callable[[DatabaseWrapper], object]:
@@ -84,8 +120,8 @@ def other_database() -> bytes:
         ),
         (
             # As after an exception of a signal handler.
-            lambda connection: raw(connection).locks.take_writer_lock(lambda: False),  # type: ignore[attr-defined]
-            lambda raw: raw.locks.has_writer_lock,
+            lambda connection: raw(connection).transaction.locks.take_writer_lock(lambda: False),  # type: ignore[attr-defined]
+            lambda raw: raw.transaction.locks.has_writer_lock,
         ),
     ],
     ids=["pragma", "temporary-table", "attach", "function", "row-factory", "transaction", "deserialize", "writer-lock"],
@@ -111,10 +147,10 @@ def test_rows_of_a_temporary_table_from_init_command_are_not_kept(connection: Da
 
 
 def test_an_open_blob_does_not_block_the_next_request(connection: DatabaseWrapper) -> None:
-    first = raw(connection)
-    _blob = first.blobopen("cluster_author", "name", 1, readonly=True)
+    first = ref(raw(connection))
+    _blob = raw(connection).blobopen("cluster_author", "name", 1, readonly=True)
     connection.close()
-    assert raw(connection) is not first
+    assert raw(connection) is not first()
 
 
 def test_authorizer_from_a_receiver_of_connection_created(connection: DatabaseWrapper) -> None:
@@ -133,13 +169,13 @@ def test_authorizer_from_a_receiver_of_connection_created(connection: DatabaseWr
 
 def test_an_open_cursor_does_not_block_the_next_request(connection: DatabaseWrapper) -> None:
     """It would keep a read transaction open, and replication would wait for it."""
-    first = raw(connection)
+    first = ref(raw(connection))
     cursor = connection.cursor()
     cursor.execute("SELECT name FROM cluster_author")
     cursor.fetchone()
     connection.close()
     assert authors(connection).exists()
-    assert raw(connection) is not first
+    assert raw(connection) is not first()
 
 
 def test_litefs_restarts_between_requests(
@@ -153,31 +189,36 @@ def test_litefs_restarts_between_requests(
 
 
 @pytest.mark.parametrize(
-    ("sql", "is_reused"), [("PRAGMA cache_size = 123", True), ("ATTACH ':memory:' AS other", False)]
+    ("customize", "query", "is_reused"),
+    [
+        (execute("PRAGMA cache_size = 123"), "PRAGMA cache_size", True),
+        (execute("pragma main.foreign_keys(0)"), "PRAGMA foreign_keys", True),
+        (execute("PRAGMA temp_store = MEMORY"), "PRAGMA temp_store", True),
+        (execute("PRAGMA case_sensitive_like = ON"), "SELECT 'a' LIKE 'A'", False),
+        (execute("ATTACH ':memory:' AS other"), "PRAGMA database_list", False),
+        (lambda connection: raw(connection).create_function("lower", 1, str), "SELECT lower('A')", False),
+    ],
 )
-def test_receivers_of_connection_created(connection: DatabaseWrapper, sql: str, is_reused: bool) -> None:
-    """They run for each request, and have the same effect each time."""
+def test_a_receiver_changes_only_one_connection(
+    connection: DatabaseWrapper, customize: Callable[[DatabaseWrapper], object], query: str, is_reused: bool
+) -> None:
+    def receive(connection: DatabaseWrapper, **kwargs: object) -> None:
+        connection_created.disconnect(receive)
+        customize(connection)
 
-    def customize(connection: DatabaseWrapper, **kwargs: object) -> None:
-        raw(connection).create_function("user", 0, lambda: "ann")
-        execute(sql)(connection)
-
+    usual = raw(connection).execute(query).fetchall()
     connection.close()
-    pool.close_unused()
-    connection_created.connect(customize)
-    try:
-        first = raw(connection)
-        connection.close()
-        assert (raw(connection) is first) == is_reused
-        assert raw(connection).execute("SELECT user()").fetchone() == ("ann",)
-    finally:
-        connection_created.disconnect(customize)
+    connection_created.connect(receive)
+    first = ref(raw(connection))
+    assert sqlite3.Cursor(raw(connection)).execute(query).fetchall() != usual
+    connection.close()
+    assert (raw(connection) is first(), raw(connection).execute(query).fetchall()) == (is_reused, usual)
 
 
 FORKS = """
 import ctypes, os
 from django.db import connection
-from litefs_django.db.backends.sqlite3 import read_lock
+from litefs_django.db.backends.sqlite3.reading import read_lock
 connection.settings_dict["CONN_MAX_AGE"] = None
 connection.ensure_connection()
 first = connection.connection

@@ -15,9 +15,9 @@ from django.db import transaction
 from django.db.backends.signals import connection_created
 
 from litefs_django._litefs.system.file_lock import FileLock, commit_lock_path
-from litefs_django.db.backends.sqlite3 import write_path
+from litefs_django.db.backends.sqlite3 import role_tracking
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
-from litefs_django.db.backends.sqlite3.write_locks import WriteLocks
+from litefs_django.db.backends.sqlite3.writing.write_locks import WriteLocks
 from litefs_django.exceptions import NotPrimaryError
 from tests.cluster.conftest import StartPython
 from tests.cluster.connections import DjangoConnections, create_tables
@@ -109,7 +109,7 @@ def demote(cluster: LeaseCluster, connection: DatabaseWrapper, *, is_joined_by_a
 
 def has_noticed_supervisor(connection: DatabaseWrapper) -> bool:
     """True if the connection has noticed a supervisor whose LiteFS runs."""
-    return not connection.connection.litefs_has_stopped() and connection.connection.generation is not None
+    return not connection.connection.role.litefs_has_stopped() and connection.connection.role.generation is not None
 
 
 def new_names(connection: DatabaseWrapper) -> set[str]:
@@ -245,7 +245,7 @@ def test_a_demotion_right_after_a_commit_is_found_by_the_next_commit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """BEGIN does not check the role then, so that the first write fails at COMMIT."""
-    monkeypatch.setattr(write_path, "_CONFIRMED_NS", 1 << 60)
+    monkeypatch.setattr(role_tracking, "_CONFIRMED_NS", 1 << 60)
     node = cluster.primary
     with Supervisor(node):
         wait_for(lambda: has_noticed_supervisor(here), "the connection hears the supervisor", cluster.nodes)
@@ -253,7 +253,7 @@ def test_a_demotion_right_after_a_commit_is_found_by_the_next_commit(
         position = node.position(here.settings_dict["NAME"])
         demote(cluster, here)
         with monkeypatch.context() as patched:
-            patched.setattr(write_path.LockingConnection, "require_primary", None)
+            patched.setattr(role_tracking.RoleTracker, "require_primary", None)
             with pytest.raises(NotPrimaryError):
                 write(here)
         for _ in range(2):

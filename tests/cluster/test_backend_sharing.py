@@ -14,7 +14,7 @@ import pytest
 from django.db import ProgrammingError, transaction
 
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
-from litefs_django.db.backends.sqlite3.write_path import LockingConnection
+from litefs_django.db.backends.sqlite3.writing.confirmation import Confirmation
 from tests.cluster.connections import DjangoConnections
 from tests.cluster.library import INSERT, authors, make_library, raw
 from tests.cluster.locks import commit_lock, held, is_free, writer_lock
@@ -81,13 +81,13 @@ def test_the_next_writer_begins_while_a_commit_is_checked(
 ) -> None:
     """The commit lock is still held: nobody can commit or change the role."""
     seen: list[tuple[bool, bool]] = []
-    confirm = LockingConnection._confirm_commit
+    confirm = Confirmation.confirm
 
-    def look(self: LockingConnection) -> None:
+    def look(*args: Any, **kwargs: Any) -> None:
         seen.append(are_free(connection))
-        confirm(self)
+        confirm(*args, **kwargs)
 
-    monkeypatch.setattr(LockingConnection, "_confirm_commit", look)
+    monkeypatch.setattr(Confirmation, "confirm", look)
     with transaction.atomic(using=connection.alias):
         authors(connection).create(name="new")
         assert are_free(connection) == (False, True)
@@ -144,13 +144,13 @@ def test_a_function_that_writes_inside_a_write_commits_with_it(connection: Datab
 def test_a_signal_releases_the_writer_lock(connection: DatabaseWrapper, monkeypatch: pytest.MonkeyPatch) -> None:
     """The handler's exception comes between taking the writer lock and BEGIN, which is faked."""
     below: Any = raw(connection)
-    take_writer_lock = below._take_writer_lock
+    take_writer_lock = below.transaction._take_writer_lock
 
     def take_and_be_interrupted(**options: Any) -> None:
         take_writer_lock(**options)
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(below, "_take_writer_lock", take_and_be_interrupted)
+    monkeypatch.setattr(below.transaction, "_take_writer_lock", take_and_be_interrupted)
     for write in ("BEGIN IMMEDIATE", INSERT):
         with pytest.raises(KeyboardInterrupt):
             below.execute(write)

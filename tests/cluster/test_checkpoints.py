@@ -16,12 +16,12 @@ pytestmark = pytest.mark.cluster
 CODE = """
 import os, struct
 from django.db import connection, transaction
-from litefs_django.db.backends.sqlite3.write_locks import WriteLocks
+from litefs_django.db.backends.sqlite3.writing.write_locks import WriteLocks
 from tests.cluster.connections import create_tables
 from tests.cluster.models import Author
 
 def state():
-    index = connection.database_file.find_descriptor("-shm", connection.connection.device)
+    index = connection.database_file.find_descriptor("-shm", connection.connection.role.device)
     return struct.unpack("=8xI4xI76xI", os.pread(index, 100, 0))
 
 def release_writer_lock(locks):

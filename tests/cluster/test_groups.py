@@ -1,26 +1,28 @@
-"""Each way in which the last member of a group can end, and what the member before it gets."""
+"""Statements that wait at the same time: which ones share a commit, and what each gets if something fails."""
 
 from __future__ import annotations
 
+import ctypes
 import sqlite3
 import threading
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from django.core.exceptions import ImproperlyConfigured
-from django.db import IntegrityError, OperationalError, connections, transaction
-from django.db.backends.signals import connection_created
-from django.http import HttpRequest
+from django.db import IntegrityError, OperationalError, ProgrammingError, connections
 
 from litefs_django import CommitOutcomeUnknown, current_request
-from litefs_django.db.backends.sqlite3 import group_commit, group_queue
-from litefs_django.db.backends.sqlite3.group_connection import GroupConnection
-from litefs_django.db.backends.sqlite3.write_path import LockingConnection
+from litefs_django._litefs.synchronous.received_file import ReceivedFile
+from litefs_django.db.backends.sqlite3.writing import group_connection, group_queue, standby_wait
+from litefs_django.db.backends.sqlite3.writing.confirmation import Confirmation
+from litefs_django.db.backends.sqlite3.writing.group_connection import GroupConnection
 from litefs_django.exceptions import ForwardRequest
-from tests.cluster.connections import DjangoConnections, create_tables
+from tests.cluster.connections import DjangoConnections, create_tables, run_python
+from tests.cluster.locks import assert_free, commit_lock, held, writer_lock
 from tests.cluster.models import Author, Book
 from tests.cluster.nodes import StaticCluster
 from tests.cluster.supervisor import Supervisor
@@ -30,504 +32,279 @@ pytestmark = pytest.mark.cluster
 
 ALIAS = "groups"
 authors = Author.objects.using(ALIAS)
-note_writer = group_queue.GroupQueue.note_writer
 
 
-class Pair:
-    """Two threads. The second one begins its transaction while the first one's is open."""
+class Site:
+    """Its statements join a group whenever they may, as if another thread wrote all the while."""
 
-    def __init__(self, cluster: StaticCluster, connect: DjangoConnections, threads: ThreadPoolExecutor) -> None:
-        self.cluster = cluster
-        self.options: dict[str, Any] = {}
-        self._connect = connect
-        self._threads = threads
-        create_tables(connect(cluster.primary, alias=ALIAS))
+    def __init__(self, cluster: StaticCluster, connect: DjangoConnections, supervisor: Supervisor) -> None:
+        self.cluster, self.supervisor, self._connect = cluster, supervisor, connect
+        create_tables(self.connect())
+        connections[ALIAS].close()
 
-    def run(
-        self,
-        second: Callable[[], object],
-        first: Callable[[], object] = lambda: authors.create(name="first"),
-        *,
-        joins: bool = True,
-    ) -> tuple[Future[Any], Future[Any]]:
-        """`first` runs in an atomic block. Unless the second thread `joins`, nothing shows that it waits."""
-        has_begun, is_connected = threading.Event(), threading.Event()
-        queue = connections[ALIAS].connection.queue
+    def connect(self, **options: Any) -> Any:
+        options.setdefault("timeout", 60)
+        connection = self._connect(self.cluster.primary, alias=ALIAS, **options)
+        connection.ensure_connection()
+        if connection.connection.find_queue:
+            self.queue = connection.connection.find_queue()
+            self.queue.writers.add("another thread")
+        return connection
 
-        def lead() -> object:
-            with transaction.atomic(ALIAS):
-                result = first()
-                has_begun.set()
-                wait_until(lambda: queue.has_waiters or (not joins and is_connected.is_set()), "the second one waits")
-            return result
+    def run(self, *writes: Callable[[], object]) -> list[Any]:
+        """Run the writes in one group, in this order. Return the types of their errors."""
+        futures: list[Future[Any]] = []
+        with ThreadPoolExecutor(len(writes)) as threads, held(writer_lock(self.connect())):
+            for write in writes:
+                futures.append(threads.submit(lambda write: (self.connect(), write()), write))
+                wait_until(lambda: len(self.queue._waiting) == len(futures), "the statement waits", timeout=30)
+        return [each.exception() and type(each.exception()) for each in futures]
 
-        def follow() -> object:
-            assert has_begun.wait(30)
-            is_connected.set()
-            return second()
+    def txid(self) -> int:
+        position: Any = self.cluster.primary.position()
+        return int(position.txid)
 
-        return self.start(lead), self.start(follow)
-
-    def start(self, work: Callable[[], object]) -> Future[Any]:
-        def connect_and_work() -> object:
-            self._connect(self.cluster.primary, alias=ALIAS, **self.options).ensure_connection()
-            return work()
-
-        return self._threads.submit(connect_and_work)
-
-    def names(self) -> set[str]:
+    def names(self) -> str:
         self.cluster.wait_equal()
         replica = self._connect(self.cluster.replicas[0]).alias
-        return set(Author.objects.using(replica).values_list("name", flat=True))
+        return "".join(sorted(Author.objects.using(replica).values_list("name", flat=True)))
 
 
 @pytest.fixture
-def supervisor(static_cluster: StaticCluster) -> Iterator[Supervisor]:
+def site(
+    static_cluster: StaticCluster, django_connection: DjangoConnections, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Site]:
+    monkeypatch.setattr(group_queue, "_MAX_AGE", 60)
+    monkeypatch.setattr(group_connection, "_SLOW", 60)
     with Supervisor(static_cluster.primary) as supervisor:
-        yield supervisor
+        yield Site(static_cluster, django_connection, supervisor)
 
 
-@pytest.fixture
-def pair(
-    static_cluster: StaticCluster,
-    supervisor: Supervisor,
-    django_connection: DjangoConnections,
-    monkeypatch: pytest.MonkeyPatch,
-) -> Iterator[Pair]:
-    """Whether a group forms does not depend on the speed of the machine."""
-    for name in ("note_writer", "is_quick"):
-        monkeypatch.setattr(group_queue.GroupQueue, name, lambda *args: True)
-    monkeypatch.setattr(group_commit, "_PATIENCE", 60)
-    with ThreadPoolExecutor(2) as threads:
-        yield Pair(static_cluster, django_connection, threads)
+def create(name: str) -> Callable[[], object]:
+    return partial(authors.create, name=name)
 
 
-def in_block(*steps: Callable[[], object]) -> Callable[[], None]:
-    def second() -> None:
-        with transaction.atomic(ALIAS):
-            assert connections[ALIAS].connection.group is not None
-            for step in steps:
-                step()
-
-    return second
+def sql(text: str, *parameters: Any) -> Callable[[], object]:
+    return lambda: connections[ALIAS].cursor().execute(text, parameters).fetchall()
 
 
-def write() -> None:
-    authors.create(name="second")
-
-
-def write_in_own_thread() -> None:
-    """No other thread runs a statement with a parameter that needs an adapter."""
-    with connections[ALIAS].cursor() as cursor:
-        cursor.execute("INSERT INTO cluster_author (name) VALUES (%s)", [Adapted()])  # type: ignore[list-item]
-
-
-class Adapted:
-    def __init__(self) -> None:
-        self._thread = threading.get_ident()
-
-    def __conform__(self, protocol: object) -> str:
-        return "second" if threading.get_ident() == self._thread else "another thread"
-
-
-def sql(text: str) -> Callable[[], object]:
-    return lambda: connections[ALIAS].cursor().execute(text).fetchall()
-
-
-def fail() -> None:
-    raise KeyboardInterrupt
-
-
-@pytest.mark.parametrize("second", [write, write_in_own_thread, in_block(write)], ids=["statement", "adapter", "block"])
-def test_one_commit(pair: Pair, second: Callable[[], None]) -> None:
-    position: Any = pair.cluster.primary.position
-    before = position().txid
-    for future in pair.run(second):
-        future.result()
-    assert (position().txid, pair.names()) == (before + 1, {"first", "second"})
-
-
-@pytest.mark.parametrize(
-    ("second", "error", "is_saved"),
-    [
-        pytest.param(lambda: authors.create(name="first"), IntegrityError, False, id="unique"),
-        pytest.param(lambda: Book.objects.using(ALIAS).create(author_id=9), IntegrityError, False, id="foreign key"),
-        pytest.param(
-            in_block(write, lambda: Book.objects.using(ALIAS).create(author_id=9)),
-            IntegrityError,
-            False,
-            id="key in a block",
-        ),
-        pytest.param(lambda: authors.create(name="\ud800"), UnicodeEncodeError, False, id="invalid text"),
-        pytest.param(in_block(write, fail), KeyboardInterrupt, False, id="interrupt"),
-        pytest.param(in_block(write, sql("/* a */ rollback transaction")), None, False, id="own ROLLBACK"),
-        pytest.param(in_block(write, sql("END")), None, True, id="own COMMIT"),
-        pytest.param(in_block(write, lambda: connections[ALIAS].close()), None, False, id="close"),
-        pytest.param(in_block(write, sql("CREATE TEMP TABLE t (x)")), None, True, id="temporary table"),
-    ],
-)
-def test_the_first_member_is_saved(pair: Pair, second: Callable[[], None], error: Any, is_saved: bool) -> None:
-    one, other = pair.run(second)
-    assert (one.exception(), other.exception() and type(other.exception())) == (None, error)
-    assert pair.names() == ({"first", "second"} if is_saved else {"first"})
-
-
-def test_a_key_that_the_first_member_violates_stays_its_error(pair: Pair) -> None:
-    """In a common transaction, the second member's row would make the key valid."""
-    one, other = pair.run(write, lambda: Book.objects.using(ALIAS).create(author_id=1))
-    assert (type(one.exception()), other.exception(), pair.names()) == (IntegrityError, None, {"second"})
-
-
-def test_sqlite_rolls_back_everything(pair: Pair) -> None:
-    one, other = pair.run(in_block(sql("INSERT OR ROLLBACK INTO cluster_author (name) VALUES ('first')")))
-    with pytest.raises(OperationalError, match="Nothing was written: this transaction shared its commit"):
-        one.result()
-    assert (type(other.exception()), pair.names()) == (IntegrityError, set())
-
-
-def test_no_group_forms_if_a_trigger_can_roll_back_everything(pair: Pair) -> None:
-    sql("CREATE TRIGGER t BEFORE INSERT ON cluster_tag BEGIN SELECT RAISE(ROLLBACK, 'no'); END")()
-    one, other = pair.run(transaction.atomic(ALIAS)(sql("INSERT INTO cluster_tag (name) VALUES ('a')")))
-    assert (one.exception(), type(other.exception()), pair.names()) == (None, IntegrityError, {"first"})
-
-
-def test_a_member_that_waits_for_the_one_before_it(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(group_commit, "MAX_WAIT", 0.2)
-    futures: list[Future[Any]] = []
-    futures += pair.run(in_block(write, lambda: wait_until(lambda: futures and futures[0].done(), "it has returned")))
-    with pytest.raises(OperationalError, match="Nothing was written: this transaction was still open"):
-        futures[1].result()
-    assert (futures[0].exception(), pair.names()) == (None, {"first"})
-
-
-@pytest.mark.parametrize("rolls_back", [False, True])
-def test_litefs_stops_before_the_commit(pair: Pair, supervisor: Supervisor, rolls_back: bool) -> None:
-    futures = pair.run(in_block(write, supervisor.say_down, lambda: transaction.set_rollback(rolls_back, ALIAS)))
-    for future in futures[: 1 if rolls_back else 2]:
-        with pytest.raises(OperationalError, match="Nothing was written"):
-            future.result()
-    futures[1].exception()
-    assert pair.names() == set()
-
-
-@pytest.mark.parametrize(
-    ("second", "error"),
-    [
-        (write, CommitOutcomeUnknown),
-        (in_block(write), CommitOutcomeUnknown),
-        (in_block(authors.count), OperationalError),
-        (in_block(write, lambda: transaction.set_rollback(True, ALIAS)), OperationalError),
-    ],
-    ids=["statement", "block", "reader", "rollback"],
-)
-def test_unknown_outcome(pair: Pair, second: Callable[[], None], error: type, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A member that has not written gets an error, too: it has read what may be lost."""
-
-    def lose_role(connection: LockingConnection) -> None:
-        raise connection._as_unknown_outcome("the standby is gone")
-
-    monkeypatch.setattr(LockingConnection, "_wait_until_received", lose_role)
-    assert [type(future.exception()) for future in pair.run(second)] == [CommitOutcomeUnknown, error]
-
-
-@pytest.mark.parametrize(
-    ("second", "has_written"),
-    [(write, True), (in_block(write), True), (in_block(authors.count), False)],
-    ids=["statement", "block", "reader"],
-)
-def test_each_request_knows_its_own_commit(pair: Pair, second: Callable[[], None], has_written: bool) -> None:
-    def request() -> bool:
+def in_request(states: list[Any], write: Callable[[], object]) -> Callable[[], None]:
+    def view() -> None:
         with current_request.track_request(None, skips_cache_writes=False) as state:
-            second()
-        return state.has_written
+            states.append(state)
+            write()
 
-    assert pair.run(request)[1].result() is has_written
-
-
-def test_a_request_starts_again_if_its_group_is_lost(pair: Pair, supervisor: Supervisor) -> None:
-    def request() -> None:
-        with current_request.track_request(None, skips_cache_writes=False):
-            in_block(write, supervisor.say_down)()
-
-    assert type(pair.run(request)[1].exception()) is ForwardRequest
+    return view
 
 
-@pytest.mark.parametrize("is_first", [False, True])
-def test_a_statement_during_which_litefs_stops(
-    pair: Pair, supervisor: Supervisor, is_first: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The thread can write again later."""
-    execute = group_commit._execute
-
-    def execute_and_kill(*args: Any) -> Any:
-        monkeypatch.setattr(group_commit, "_execute", execute)
-        result = execute(*args)
-        supervisor.kill()
-        return result
-
-    def second() -> None:
-        monkeypatch.setattr(group_commit, "_execute", execute_and_kill)
-        with pytest.raises(OperationalError):
-            write_in_own_thread()
-        supervisor.start()
-        write()
-
-    if is_first:
-        connections[ALIAS].close()  # the schema editor has run PRAGMAs
-        second()
-    else:
-        one, other = pair.run(second)
-        assert (type(one.exception()), other.exception()) == (OperationalError, None)
-    assert pair.names() == {"second"}
-
-
-class TaskTimeout(Exception):
-    """Huey raises its timeout in a thread at any moment."""
-
-
-def interrupt_once(monkeypatch: pytest.MonkeyPatch, owner: object, name: str, *, after_call: bool = False) -> None:
-    """Raise TaskTimeout instead of the next call of this function, or after it."""
+def before_first_call(monkeypatch: pytest.MonkeyPatch, owner: object, name: str, action: Callable[[], object]) -> None:
     original = getattr(owner, name)
 
-    def interrupt(*args: Any) -> None:
+    def call(*args: Any, **kwargs: Any) -> Any:
         monkeypatch.setattr(owner, name, original)
-        if after_call:
-            original(*args)
-        raise TaskTimeout
+        action()
+        return original(*args, **kwargs)
 
-    monkeypatch.setattr(owner, name, interrupt)
-
-
-@pytest.mark.parametrize(
-    ("owner", "name", "first_error", "names"),
-    [
-        (GroupConnection, "add_member", OperationalError, set()),
-        (GroupConnection, "begin_member", OperationalError, set()),
-        (group_commit, "_execute", None, {"first"}),
-        (LockingConnection, "_confirm_commit", CommitOutcomeUnknown, {"first", "second"}),
-        (LockingConnection, "_wait_until_received", None, {"first", "second"}),
-        (group_queue.Group, "end", CommitOutcomeUnknown, {"first", "second"}),
-    ],
-)
-def test_the_last_member_is_interrupted(
-    pair: Pair, owner: object, name: str, first_error: Any, names: set[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    interrupt_once(monkeypatch, owner, name)
-    monkeypatch.setattr(group_commit, "MAX_WAIT", 1 if name == "end" else 60)
-    one, other = pair.run(write_in_own_thread)
-    assert (one.exception() and type(one.exception()), type(other.exception())) == (first_error, TaskTimeout)
-    assert pair.names() == names
+    monkeypatch.setattr(owner, name, call)
 
 
 @pytest.mark.parametrize(
-    ("owner", "name", "second_error", "names"),
+    ("second", "error", "names", "commits"),
     [
-        (group_queue.Result, "of", None, {"second"}),
-        (group_queue.GroupQueue, "admit", None, {"second"}),
-        (LockingConnection, "_confirm_commit", CommitOutcomeUnknown, {"first", "second"}),
-        (LockingConnection, "_wait_until_received", None, {"first", "second"}),
+        (create("b"), None, "abc", 1),
+        (sql("/* text */ replace into cluster_author (name) values (%s)", "b"), None, "abc", 1),
+        (create("a"), IntegrityError, "ac", 1),
+        (create("\ud800"), UnicodeEncodeError, "ac", 1),
+        (sql("DELETE FROM cluster_author; COMMIT"), ProgrammingError, "ac", 1),
+        (lambda: Book.objects.using(ALIAS).create(author_id=9), IntegrityError, "ac", 1),
+        (sql("INSERT OR FAIL INTO cluster_author (name) VALUES ('b'), ('a')"), IntegrityError, "abc", 2),
+        (sql("INSERT OR ROLLBACK INTO cluster_author (name) VALUES ('b'), ('b')"), IntegrityError, "ac", 2),
+        (sql('INSERT INTO cluster_author (name) VALUES ("Changes" /**/ ())'), None, "0ac", 2),
+        (sql("INSERT INTO cluster_author (name) SELECT count(*) FROM sqlite_temp_master"), None, "0ac", 2),
+        (sql("INSERT INTO cluster_author (name) SELECT count(*) FROM pragma_database_list"), None, "1ac", 2),
     ],
 )
-def test_a_thread_is_interrupted_after_it_has_run_another_statement(
-    pair: Pair, owner: object, name: str, second_error: Any, names: set[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    interrupt_once(monkeypatch, owner, name, after_call=name in ("of", "admit"))
-    one, other = pair.run(write)
-    assert (type(one.exception()), other.exception() and type(other.exception())) == (TaskTimeout, second_error)
-    assert pair.names() == names
+def test_a_statement_between_two_others(site: Site, second: Any, error: Any, names: str, commits: int) -> None:
+    before = site.txid()
+    assert site.run(create("a"), second, create("c")) == [None, error, None]
+    assert (site.names(), site.txid() - before) == (names, commits)
 
 
-def test_a_rollback_after_the_statement_of_another_thread(pair: Pair) -> None:
-    """It undoes that statement, too. So its thread must not get a success for it."""
-
-    def first() -> None:
-        connection: Any = connections[ALIAS].connection
-        connection.prepare_for_groups()
-        authors.create(name="first")
-        has_begun.set()
-        wait_until(lambda: connection.queue.first_statement, "the second one waits")
-        assert connection.can_be_continued()
-        connection.run_statements(max_age=60)
-        assert authors.filter(name="second").exists()
-        raise TaskTimeout
-
-    def second() -> None:
-        assert has_begun.wait(30)
-        write()
-
-    has_begun = threading.Event()
-    futures = pair.start(transaction.atomic(ALIAS)(first)), pair.start(second)
-    assert (type(futures[0].exception()), futures[1].exception()) == (OperationalError, None)
-    assert pair.names() == {"second"}
+def test_no_statement_sees_a_row_that_violates_a_key(site: Site) -> None:
+    """COMMIT would not notice, because the second statement deletes it."""
+    orphan = partial(Book.objects.using(ALIAS).create, author_id=9)
+    assert site.run(orphan, sql("DELETE FROM cluster_book")) == [IntegrityError, None]
 
 
-def test_a_thread_stops_waiting_while_its_statement_runs(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The statement is saved once."""
-    admit = group_queue.GroupQueue.admit
-
-    def time_out_first(queue: group_queue.GroupQueue, statement: group_queue.Statement, group: Any) -> bool:
-        statement.wake.release()
-        wait_until(lambda: not queue.has_waiters, "it has left the queue")
-        return admit(queue, statement, group)
-
-    monkeypatch.setattr(group_queue.GroupQueue, "admit", time_out_first)
-    for future in pair.run(write):
-        future.result()
-    assert pair.names() == {"first", "second"}
+def test_a_slow_statement_runs_alone(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(group_connection, "_SLOW", 0)
+    numbers = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i FROM n LIMIT 99999)"
+    before = site.txid()
+    assert site.run(create("a"), sql(f"INSERT INTO cluster_author (name) {numbers} SELECT sum(i) FROM n")) == [None] * 2
+    assert (site.names(), site.txid() - before) == ("99999a", 2)
 
 
-def test_a_slow_statement_does_not_wait_behind_itself(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Another thread runs it for longer than its own thread would wait."""
-    run, runs = group_queue.Result.of, []
-
-    def run_slowly(*args: Any) -> group_queue.Result:
-        runs.append(args)
-        time.sleep(2.5)
-        return run(*args)
-
-    monkeypatch.setattr(group_queue.Result, "of", run_slowly)
-    monkeypatch.setattr(group_commit, "_PATIENCE", 2)
-    for future in pair.run(write):
-        future.result()
-    assert (len(runs), pair.names()) == (1, {"first", "second"})
+def test_each_request_knows_its_own_commit(site: Site) -> None:
+    states: list[Any] = []
+    site.run(*(in_request(states, create(name)) for name in "aab"))
+    assert [each.has_written for each in states] == [True, False, True]
 
 
-def test_custom_converters_run_in_the_calling_thread(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sqlite3.converters, "THREAD", lambda value: threading.get_ident())
-    insert = sql("""INSERT INTO cluster_author (name) VALUES ('second') RETURNING id AS "id [thread]" """)
-    assert pair.run(lambda: insert() == [(threading.get_ident(),)])[1].result()
+def test_litefs_stops_before_the_commit(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    before_first_call(monkeypatch, GroupConnection, "commit", site.supervisor.kill)
+    assert site.run(create("a"), in_request([], create("b"))) == [OperationalError, ForwardRequest]
+    site.supervisor.start()
+    assert (site.run(create("c"), create("d")), site.names()) == ([None, None], "cd")
 
 
-def test_a_statement_that_inserts_nothing_keeps_its_rowid(pair: Pair) -> None:
-    def second() -> object:
-        with connections[ALIAS].cursor() as cursor:
-            rowid = cursor.execute("INSERT OR IGNORE INTO cluster_author (name) VALUES ('first')").lastrowid
-        return rowid, sql("SELECT last_insert_rowid(), changes()")()
-
-    assert pair.run(second)[1].result() == (0, [(0, 0)])
-
-
-def test_hooks_of_an_interrupted_commit_do_not_run_later(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    def first() -> None:
-        transaction.on_commit(lambda: None, ALIAS)
-        wrappers.append(connections[ALIAS])
-        authors.create(name="first")
-
-    wrappers: list[Any] = []
-    interrupt_once(monkeypatch, group_queue.GroupQueue, "admit")
-    one, other = pair.run(write, first)
-    assert (type(one.exception()), other.exception(), wrappers[0].run_on_commit) == (TaskTimeout, None, [])
+def test_litefs_stops_after_the_commit(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    states: list[Any] = []
+    before_first_call(monkeypatch, Confirmation, "confirm", site.supervisor.kill)
+    errors = site.run(*(in_request(states, create(name)) for name in "aab"))
+    assert errors == [CommitOutcomeUnknown, ForwardRequest, CommitOutcomeUnknown]
+    assert [bool(each.unknown) for each in states] == [True, False, True]
 
 
-def test_sqlite_rolls_back_everything_in_the_statement_of_another_thread(
-    pair: Pair, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """SQLite may do that if the disk is full."""
-    run = group_queue.Result.of
-
-    def roll_back(cursor: sqlite3.Cursor, *args: Any) -> None:
-        monkeypatch.setattr(group_queue.Result, "of", run)
-        cursor.execute("INSERT OR ROLLBACK INTO cluster_author (name) VALUES ('first')")
-
-    monkeypatch.setattr(group_queue.Result, "of", roll_back)
-    one, other = pair.run(write)
-    with pytest.raises(OperationalError, match="Nothing was written: this transaction shared its commit"):
-        one.result()
-    assert (other.exception(), pair.names()) == (None, {"second"})
-
-
-def test_a_transaction_that_a_savepoint_has_begun_is_not_given_away(pair: Pair) -> None:
-    """The RELEASE of the next member's nested block would count as the commit."""
-    connection: Any = connections[ALIAS]
-    connection.connection.prepare_for_groups()
-    sql("SAVEPOINT own")()
-    write()
-    assert not connection.connection.can_be_continued()
-    connection.rollback()
-
-
-def test_a_transaction_without_sqlites_write_lock_is_not_given_away(
-    pair: Pair, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Another program could make the next member's write fail."""
-    connection: Any = connections[ALIAS]
-    connection.connection.prepare_for_groups()
-    monkeypatch.setattr(group_queue.GroupQueue, "note_writer", lambda queue: False)
-    for request, expected in ((None, True), (HttpRequest(), False)):
-        with current_request.track_request(request, skips_cache_writes=False), transaction.atomic(ALIAS):
-            sql("DELETE FROM cluster_book")()
-            assert connection.connection.can_be_continued() is expected
-
-
-def alone() -> None:
-    with transaction.atomic(ALIAS):
-        assert connections[ALIAS].connection.group is None
-        write()
+def test_each_caller_waits_for_the_standby(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This cluster has no standby, so its answer is faked."""
+    monkeypatch.setattr(ReceivedFile, "grant", lambda file: 7)
+    monkeypatch.setattr(standby_wait, "wait_for_commit", wait := Mock(side_effect=standby_wait.NotOnStandby("gone")))
+    assert site.run(create("a"), create("b")) == [CommitOutcomeUnknown] * 2
+    assert [call.args[2:] for call in wait.call_args_list] == [(7, site.txid())] * 2
 
 
 @pytest.mark.parametrize(
-    "change",
+    ("owner", "name", "error"), [(GroupConnection, "run", None), (Confirmation, "confirm", CommitOutcomeUnknown)]
+)
+def test_the_thread_fails(site: Site, owner: object, name: str, error: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    before_first_call(monkeypatch, owner, name, Mock(side_effect=MemoryError))
+    assert site.run(create("a"), create("b")) == [error] * 2
+    assert (site.run(create("c")), site.names()) == ([None], "abc")
+
+
+@pytest.mark.parametrize("lock", [writer_lock, commit_lock])
+def test_timeout(site: Site, lock: Any) -> None:
+    connection = site.connect(timeout=0.2)
+    with held(lock(connection)), pytest.raises(OperationalError, match="database is locked"):
+        authors.create(name="a")
+    assert_free(connection)
+    assert site.names() == ""
+
+
+@pytest.mark.parametrize(("moment", "names"), [("begin", ""), ("commit", "a")])
+def test_the_outcome_is_decided_before_an_interrupt_is_raised(site: Site, moment: str, names: str) -> None:
+    code = f"""
+import signal, threading, time
+from django.db import connection
+from tests.cluster.models import Author
+from litefs_django.db.backends.sqlite3.writing.group_connection import GroupConnection
+def interrupt(*args, original=GroupConnection.{moment}):
+    time.sleep(0.1)
+    signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+    caught.wait({1 if names else 30})
+    return original(*args)
+GroupConnection.{moment}, caught = interrupt, threading.Event()
+connection.ensure_connection()
+connection.connection.find_queue().writers.add("another thread")
+try:
+    Author.objects.create(name="a")
+except KeyboardInterrupt:
+    print("saved:", *Author.objects.all())
+caught.set()
+[each.join() for each in threading.enumerate() if each.name == "litefs-groups"]
+"""
+    assert (run_python(site.cluster.primary, code).split(), site.names()) == (["saved:", *names], names)
+
+
+def test_the_timeout_of_a_task_ends_the_wait(site: Site) -> None:
+    """Huey and Dramatiq raise it in the task's thread."""
+    with ThreadPoolExecutor(1) as threads, held(writer_lock(site.connect())):
+        thread = threads.submit(threading.get_ident).result()
+        task = threads.submit(lambda: (site.connect(), authors.create(name="a")))
+        wait_until(lambda: site.queue._waiting, "the statement waits")
+        ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), ctypes.py_object(LookupError))
+        assert type(task.exception(timeout=30)) is LookupError
+    assert (site.run(create("b")), site.names()) == ([None], "b")
+
+
+def test_a_signal_handler_writes_while_its_thread_joins(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    site.connect()
+    before_first_call(monkeypatch, threading.Thread, "start", create("b"))
+    authors.create(name="a")
+    assert site.names() == "ab"
+
+
+def test_a_busy_connection_is_replaced(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(group_queue, "_LIFETIME", 0)
+    assert site.run(create("a")) == [None]
+    assert site.queue not in group_queue._unused
+
+
+def test_the_database_is_created_again(site: Site) -> None:
+    connection = site.connect()
+    authors.create(name="a")
+    site.queue.writers.clear()
+    connection.close()
+    site.cluster.primary.database().unlink()
+    create_tables(connection)
+    assert not authors.exists()
+
+
+def test_a_child_process_inherits_no_connection(site: Site) -> None:
+    code = """
+import os, psutil
+from django.db import connection
+from tests.cluster.models import Author
+connection.ensure_connection()
+connection.connection.find_queue().writers.add("another thread")
+Author.objects.create(name="a")
+connection.close()
+if not os.fork():
+    os._exit(sum(file.path.endswith("-shm") for file in psutil.Process().open_files()))
+print(os.wait()[1])
+"""
+    assert run_python(site.cluster.primary, code) == "0\n"
+
+
+CHANGES: dict[str, Callable[[Any, Any], object]] = {
+    "nothing": lambda db, patch: None,
+    "unfetched rows": lambda db, patch: db.cursor().execute("SELECT * FROM sqlite_master"),
+    "function": lambda db, patch: db.connection.create_function("mine", 0, str),
+    "pragma": lambda db, patch: db.cursor().execute("PRAGMA recursive_triggers = ON").close(),
+    "row_factory": lambda db, patch: setattr(db.connection, "row_factory", sqlite3.Row),
+    "text_factory": lambda db, patch: setattr(db.connection, "text_factory", bytes),
+    "shared": lambda db, patch: db.inc_thread_sharing(),
+    "no autocommit": lambda db, patch: db.set_autocommit(False),
+    "transaction": lambda db, patch: db.cursor().execute("SAVEPOINT a").close(),
+    "converter": lambda db, patch: patch.setitem(sqlite3.converters, "INTEGER", int),
+    "adapter": lambda db, patch: patch.setitem(sqlite3.adapters, (str, sqlite3.PrepareProtocol), str.upper),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_changed_connection_takes_no_part(site: Site, change: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    before_first_call(monkeypatch, GroupConnection, "run", run := Mock())
+    _kept = CHANGES[change](site.connect(), monkeypatch)
+    authors.create(name="a")
+    assert run.called == (change == "nothing")
+
+
+@pytest.mark.parametrize(
+    ("options", "takes_part"),
     [
-        lambda raw: raw,
-        lambda raw: raw.cursor(),
-        lambda raw: raw.create_function("mine", 0, str),
-        lambda raw: raw.execute("PRAGMA recursive_triggers = ON").close(),
-        lambda raw: setattr(raw, "row_factory", sqlite3.Row),
+        ({"init_command": "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; PRAGMA temp_store = MEMORY"}, True),
+        ({"init_command": "PRAGMA foreign_keys = OFF"}, True),
+        ({"init_command": "CREATE TEMP TABLE t (x)"}, False),
+        ({"group_commit": False}, False),
     ],
 )
-def test_a_connection_with_its_own_state_takes_no_part(pair: Pair, change: Callable[[Any], object]) -> None:
-    def second() -> object:
-        kept = change(connections[ALIAS].connection)
-        alone()
-        return kept
-
-    for future in pair.run(second, joins=False):
-        future.result()
+def test_options(site: Site, options: dict[str, Any], takes_part: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    before_first_call(monkeypatch, GroupConnection, "commit", commit := Mock())
+    site.connect(**options)
+    authors.create(name="a")
+    assert commit.called == takes_part
 
 
-def test_functions_of_a_receiver_stay_with_their_connection(pair: Pair) -> None:
-    def add_function(connection: Any, **kwargs: Any) -> None:
-        connection.connection.create_function("user", 0, threading.get_ident)
-
-    connection_created.connect(add_function)
-    try:
-        for future in pair.run(alone, joins=False):
-            future.result()
-    finally:
-        connection_created.disconnect(add_function)
-
-
-def test_the_option(pair: Pair, django_connection: DjangoConnections) -> None:
-    pair.options = {"group_commit": False}
-    for future in pair.run(alone, joins=False):
-        future.result()
+def test_an_invalid_option(site: Site) -> None:
     with pytest.raises(ImproperlyConfigured, match=r"'group_commit'] is 'no'. Use True or False"):
-        django_connection(pair.cluster.primary, group_commit="no").ensure_connection()
-
-
-def test_threads_expect_company_after_a_slow_group(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise the first one to return would commit alone, and make the next group wait even longer."""
-    queue = connections[ALIAS].connection.queue
-    monkeypatch.setattr(group_queue, "_BUSY", 60)
-    for future in pair.run(write):
-        future.result()
-    assert note_writer(queue)
-
-
-def test_a_block_of_a_get_request_counts_as_a_writer_once_it_writes(
-    pair: Pair, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    noted: list[object] = []
-    monkeypatch.setattr(group_queue.GroupQueue, "note_writer", lambda queue: noted.append(queue))
-    with current_request.track_request(HttpRequest(), skips_cache_writes=False), transaction.atomic(ALIAS):
-        assert (authors.exists(), noted) == (False, [])
-        write()
-        assert noted
-
-
-def test_code_joins_only_after_it_has_been_quick() -> None:
-    queue, answers = group_queue.GroupQueue(), []
-    for seconds in (0.001, 1, *[0.001] * 10):
-        answers.append(queue.is_quick("view"))
-        queue.note_duration("view", seconds)
-    assert [*answers, queue.is_quick("view")] == [False, True, *[False] * 10, True]
+        site.connect(group_commit="no")

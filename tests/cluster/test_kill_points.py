@@ -200,7 +200,7 @@ def test_a_transaction_that_lacks_the_dead_commit_is_rejected(
     with foreign_writer(cluster.primary):
         pass
     with monkeypatch.context() as patch:
-        patch.setattr(writer.connection.wal_index, "repair", lambda timeout: None)
+        patch.setattr(writer.connection.transaction.wal_index, "repair", lambda timeout: None)
         with pytest.raises(WriteRejected, match="Nothing was written"):
             raw(writer).executescript(f"BEGIN IMMEDIATE; {_NEXT_WRITE}; COMMIT")
     with transaction.atomic(writer.alias):

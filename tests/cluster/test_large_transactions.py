@@ -8,8 +8,8 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 import pytest
 from django.db import IntegrityError, OperationalError, transaction
 
-from litefs_django.db.backends.sqlite3 import large_transactions
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
+from litefs_django.db.backends.sqlite3.writing import large_transactions
 from tests.cluster.conftest import StartPython
 from tests.cluster.connections import DjangoConnections, create_tables
 from tests.cluster.library import raw
@@ -161,7 +161,7 @@ def test_a_process_dies_after_it_has_written_to_the_wal(
 ) -> None:
     code = f"""
 from django.db import connection, transaction
-from litefs_django.db.backends.sqlite3 import large_transactions
+from litefs_django.db.backends.sqlite3.writing import large_transactions
 large_transactions._LIMIT = 40
 with transaction.atomic():
     connection.cursor().execute({INSERT.format(last="''")!r})

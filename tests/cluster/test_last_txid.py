@@ -43,4 +43,4 @@ def test_frames_that_were_rolled_back_are_no_commit(
     raw(connection).executescript("BEGIN; INSERT INTO t VALUES (zeroblob(1000000)); ROLLBACK")
     assert (node.data / "dbs" / DATABASE / "wal").stat().st_size > 500_000
     assert find_last_txid(node.data, DATABASE, txid) == txid
-    assert not connection.connection.wal_index.lacks_commit()
+    assert not connection.connection.transaction.wal_index.lacks_commit()

@@ -179,7 +179,7 @@ from tests.cluster.models import Author
 def cancel():
     began.set()
     with suppress(sqlite3.ProgrammingError):
-        raw.cancel_reads()
+        raw.reads.cancel_reads()
 for _ in range(100):
     connection.ensure_connection()
     raw, began = connection.connection, threading.Event()
@@ -200,15 +200,18 @@ def test_the_place_is_unknown_under_uwsgi(replica: DatabaseWrapper, monkeypatch:
     monkeypatch.setitem(sys.modules, "uwsgi", ModuleType("uwsgi"))
     connection: Any = raw(replica)
     _cursor = connection.execute("SELECT 1")
-    connection.cursors = dict.fromkeys(connection.cursors, 0.0)
-    assert connection.long_read() == "The query was outside of a transaction, and the thread was at an unknown place."
+    connection.reads.cursors = dict.fromkeys(connection.reads.cursors, 0.0)
+    assert (
+        connection.reads.long_read()
+        == "The query was outside of a transaction, and the thread was at an unknown place."
+    )
 
 
 def test_a_cursor_ends_while_the_thread_looks_at_it(replica: DatabaseWrapper) -> None:
     """An error in the callback of its weak reference would be a warning, which fails the test."""
     connection: Any = raw(replica)
     cursor = connection.execute("SELECT 1")
-    (reference,) = connection.cursors.copy()
+    (reference,) = connection.reads.cursors.copy()
     cursor.close()
     del cursor
     assert reference() is None

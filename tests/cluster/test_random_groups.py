@@ -1,222 +1,235 @@
-"""Random transactions in many threads give the same results as Django's own backend gives for them, one by one."""
+"""Random programs in many threads observe the same as with Django's own backend, where they run one by one.
+
+Each thread has rows of its own, so its results do not depend on the order of the threads. They share a counter, whose
+values show that all commits have one order.
+"""
 
 from __future__ import annotations
 
-import itertools
 import os
 import random
+import re
 import sqlite3
-import threading
-import time
-from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing
+from decimal import Decimal
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
-from django.db import DatabaseError, connections, transaction
-from django.db.backends.sqlite3.base import DatabaseWrapper
+from django.db import Error, connections, transaction
+from django.db.backends.signals import connection_created
 from django.db.models import F
 from django.db.utils import ConnectionHandler
 
-from litefs_django._litefs.system.write_counters import WriteCounters
-from litefs_django.db.backends.sqlite3 import group_commit, group_connection, group_queue
-from litefs_django.db.backends.sqlite3.group_queue import Group, GroupQueue, Statement
+from litefs_django import metrics
+from litefs_django.db.backends.sqlite3 import pool
 from tests.cluster.connections import DjangoConnections, create_tables
-from tests.cluster.models import Author, Book, Tag
+from tests.cluster.models import Author, Book
 from tests.cluster.nodes import StaticCluster
 from tests.cluster.supervisor import Supervisor
 
 pytestmark = pytest.mark.cluster
 
 ALIAS = "groups"
-THREADS, TRANSACTIONS = 12, 80
+FILES = ("a.sqlite3", "b.sqlite3")
+THREADS, STEPS = 12, 100
 SEEDS = int(os.environ.get("LITEFS_TEST_SEEDS", "1"))
-SLOW = 0.25  # seconds; with the backend's own limits, a busy machine would form too few groups
 
-authors, books, tags = Author.objects.using(ALIAS), Book.objects.using(ALIAS), Tag.objects.using(ALIAS)
-
-
-class Interrupted(Exception):
-    pass
-
-
-def sql(text: str, *parameters: Any) -> Any:
-    with connections[ALIAS].cursor() as cursor:
-        cursor.execute(text, parameters)
-        return cursor.fetchall(), cursor.rowcount, [column[0] for column in cursor.description or ()]
-
-
-def insert_and_ask(name: str) -> Any:
-    """SQLite keeps these two numbers for each connection."""
-    with connections[ALIAS].cursor() as cursor:
-        rowid = cursor.execute("INSERT INTO cluster_tag (name) VALUES (%s)", [name]).lastrowid
-    return rowid, sql("SELECT last_insert_rowid(), changes()")
-
-
-# Each is one statement that writes, so it can also run outside of a block.
-WRITES: list[Callable[[int], object]] = [
-    lambda n: authors.create(name=f"author {n * 7 % 300}").pk,
-    lambda n: books.create(author_id=n % 12 + 1, title=str(n)).pk,
-    lambda n: books.create(author_id=n % 60 + 1, title=str(n)).pk,  # the key is checked at COMMIT
-    lambda n: books.filter(author_id=n % 12).update(pages=F("pages") * 2 % 1000 + n),
-    lambda n: [each.pk for each in tags.bulk_create(Tag(name=str(n + more)) for more in range(3))],
-    lambda n: sql("DELETE FROM cluster_author WHERE id = %s RETURNING name", n % 40 + 12),
-    lambda n: sql("DELETE FROM cluster_book WHERE id = %s", n),
-    lambda n: sql("INSERT OR FAIL INTO cluster_author (name) VALUES (%s), (%s)", f"first {n}", f"first {n - 1}"),
-    lambda n: insert_and_ask(str(n)),
+SCHEMA = """
+    CREATE TABLE {t} (id INTEGER PRIMARY KEY, n UNIQUE, x, parent REFERENCES {t} DEFERRABLE INITIALLY DEFERRED);
+    CREATE TABLE {t}_log (n, x DEFAULT (last_insert_rowid()));
+    CREATE TABLE {t}_keys (n PRIMARY KEY, day date DEFAULT '2001-02-03') WITHOUT ROWID;
+    CREATE VIRTUAL TABLE {t}_text USING fts5(n);
+    CREATE VIEW {t}_view AS SELECT last_insert_rowid(), changes(), total_changes();
+    CREATE TRIGGER {t}_deleted AFTER DELETE ON {t} BEGIN INSERT INTO {t}_log VALUES (old.n, 0); END;
+"""
+# Each has one parameter.
+WRITES = [
+    "INSERT INTO {t} (n) VALUES (%s)",
+    "INSERT INTO {t} (x) VALUES (%s), ('a' LIKE 'A'), (3) RETURNING id, x",
+    "INSERT INTO {t} (parent) VALUES (%s / 8)",  # the key is checked at COMMIT
+    "INSERT OR IGNORE INTO {t} (n) VALUES (%s / 8)",
+    "INSERT OR FAIL INTO {t} (n) VALUES (NULL), (%s)",
+    "INSERT INTO {t} (n) VALUES (%s / 8) ON CONFLICT (n) DO UPDATE SET x = 1",
+    "INSERT INTO {t}_log (n) VALUES (%s)",
+    "INSERT INTO {t}_text VALUES (%s)",
+    "REPLACE INTO {t}_keys (n) VALUES (%s) RETURNING day",
+    "UPDATE {t} SET x = n + 1 WHERE n > %s",
+    "UPDATE {t} SET x = changes() WHERE n > %s",
+    "WITH wanted(n) AS (VALUES (%s)) UPDATE {t} SET x = 2 WHERE n > (SELECT n FROM wanted)",
+    "DELETE FROM {t} WHERE id = %s / 4",
 ]
-READS: list[Callable[[int], object]] = [
-    lambda n: list(books.filter(author_id=n % 12).order_by("pk").values_list("pk", "pages")),
-    lambda n: (authors.count(), tags.count()),
+READS = [
+    "SELECT * FROM {t} WHERE id > %s",
+    "SELECT last_insert_rowid(), changes(), total_changes(), 'a' LIKE 'A', %s",
+    "SELECT *, %s FROM {t}_view",
+    "SELECT name, %s FROM sqlite_temp_master",
 ]
+SPELLINGS: list[Callable[[str], str]] = [str, str, str.lower, "-- a\n{}".format, " /* b */{} /* c */;".format]
 
 
-def attempt(function: Callable[[], object]) -> object:
-    try:
-        return function()
-    except (DatabaseError, Interrupted) as error:
-        return repr(error)
+class Program:
+    """The random steps of one thread. `seen` has all that they observe."""
+
+    def __init__(self, seed: int, number: int, connection: Any, path: Path) -> None:
+        self.chance, self.number, self.db, self.path = random.Random(f"{seed} {number}"), number, connection, path
+        self.seen: list[object] = []
+        self.tickets: list[int] = []
+
+    def run(self) -> Program:
+        self.db.force_debug_cursor = self.number % 3 == 0
+        steps = [self.write, self.orm, self.ticket, self.read, self.block, self.other_ways, self.db.close]
+        connection_created.connect(self.prepare)
+        with closing(self.db), closing(sqlite3.connect(self.path, timeout=60)) as self.observer:
+            for step in self.chance.choices(steps, [9, 6, 6, 3, 2, 1, 1], k=STEPS):
+                self.attempt(step)
+                self.look()
+        connection_created.disconnect(self.prepare)
+        self.seen += [query["sql"] for query in self.db.queries]
+        return self
+
+    def prepare(self, connection: Any, **kwargs: object) -> None:
+        if connection is self.db and self.chance.random() < 0.2:
+            connection.cursor().execute(self.chance.choice(["PRAGMA case_sensitive_like=1", "PRAGMA foreign_keys=0"]))
+
+    def attempt(self, step: Callable[[], object]) -> None:
+        try:
+            result = step()
+        except (Error, sqlite3.Error, LookupError) as error:
+            result = repr(error)
+        self.seen.append(isinstance(result, sqlite3.Cursor) or result)
+
+    def look(self) -> None:
+        """Record what another connection sees at this moment."""
+        self.seen.append(self.observer.execute(f"SELECT * FROM t{self.number}").fetchall())
+        self.seen.append(self.db.connection and (self.db.connection.in_transaction, self.db.connection.total_changes))
+
+    def pick(self, statements: list[str]) -> tuple[str, list[object]]:
+        sql = self.chance.choice(SPELLINGS)(self.chance.choice(statements).format(t=f"t{self.number}"))
+        self.seen.append(sql)
+        return sql, [self.chance.choice([int, int, str, Decimal])(self.chance.randrange(40))]
+
+    def use(self, cursor: Any, *calls: Callable[[], object]) -> None:
+        for call in calls:
+            self.attempt(call)
+            self.seen.append((cursor.rowcount, cursor.lastrowid, cursor.description, cursor.arraysize))
+            self.seen.append(cursor.connection is self.db.connection)
+
+    def write(self, statements: list[str] = WRITES) -> None:
+        cursor = self.db.cursor()
+        fetches = [cursor.fetchone, cursor.fetchmany, lambda: next(cursor.cursor, None)]
+        for _ in range(self.chance.choice([1, 1, 2])):
+            self.use(cursor, partial(cursor.execute, *self.pick(statements)), self.chance.choice(fetches))
+            self.use(cursor, cursor.fetchall)
+        self.use(cursor, cursor.close, cursor.fetchall)
+        if self.chance.random() < 0.1:
+            self.use(cursor, partial(cursor.execute, *self.pick(statements)))
+
+    def read(self) -> None:
+        self.write(READS)
+
+    def other_ways(self) -> None:
+        with self.db.cursor() as cursor:
+            sql, parameters = self.pick(WRITES[-4:-1])
+            self.use(cursor, partial(cursor.execute, *self.pick(WRITES[:1])))
+            self.use(cursor, partial(cursor.executemany, sql, [parameters] * 2))
+            self.use(cursor, partial(cursor.executescript, sql % 5))
+        self.seen.append(self.db.connection.execute(sql % 7).rowcount)
+
+    def orm(self) -> object:
+        first = 100 * self.number
+        key, books = first + self.chance.randrange(40), Book.objects.using(ALIAS)
+        if self.chance.random() < 0.5:
+            return Author.objects.using(ALIAS).create(pk=key, name=str(key)).pk
+        if self.chance.random() < 0.2:
+            return books.create(pk=key, author_id=first + key % 5).pk
+        return books.filter(pk__range=(first, key)).update(pages=F("pages") + 1)
+
+    def ticket(self) -> bool:
+        with self.db.cursor() as cursor:
+            ((ticket,),) = cursor.execute("UPDATE counter SET n = n + 1 RETURNING n").fetchall()
+        self.tickets.append(ticket)
+        return bool(self.observer.execute("SELECT n FROM counter").fetchall()[0][0] >= ticket)
+
+    def block(self) -> bool:
+        self.db.ensure_connection()
+        own = id(self.db.connection)
+        with transaction.atomic(ALIAS):
+            query = "SELECT n FROM counter"  # a block reads only what is committed
+            self.seen.append(self.db.cursor().execute(query).fetchall() == self.observer.execute(query).fetchall())
+            steps: list[Callable[[], object]] = [self.write, self.orm, self.read, self.look, self.block]
+            steps += [partial(self.db.on_commit, self.look), self.savepoint]
+            for step in self.chance.choices(steps, k=3):
+                self.attempt(step)
+            if self.chance.random() < 0.2:
+                raise LookupError
+        return id(self.db.connection) == own
+
+    def savepoint(self) -> None:
+        self.db.cursor().execute(self.chance.choice(["SAVEPOINT mine", "ROLLBACK TO mine"]))
 
 
-def block(chance: random.Random, results: list[object], later: list[Callable[[], object]], depth: int = 0) -> None:
-    """`later` gets what to do after the outermost block."""
-    with transaction.atomic(ALIAS):
-        for _ in range(chance.randrange(5)):
-            step, number = chance.random(), chance.randrange(1000)
-            if step < 0.55:
-                results.append(chance.choice(WRITES)(number))
-            elif step < 0.75:
-                results.append(chance.choice(READS)(number))
-            elif step < 0.85 and depth < 2:
-                results.append(attempt(partial(block, chance, results, later, depth + 1)))
-            elif step < 0.92:
-                name = f"hook {chance.random()}"
-                tags.create(name=name)
-                transaction.on_commit(lambda name=name: results.append(tags.filter(name=name).exists()), ALIAS)  # type: ignore[misc]
-            elif step < 0.94:
-                raise Interrupted
-            elif step < 0.96:
-                transaction.set_rollback(True, ALIAS)
-                return
-            elif step < 0.98:
-                # These rows never change, so it does not matter when they are read.
-                rows = tags.filter(pk__lte=5).order_by("pk").values_list("name").iterator(chunk_size=2)
-                results.append(next(rows))
-                later.append(partial(list, rows))
-            elif step < 0.995:
-                raw = connections[ALIAS].connection
-                results.append(raw.execute("INSERT INTO cluster_tag (name) VALUES ('raw')").lastrowid)
-                later.append(lambda raw=raw: raw is connections[ALIAS].connection)  # type: ignore[misc]
-            else:
-                time.sleep(1.2 * SLOW)
+def create_schema(connection: Any) -> None:
+    create_tables(connection)
+    tables = "".join(SCHEMA.format(t=f"t{number}") for number in range(THREADS))
+    connection.connection.executescript(f"BEGIN; {tables} CREATE TABLE counter AS SELECT 0 AS n; COMMIT")
+    connection.close()
 
 
-def run(name: str) -> list[object]:
-    """Run the transaction that this name stands for. Return all that its code has seen."""
-    chance = random.Random(name)
-    results: list[object] = []
-    later: list[Callable[[], object]] = []
-    if chance.random() < 0.4:
-        return [attempt(partial(chance.choice(WRITES), chance.randrange(1000)))]
-    results.append(attempt(partial(block, chance, results, later)))
-    return [*results, *(function() for function in later), connections[ALIAS].connection.in_transaction]
-
-
-def prepare() -> None:
-    create_tables(connections[ALIAS])  # type: ignore[arg-type]
-    authors.bulk_create(Author(name=f"first {number}") for number in range(30))
-    tags.bulk_create(Tag(name=f"tag {number}") for number in range(5))
-
-
-def dump(path: Path) -> list[str]:
+def dump(path: Path) -> dict[str, list[Any]]:
     with closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as database:
-        return list(database.iterdump())
+        names = database.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall()
+        return {name: sorted(database.execute(f"SELECT * FROM {name}"), key=repr) for (name,) in names}
+
+
+def comparable(program: Program) -> list[str]:
+    """Django names its savepoints after the thread."""
+    return [re.sub(r"s\d+_x", "s_x", repr(each)) for each in program.seen]
 
 
 @pytest.fixture
-def sizes(monkeypatch: pytest.MonkeyPatch) -> Counter[int]:
-    """The number of groups by their size."""
-    found: Counter[int] = Counter()
-    end = Group.end
-
-    def count(group: Group, error: Exception | None) -> None:
-        found[len(group.members)] += 1
-        end(group, error)
-
-    monkeypatch.setattr(Group, "end", count)
-    return found
-
-
-@pytest.fixture
-def plain(tmp_path: Path, django_connection: DjangoConnections) -> Iterator[DatabaseWrapper]:
-    configured = {"ENGINE": "django.db.backends.sqlite3", "NAME": tmp_path / "plain.sqlite3"}
-    configured["OPTIONS"] = {"init_command": "PRAGMA synchronous = OFF"}
-    with closing(DatabaseWrapper(ConnectionHandler({"default": configured}).settings["default"], ALIAS)) as connection:
-        yield connection
-    with suppress(AttributeError):
-        del connections[ALIAS]
+def sizes(static_cluster: StaticCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[float]]:
+    """The sizes of the groups, in a process that reuses connections as a server does."""
+    found: list[float] = []
+    monkeypatch.setattr(pool, "is_serving", lambda: True)
+    monkeypatch.setattr(metrics, "observe", lambda it, value, *_: found.extend([value] * (it is metrics.group_size)))
+    yield found
+    pool.close_unused()
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_random_transactions(
-    seed: int,
-    static_cluster: StaticCluster,
-    django_connection: DjangoConnections,
-    plain: DatabaseWrapper,
-    sizes: Counter[int],
-    monkeypatch: pytest.MonkeyPatch,
+def test_random_programs(
+    seed: int, static_cluster: StaticCluster, django_connection: DjangoConnections, tmp_path: Path, sizes: list[float]
 ) -> None:
-    current, numbers = threading.local(), itertools.count()
-    order: dict[str, int] = {}
-    results: dict[str, object] = {}
-    ended: set[str] = set()
-    run_by_others: list[str] = []
-    create_statement, admit = Statement.__init__, GroupQueue.admit
+    node: Any = static_cluster.primary
 
-    def note_order(*args: object) -> None:
-        """The backend calls this with the writer lock."""
-        if current.name not in ended:
-            order[current.name] = next(numbers)
+    def plain(name: str) -> Any:
+        options = {"transaction_mode": "IMMEDIATE", "init_command": "PRAGMA journal_mode=WAL; PRAGMA synchronous=OFF"}
+        database = {"ENGINE": "django.db.backends.sqlite3", "NAME": tmp_path / name, "OPTIONS": options}
+        connections[ALIAS] = ConnectionHandler({"default": {}, ALIAS: database})[ALIAS]
+        return connections[ALIAS]
 
-    def name_statement(statement: Any, *args: Any) -> None:
-        create_statement(statement, *args)
-        statement.name = current.name
+    def run(connect: Callable[[str], Any], directory: Path, number: int) -> Program:
+        name = FILES[number < 3]
+        return Program(seed, number, connect(name), directory / name).run()
 
-    def note_statement(queue: GroupQueue, statement: Any, group: Group) -> bool:
-        """This thread's own transaction has ended, and it has run the statement of another thread."""
-        if is_admitted := admit(queue, statement, group):
-            ended.add(current.name)
-            order[statement.name] = next(numbers)
-            run_by_others.append(statement.name)
-        return is_admitted
+    ours = partial(django_connection, node, alias=ALIAS, timeout=60)
+    with Supervisor(node), ThreadPoolExecutor(THREADS) as threads:
+        for name in FILES:
+            create_schema(ours(name))
+            create_schema(plain(name))
+        programs = list(threads.map(partial(run, ours, node.mount), range(THREADS)))
+    static_cluster.wait_equal(*FILES)
 
-    def work(thread: int) -> None:
-        django_connection(static_cluster.primary, alias=ALIAS, timeout=60)
-        for number in range(TRANSACTIONS):
-            current.name = f"{seed} {thread} {number}"
-            results[current.name] = run(current.name)
-
-    with Supervisor(static_cluster.primary), ThreadPoolExecutor(THREADS) as threads:
-        django_connection(static_cluster.primary, alias=ALIAS)
-        prepare()
-        monkeypatch.setattr(group_commit, "_MAX_AGE", SLOW)
-        monkeypatch.setattr(group_queue, "_SLOW", SLOW)
-        monkeypatch.setattr(group_queue, "_BUSY", 2 * SLOW)
-        monkeypatch.setattr(WriteCounters, "begin_statement", note_order)
-        monkeypatch.setattr(group_connection, "close_with_thread", note_order)  # for a member that only reads
-        monkeypatch.setattr(Statement, "__init__", name_statement)
-        monkeypatch.setattr(GroupQueue, "admit", note_statement)
-        list(threads.map(work, range(THREADS)))
-    static_cluster.wait_equal()
-
-    connections[ALIAS] = plain
-    prepare()
-    for name in sorted(results, key=order.__getitem__):
-        assert results[name] == run(name), name
-    assert dump(static_cluster.replicas[0].database()) == dump(Path(plain.settings_dict["NAME"]))
-    assert sum(size * count for size, count in sizes.items()) > THREADS * TRANSACTIONS / 5, sizes
-    assert len(run_by_others) > THREADS * TRANSACTIONS / 50
+    for program in programs:
+        found, expected = comparable(program), comparable(run(plain, tmp_path, program.number))
+        for end in range(len(expected) + 1):
+            assert found[end : end + 1] == expected[end : end + 1], "\n".join(found[max(0, end - 12) : end])
+    for name in FILES:
+        assert dump(static_cluster.replicas[0].database(name)) == dump(tmp_path / name)
+        tickets = sorted(ticket for each in programs if each.path.name == name for ticket in each.tickets)
+        assert tickets == list(range(1, len(tickets) + 1))
+    assert sum(size for size in sizes if size > 1) > THREADS * STEPS / 20

@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 from pytest_django import DjangoDbBlocker
 
-from litefs_django.db.backends.sqlite3 import large_transactions
+from litefs_django.db.backends.sqlite3.writing import large_transactions
 from tests.cluster.connections import DjangoConnections
 from tests.cluster.library import raw
 from tests.cluster.nodes import StaticCluster

@@ -25,7 +25,7 @@ IMPORT = """
 import os, signal, sqlite3
 from contextlib import suppress
 from django.db import connection
-from litefs_django.db.backends.sqlite3 import large_transactions
+from litefs_django.db.backends.sqlite3.writing import large_transactions
 from litefs_django.management import copying, progress
 large_transactions._LIMIT, copying._PAGES_PER_STEP = 100, 50
 connection.settings_dict["OPTIONS"]["init_command"] = "PRAGMA cache_size = 10"

@@ -30,7 +30,8 @@ STARTERS = {
     "_litefs/replication/tunnel.py": "test_a_request_without_a_response_may_have_been_processed",  # per connection
     "_litefs/system/async_tasks.py": "test_only_a_vital_task_ends_the_process",
     "_litefs/system/threads.py": "test_a_loop_continues_and_is_reported_while_it_fails",
-    "db/backends/sqlite3/read_lock.py": "test_the_thread_dies",
+    "db/backends/sqlite3/reading/read_lock.py": "test_the_thread_dies",
+    "db/backends/sqlite3/writing/group_queue.py": "test_the_thread_fails",
     "forwarding/aiohttp_client.py": "",  # only waits until the event loop ends
     "monitoring/signal_sender.py": "test_the_thread_survives_an_error",
 }

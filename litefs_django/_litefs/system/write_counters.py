@@ -23,7 +23,6 @@ class WriteCounts(NamedTuple):
     - `thread`: the kernel's id of the thread that runs such a statement now, or 0
     - `failures`: writes that have failed because of LiteFS or the disk since the last change was committed
     - `generation`: that of the mount (node_file.py) at the last failure
-    - `queued`: a number that grows with each transaction that has begun with the writer lock, but without SQLite's
     """
 
     transactions: int = 0
@@ -31,11 +30,10 @@ class WriteCounts(NamedTuple):
     thread: int = 0
     failures: int = 0
     generation: int = 0
-    queued: int = 0
 
 
-_WORDS = struct.Struct("=6Q")
-_TRANSACTIONS, _STATEMENTS, _THREAD, _FAILURES, _GENERATION, _QUEUED = range(6)
+_WORDS = struct.Struct("=5Q")
+_TRANSACTIONS, _STATEMENTS, _THREAD, _FAILURES, _GENERATION = range(5)
 
 
 def writes_path(run_path: Path, database: str) -> Path:
@@ -80,9 +78,6 @@ class WriteCounters:
         self._words[_TRANSACTIONS] += 1
         if has_changed_rows:
             self._words[_FAILURES] = 0
-
-    def record_queued(self) -> None:
-        self._words[_QUEUED if len(self._words) > _QUEUED else _TRANSACTIONS] += 1  # an older litefs_run lacks the word
 
     def record_failure(self, generation: int | None) -> None:
         self._words[_GENERATION] = max(0, generation or 0)

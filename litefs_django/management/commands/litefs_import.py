@@ -16,8 +16,8 @@ from litefs_django._litefs.system.atomic_file import AtomicFile
 from litefs_django._litefs.system.paths import exists
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.database_file import Role
-from litefs_django.db.backends.sqlite3.large_transactions import extend
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
+from litefs_django.db.backends.sqlite3.writing.large_transactions import extend
 from litefs_django.exceptions import CommitOutcomeUnknown
 from litefs_django.management import copying
 from litefs_django.management.base import LiteFSCommand, add_noinput_argument, command_errors, confirm, format_size
@@ -246,8 +246,8 @@ def _import(database: DatabaseWrapper, path: Path, buffer: WalBuffer, progress: 
             copying.backup(source, database.connection, progress, "Importing", buffer)
         except CopyError:
             # SQLite reports any error of a lock in WAL mode as "locked", also when LiteFS has ended.
-            if database.connection.refresh_role() is Role.GONE:
-                raise database.connection.as_unavailable("has stopped") from None
+            if database.connection.role.refresh() is Role.GONE:
+                raise database.connection.role.as_unavailable("has stopped") from None
             raise
 
 

@@ -22,7 +22,7 @@ from litefs_django._litefs.peers.peers import Peers, peers_from_settings
 from litefs_django._litefs.system.file_lock import migration_lock_path
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.database_file import Role
-from litefs_django.db.backends.sqlite3.write_locks import open_lock
+from litefs_django.db.backends.sqlite3.writing.write_locks import open_lock
 from litefs_django.management.base import LiteFSCommand
 from litefs_django.management.missing_migrations import find_missing_migrations
 from litefs_django.management.resumable_migrate import create_command, delete_records, record_failure, recorded_failures
@@ -132,7 +132,7 @@ class Command(LiteFSCommand):
             self._call_migrate(database.alias, migrate)
             delete_records(database)
         except Exception as error:
-            can_write = connection.refresh_role() is Role.PRIMARY and not connection.litefs_has_stopped()
+            can_write = connection.role.refresh() is Role.PRIMARY and not connection.role.litefs_has_stopped()
             if isinstance(error, DatabaseError) and not can_write:
                 return f"the migration of database {database.alias!r} was interrupted: {error}"
             if migrate.failure:

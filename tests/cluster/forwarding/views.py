@@ -478,14 +478,14 @@ def begun(request: HttpRequest, how: str) -> JsonResponse:
             add(name)
     elif how == "unknown":
         request.session["count"] = 1
-        confirm = connection.connection._confirm_commit
+        confirm = connection.connection.transaction.confirmation.confirm
 
-        def wait_first() -> None:
+        def wait_first(*args: Any, **kwargs: Any) -> None:
             wait()
-            confirm()
+            confirm(*args, **kwargs)
 
         # The connection is closed with the request.
-        connection.connection._confirm_commit = wait_first
+        connection.connection.transaction.confirmation.confirm = wait_first
         request.session.save()
     elif how == "session":
         request.session["count"] = 1

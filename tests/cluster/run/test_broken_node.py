@@ -15,7 +15,6 @@ import psutil
 import pytest
 
 from litefs_django._litefs.peers.control import ask
-from litefs_django._litefs.system import write_counters
 from tests.cluster.raft.cluster import tags
 from tests.cluster.run.nodes import DATABASE, SupervisedNode, primary_of, raft_nodes, static_nodes, wait_equal
 from tests.cluster.run.test_raft import others, status
@@ -179,9 +178,10 @@ _STOPPED_AFTER_COMMIT = """
 import os, signal
 from django.db import connection, transaction
 from tests.cluster.models import Tag
+pid = os.getpid()
 with transaction.atomic():
     Tag.objects.create(name="stopped")
-    connection.connection._confirm_commit = lambda: os.kill(os.getpid(), signal.SIGSTOP)
+    connection.connection.transaction.confirmation.confirm = lambda *args, **kwargs: os.kill(pid, signal.SIGSTOP)
 """
 
 
@@ -216,28 +216,3 @@ def test_an_open_transaction_is_reported_and_not_ended(only_node: SupervisedNode
         only_node.wait_for(lambda: "a program such as dbshell" in problems(only_node), "a report")
         shell.execute("COMMIT")
     assert_all_have([only_node], "long", "shell")
-
-
-_BLOCKS_OF_GET_REQUESTS = """
-import time
-from django.db import transaction
-from django.http import HttpRequest
-from litefs_django.current_request import track_request
-from tests.cluster.models import Tag
-while True:
-    with track_request(HttpRequest(), skips_cache_writes=False), transaction.atomic():
-        time.sleep(0.05)
-        Tag.objects.count()
-"""
-
-
-@pytest.mark.slow
-def test_pages_with_blocks_do_not_hide_an_open_transaction(only_node: SupervisedNode) -> None:
-    with closing(sqlite3.connect(only_node.mount / DATABASE, isolation_level=None)) as shell:
-        shell.execute("INSERT INTO cluster_tag (name) VALUES ('first')")  # with an empty WAL, the blocks would wait
-        with started(only_node, str(only_node.manage), "shell", "-c", _BLOCKS_OF_GET_REQUESTS) as pages:
-            counters = write_counters.writes_path(only_node.run_path, DATABASE)
-            only_node.wait_for(lambda: write_counters.read(counters).queued, "a page")
-            shell.execute("BEGIN IMMEDIATE")
-            only_node.wait_for(lambda: "a program such as dbshell" in problems(only_node), "a report")
-            assert pages.poll() is None

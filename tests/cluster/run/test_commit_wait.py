@@ -10,7 +10,7 @@ from django.contrib.auth.models import Group
 from django.db import OperationalError, transaction
 
 from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
-from litefs_django.db.backends.sqlite3 import standby_wait
+from litefs_django.db.backends.sqlite3.writing import standby_wait
 from litefs_django.exceptions import CommitOutcomeUnknown
 from tests.cluster.run.connections import connection_to
 from tests.cluster.run.nodes import SupervisedNode, primary_of

@@ -37,6 +37,7 @@ from django.db import OperationalError, connection
 from litefs_django.db.backends.sqlite3 import database_file
 Group.objects.create(name="by root"); connection.close()  # imports modules that the user nobody cannot read
 database_file._node_file.cache_clear()
+database_file._located.clear()
 {BECOME_NOBODY}
 try:
     Group.objects.create(name="by nobody"); print("groups:", Group.objects.count(), flush=True)

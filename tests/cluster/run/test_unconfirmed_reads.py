@@ -16,7 +16,7 @@ from django.http import HttpRequest
 
 from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
 from litefs_django.current_request import track_request
-from litefs_django.db.backends.sqlite3.standby_wait import NotOnStandby, UnconfirmedReads
+from litefs_django.db.backends.sqlite3.writing.standby_wait import NotOnStandby, UnconfirmedReads
 from tests.cluster.raft.cluster import query
 from tests.cluster.run.applications import web_server
 from tests.cluster.run.connections import connection_to

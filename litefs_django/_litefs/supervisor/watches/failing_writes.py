@@ -87,13 +87,12 @@ class FailingWritesWatch(Watch):
         self._writes = writes = write_counters.read(self._path)
         if report.is_up and not report.is_primary and report.has_primary and writes.failures:
             write_counters.reset(self._path)
-        has_no_writes = report.is_primary and writes.transactions == previous.transactions
-        is_quiet = has_no_writes and writes.queued == previous.queued
+        is_quiet = report.is_primary and writes.transactions == previous.transactions
         self._holder = _find_holder(self._writer_lock) if is_quiet else None
         if is_quiet or not report.is_primary:  # transactions still begin while the commit lock is taken
             holders = (self._holder, _find_holder(self._commit_lock)) if is_quiet else ()
             self._stopped_holder = next((pid for pid in holders if pid and activity.is_stopped(pid)), None)
-        self._foreign = self._find_foreign() if has_no_writes else None
+        self._foreign = self._find_foreign() if is_quiet else None
         is_open = self._holder is not None or self._foreign is not None
         self._is_blocked = self._blocking.is_hanging(self._foreign or "own" if is_open else None)
         reason, generation = self._find_reason(writes, is_primary=report.is_primary), self._litefs.generation

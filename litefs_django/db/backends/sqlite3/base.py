@@ -1,6 +1,6 @@
 """Django's SQLite backend on LiteFS: reads on every node, writes on the primary only.
 
-`opening.py` opens a database, read-only on a replica. `write_path.py` checks each write and confirms each commit. This
+`opening.py` opens a database, read-only on a replica. `writing/` checks each write and confirms each commit. This
 module opens a new connection when LiteFS has restarted or the node's role has changed.
 
 With LITEFS["ENABLED"] False, and for in-memory databases, this is Django's own sqlite3 backend, which also runs on
@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import inspect
 import sqlite3
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django.core.exceptions import ImproperlyConfigured
@@ -26,7 +27,6 @@ from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django.db.backends.sqlite3.client import DatabaseClient
 from litefs_django.db.backends.sqlite3.creation import DatabaseCreation
 from litefs_django.db.backends.sqlite3.error_handling import (
-    GroupLost,
     GuardedErrorWrapper,
     LiteFSUnavailable,
     StaleConnection,
@@ -36,11 +36,11 @@ from litefs_django.db.backends.sqlite3.error_handling import (
 from litefs_django.db.backends.sqlite3.features import DatabaseFeatures
 from litefs_django.db.backends.sqlite3.operations import DatabaseOperations
 from litefs_django.db.backends.sqlite3.retrying import RetryingCursor, RetryingDebugCursor
-from litefs_django.db.backends.sqlite3.sql_parser import BEGIN_QUEUED
 from litefs_django.exceptions import ForwardRequest, NotPrimaryError
 
 if TYPE_CHECKING:
     from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
+    from litefs_django.db.backends.sqlite3.pool import Entry
 
 
 def validate_options(alias: str, options: dict[str, Any], *, is_on_litefs: bool) -> None:
@@ -58,12 +58,11 @@ class DatabaseWrapper(base.DatabaseWrapper):
     """A connection to a database on LiteFS, or to a plain one if not `is_on_litefs`."""
 
     transaction_mode: str | None
+    init_commands: list[str]
+    _thread_sharing_count: int
     _is_guarded = False  # True if the connection was opened on LiteFS: Django's test runner changes NAME later
     _checks_foreign_keys = True  # on the next connection
-
-    _groups: Any = None  # the module group_commit, if this connection may take part
-    _lost_group: GroupLost | None = None
-    measured: tuple[Hashable, float] | None = None  # where and when the current transaction began, for group_commit
+    _pool_entry: Entry | None = None
 
     client_class = DatabaseClient
     creation_class = DatabaseCreation
@@ -101,42 +100,42 @@ class DatabaseWrapper(base.DatabaseWrapper):
         return params
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
-        self._is_guarded, self._groups = self.is_on_litefs, None
-        if self._is_guarded:
-            from litefs_django.db.backends.sqlite3 import group_commit, pool
-            from litefs_django.db.backends.sqlite3.opening import opening_parameters
+        self._is_guarded = self.is_on_litefs
+        if not self._is_guarded:
+            return super().get_new_connection(conn_params)
+        from litefs_django.db.backends.sqlite3 import opening, pool
 
-            if self._can_reuse_connections and self.settings_dict["OPTIONS"].get("group_commit", True):
-                self._groups = group_commit
-            database_file = self.database_file
-            if self._can_reuse_connections and (connection := pool.take(database_file)):
-                return connection
-            conn_params = conn_params | opening_parameters(database_file)
+        file = self.database_file
+        key = self.alias, file.path, *conn_params.items(), *self.init_commands
+        # A backend that prepares each new connection itself, such as SpatiaLite's, gets neither reuse nor groups.
+        is_plain = type(self).get_new_connection is DatabaseWrapper.get_new_connection
+        if entry := pool.take(key) if is_plain else None:
+            connection = entry.connection
+        else:
             try:
                 # Monitoring tools replace sqlite3.connect() to return a proxy, which the guarded cursors cannot use.
-                connection = inspect.unwrap(super().get_new_connection(conn_params))
+                connection = inspect.unwrap(super().get_new_connection(conn_params | opening.opening_parameters(file)))
             except StaleConnection as error:  # from Django's first statements on a connection
                 raise LiteFSUnavailable("LiteFS stopped while the connection was being opened.") from error
-            connection.is_prepared, connection.has_callbacks = True, False  # Django's functions are the same for all
-            return connection
-        return super().get_new_connection(conn_params)
+            connection.setup.end_options()
+            entry = pool.register(connection, key) if is_plain else None
+        self._pool_entry, connection.find_queue = entry, None
+        if is_plain and self.settings_dict["OPTIONS"].get("group_commit", True):
+            connection.find_queue = partial(opening.find_queue, file, conn_params, connection.setup.pragmas)
+        return connection
 
     def init_connection_state(self) -> None:
         super().init_connection_state()
         if self._is_guarded:
             # Django calls the receivers of connection_created next.
-            self.connection.is_prepared = False
+            self.connection.setup.is_complete = False
 
     def connect(self) -> None:
         try:
             super().connect()
         finally:
             if self._is_guarded and self.connection is not None:
-                self.connection.is_prepared = True
-        if self._is_guarded:
-            from litefs_django.db.backends.sqlite3 import pool
-
-            pool.ignore_repeatable_changes(self.connection)
+                self.connection.setup.is_complete = True
         if not self._checks_foreign_keys:
             self.disable_constraint_checking()
             self._checks_foreign_keys = True
@@ -151,22 +150,22 @@ class DatabaseWrapper(base.DatabaseWrapper):
             if not sqlite3.Cursor(old).execute("PRAGMA foreign_keys").fetchone()[0]:
                 self._checks_foreign_keys = False
 
-    @property
-    def _can_reuse_connections(self) -> bool:
-        """False for a backend that prepares each new connection itself, such as SpatiaLite's."""
-        return type(self).get_new_connection is DatabaseWrapper.get_new_connection
-
     def _close(self) -> None:
+        entry, self._pool_entry = self._pool_entry, None
         # In an atomic block Django still uses the closed connection, and expects errors.
-        if self._is_guarded and self.connection and not self.in_atomic_block and self._can_reuse_connections:
+        if entry is not None and entry.connection is self.connection and not self.in_atomic_block:
             from litefs_django.db.backends.sqlite3 import pool
 
-            if pool.keep(self.connection):
+            if pool.keep(entry):
                 return
         super()._close()  # type: ignore[misc]
 
     def create_cursor(self, name: str | None = None) -> Any:
-        return self.connection.django_cursor() if self._is_guarded else super().create_cursor(name)
+        if not self._is_guarded:
+            return super().create_cursor(name)
+        if self._thread_sharing_count:  # another thread could use the connection while a statement is in a group
+            self.connection.find_queue = None
+        return self.connection.django_cursor()
 
     def make_cursor(self, cursor: Any) -> utils.CursorWrapper:
         return RetryingCursor(cursor, self) if self._is_guarded else super().make_cursor(cursor)
@@ -175,9 +174,9 @@ class DatabaseWrapper(base.DatabaseWrapper):
         return RetryingDebugCursor(cursor, self) if self._is_guarded else super().make_debug_cursor(cursor)
 
     def close_if_unusable_or_obsolete(self) -> None:
-        connection = self.connection
-        is_idle = connection is not None and not self.in_atomic_block
-        if is_idle and self.is_on_litefs and (connection.is_inherited or connection.litefs_has_stopped()):
+        # A variable for the connection would keep it out of the pool.
+        is_idle = self.connection is not None and not self.in_atomic_block and self.is_on_litefs
+        if is_idle and (self.connection.is_inherited or self.connection.role.litefs_has_stopped()):
             self.close()
         try:
             super().close_if_unusable_or_obsolete()
@@ -202,13 +201,10 @@ class DatabaseWrapper(base.DatabaseWrapper):
         if self.autocommit != autocommit:
             self.set_autocommit(autocommit)
         # A transaction on the old connection can no longer be committed.
-        old.release_writer_lock()
+        old.transaction.release_writer_lock()
 
     def _commit(self) -> None:
         try:
-            with self.wrap_database_errors:
-                if self._groups and self.connection and self.connection.is_writable and self._groups.end_block(self):
-                    return
             super()._commit()  # type: ignore[misc]
         except (NotPrimaryError, ForwardRequest) as error:
             # Atomic rolls back only if COMMIT raises one of Django's errors.
@@ -220,36 +216,6 @@ class DatabaseWrapper(base.DatabaseWrapper):
             if self.connection is None or not self.connection.in_transaction:
                 self.run_on_commit = []  # after an interrupt, the next transaction would run these hooks
             raise
-
-    def run_in_group(self, cursor: utils.CursorWrapper, sql: str, parameters: Any) -> bool:
-        """Run a write outside of a transaction together with those of other threads. Return False if it has not run."""
-        if not self._groups or self.in_atomic_block or self.connection is None:
-            return False
-        if self.connection.in_transaction or not self.connection.is_writable or self.needs_rollback:
-            return False
-        with self.wrap_database_errors:
-            return bool(self._groups.run_statement(cursor, sql, parameters))
-
-    def close_if_interrupted(self) -> bool:
-        """Close the connection if group_commit could not end its transaction. Return True then."""
-        connection = self.connection
-        if connection is None:
-            return False
-        if not connection.in_transaction:
-            connection.release_writer_lock()
-            return False
-        connection.abandon_group()
-        self.connection = None
-        connection.close()
-        return True
-
-    def set_autocommit(self, *args: Any, **kwargs: Any) -> None:
-        # Atomic ignores an error of its ROLLBACK, and then calls this. The block has read what was never saved.
-        error, self._lost_group = self._lost_group, None
-        super().set_autocommit(*args, **kwargs)
-        if error is not None:
-            with self.wrap_database_errors:
-                raise error
 
     def discard(self) -> None:
         """Close the connection, even inside a transaction. The next query opens a new one in Django's initial state."""
@@ -283,7 +249,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
         # atomic() calls this before it begins, which is the last moment to open a new connection.
         connection = self.connection
         may_reopen = connection is not None and self.is_on_litefs and not self.in_atomic_block
-        if may_reopen and not connection.in_transaction and connection.litefs_has_stopped():
+        if may_reopen and not connection.in_transaction and connection.role.litefs_has_stopped():
             self.reopen()
         autocommit: bool = super().get_autocommit()
         return autocommit
@@ -297,7 +263,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
         try:
             with self.wrap_database_errors:
                 if is_view or not self.connection.is_writable:  # BEGIN IMMEDIATE checks the role itself
-                    self.connection.check_role()
+                    self.connection.role.check()
         except OperationalError as error:
             if not was_not_run(error):
                 raise
@@ -307,42 +273,25 @@ class DatabaseWrapper(base.DatabaseWrapper):
             return
         if is_view:
             self.cursor().execute("BEGIN")  # other modes wait for other writers
-        elif self.connection.is_writable and mode != "DEFERRED":
-            self._begin_with_writer_lock()
+        elif self.connection.is_writable:
+            # Without the lock, a transaction that reads before it writes would often fail with 'database is locked'.
+            self.cursor().execute(f"BEGIN {mode or 'IMMEDIATE'}")
         else:
             self.cursor().execute(f"BEGIN {mode}" if mode else "BEGIN")
 
-    def _begin_with_writer_lock(self) -> None:
-        """Without the lock, a transaction that reads before it writes would often fail with 'database is locked'."""
-        sql = f"BEGIN {self.transaction_mode or 'IMMEDIATE'}"
-        if self._groups and self._groups.begin_block(self, lambda: self.cursor().execute(sql)):
-            return
-        if not self.transaction_mode and self.connection.is_prepared and current_request.is_expected_to_read():
-            sql = BEGIN_QUEUED
-            if self.connection.generation is not None:
-                self.connection.read_lock.prepare_read()
-        self.cursor().execute(sql)
-
     def _begins_read_only_view(self) -> bool:
-        is_possible = self.settings_dict["ATOMIC_REQUESTS"] and self.connection.is_prepared
+        is_possible = self.settings_dict["ATOMIC_REQUESTS"] and self.connection.setup.is_complete
         return is_possible and current_request.begin_read_only_view(self.alias)
 
     def _rollback(self) -> None:
         connection = self.connection
-        if self._groups and connection is not None:
-            self._groups.note_duration(self)
-        if not self.is_on_litefs or connection is None or not connection.litefs_has_stopped():
-            try:
-                # Atomic handles a rollback that fails.
-                with current_request.without_forwarding():
-                    super()._rollback()  # type: ignore[misc]
-            except OperationalError as error:
-                if isinstance(error.__cause__, GroupLost):
-                    self._lost_group = GroupLost()
-                raise
+        if not self.is_on_litefs or connection is None or not connection.role.litefs_has_stopped():
+            # Atomic handles a rollback that fails.
+            with current_request.without_forwarding():
+                super()._rollback()  # type: ignore[misc]
             return
         # After LiteFS has stopped ROLLBACK hangs for ten seconds; closing the connection does not.
-        connection.release_writer_lock()
+        connection.transaction.release_writer_lock()
         if connection.isolation_level is None:
             self._keep_foreign_keys_off(connection)
             connection.close()

@@ -39,10 +39,10 @@ class DatabaseClient(client.DatabaseClient):
         self._run(database.database_file.uri("ro"), ["-readonly", *parameters])
 
     def _run_on_primary(self, connection: Any, parameters: Iterable[str]) -> None:
-        from litefs_django.db.backends.sqlite3 import standby_wait  # only on Linux
+        from litefs_django.db.backends.sqlite3.writing import standby_wait  # only on Linux
 
         file = connection.database_file
-        reads = standby_wait.UnconfirmedReads(file, file.received_file(connection.generation))
+        reads = standby_wait.UnconfirmedReads(file, connection.role.received_file)
         if reads.must_wait and len(file.settings.cluster.data_nodes) > 1:
             sys.stderr.write(_WARNING)
         try:

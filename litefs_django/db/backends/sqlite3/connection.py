@@ -1,4 +1,4 @@
-"""sqlite3's connection class, guarded: each method that can write or commit takes the path in `write_path.py`.
+"""sqlite3's connection class, guarded: each method that can write or commit goes through its `Transaction`.
 
 Django's ORM and code that uses `connection.connection` get the same guards. Errors are sqlite3's, NotPrimaryError and
 CommitOutcomeUnknown.
@@ -6,15 +6,29 @@ CommitOutcomeUnknown.
 
 from __future__ import annotations
 
+import os
 import sqlite3
+import sys
+import threading
+from collections.abc import Callable
 from contextlib import closing, suppress
-from typing import Any
+from typing import Any, TypeVar
+from weakref import proxy
 
+from litefs_django import current_request
+from litefs_django.db.backends.sqlite3.connection_state import Counters, Setup
 from litefs_django.db.backends.sqlite3.cursor import DjangoCursor, GuardedCursor
-from litefs_django.db.backends.sqlite3.error_handling import GroupLost
-from litefs_django.db.backends.sqlite3.group_connection import GroupConnection
-from litefs_django.db.backends.sqlite3.large_transactions import extend, page_count
+from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
+from litefs_django.db.backends.sqlite3.reading.long_reads import OpenReads
+from litefs_django.db.backends.sqlite3.reading.read_lock import shared_read_lock
+from litefs_django.db.backends.sqlite3.role_tracking import RoleTracker
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
+from litefs_django.db.backends.sqlite3.writing.group_queue import GroupQueue
+from litefs_django.db.backends.sqlite3.writing.large_transactions import extend, page_count
+from litefs_django.db.backends.sqlite3.writing.standby_wait import UnconfirmedReads
+from litefs_django.db.backends.sqlite3.writing.transaction import Transaction
+
+T = TypeVar("T")
 
 _create_cursor: Any = sqlite3.Connection.cursor
 _ISOLATION_LEVEL: Any = sqlite3.Connection.isolation_level
@@ -35,7 +49,80 @@ _CUSTOMIZING = (
 )
 
 
-class GuardedConnection(GroupConnection):
+class GuardedConnection(sqlite3.Connection):
+    """A connection to a database on LiteFS. DESIGN.md describes its parts."""
+
+    find_queue: Callable[[], GroupQueue] | None = None  # None if its statements join no group
+
+    def __init__(
+        self,
+        *args: Any,
+        database_file: DatabaseFile,
+        is_writable: bool,
+        device: int,
+        generation: int | None,
+        **kwargs: Any,
+    ) -> None:
+        references = sys.getrefcount(self)
+        self.database_file = database_file
+        self.is_writable = is_writable
+        self.one_at_a_time = threading.RLock()  # threads that share a connection share its locks, too
+        self._process = os.getpid()
+        self.role = RoleTracker(self, database_file, is_writable, device, generation)
+        self.read_lock = shared_read_lock(database_file.path, device, database_file.node_file)
+        self.reads = OpenReads(self, database_file)
+        self.transaction = Transaction(self, self.role, kwargs["timeout"])
+        self.setup = Setup(self)
+        self.counters = Counters(self)
+        super().__init__(*args, **kwargs)
+        self.own_references = sys.getrefcount(self) - references  # for the pool
+        # Python does not collect a cycle that goes through an SQL function.
+        counters = proxy(self.counters)
+        self.create_function("total_changes", 0, lambda: counters.total_changes())
+
+    @property
+    def is_inherited(self) -> bool:
+        """True if a parent process opened the connection: SQLite's locks belong to that process."""
+        return self._process != os.getpid()
+
+    @property
+    def total_changes(self) -> int:
+        return self.counters.total_changes()
+
+    def run(self, kind: StatementKind, statement: Callable[[], T]) -> T:
+        """Run anything but a plain read."""
+        with self.one_at_a_time:
+            if kind is not StatementKind.WRITE and not self.in_transaction:
+                if not self.is_writable:
+                    self.read_lock.pause()
+                self.reads.begin_transaction()
+            request = current_request.get() if self.setup.is_complete else None  # it has not caused the other writes
+            self.counters.are_zero = False
+            try:
+                if self.counters.pending:
+                    with self.reads.statement_lock:
+                        self.counters.apply()
+                return self.transaction.run(kind, statement, [request])
+            except sqlite3.OperationalError as error:
+                self.reads.raise_if_interrupted(error)
+                raise
+            finally:
+                self.reads.was_in_transaction = self.in_transaction
+
+    def prepare_read(self) -> None:
+        """Call this before a read outside of a transaction."""
+        if self.role.generation is not None and self.read_lock.prepare_read() and self.is_writable:
+            self.transaction.wal_index.try_to_repair()  # otherwise only the replicas would show a dead writer's commit
+
+    def record_read(self) -> None:
+        """Let the response to the current request wait until the standby has what the request reads."""
+        request, file = current_request.get(), self.database_file
+        if request is None or not request.may_write or file.alias in request.reads:
+            return
+        # A request that was meant to write reads from a replica only if this node has just lost the primary role.
+        if self.is_writable or request.read_only_request is None:
+            request.reads[file.alias] = UnconfirmedReads(file, self.role.received_file)
+
     def django_cursor(self) -> DjangoCursor:
         cursor: DjangoCursor = _create_cursor(self, DjangoCursor)
         return cursor
@@ -59,8 +146,6 @@ class GuardedConnection(GroupConnection):
         with self.one_at_a_time:
             if self.in_transaction:
                 self.execute("COMMIT")
-            elif self.group is not None:  # an error in a read has ended the transaction
-                self.abandon_group()
 
     def rollback(self) -> None:
         with self.one_at_a_time:
@@ -68,7 +153,7 @@ class GuardedConnection(GroupConnection):
                 if self.in_transaction:
                     self.execute("ROLLBACK")
             finally:
-                self.release_writer_lock()
+                self.transaction.release_writer_lock()
 
     def __exit__(self, exc_type: Any, *exc_info: Any) -> Any:
         if exc_type is not None:
@@ -82,28 +167,24 @@ class GuardedConnection(GroupConnection):
         return False
 
     def close(self) -> None:
-        if self.group is not None and not self.is_inherited:
-            with suppress(GroupLost):
-                self.roll_back_member()
-        with self.statement_lock:  # Python crashes if another thread, like that of `long_reads`, runs a statement now
+        if self.find_queue is not None and not (queue := self.find_queue()).writers:
+            queue.close_connection()  # the site may remove the file next
+        with self.reads.statement_lock:  # Python crashes if another thread runs a statement now
             # SQLite keeps its transaction and its locks until the last cursor is gone, and a traceback can keep one.
-            for each in self.cursors.copy():
+            for each in self.reads.cursors.copy():
                 if (cursor := each()) is not None:
-                    with suppress(sqlite3.ProgrammingError):  # the connection is closed already
-                        sqlite3.Cursor.close(cursor)
+                    cursor.close()
             self._close()
 
     def _close(self) -> None:
-        self.was_in_transaction = False
+        self.reads.was_in_transaction = False
         try:
             # The last connection on the machine deletes the WAL, with any commit that is not in the WAL index.
             if self.is_writable and not self.read_lock.is_open and not self.is_inherited:
-                self.wal_index.try_to_repair()
+                self.transaction.wal_index.try_to_repair()
         finally:
-            self.wal_index.close()
-            if not self.is_inherited:
-                self.leave_queue()
-            with closing(self.locks):
+            self.transaction.wal_index.close()
+            with closing(self.transaction.locks):
                 super().close()
 
     def __del__(self) -> None:
@@ -134,7 +215,7 @@ class GuardedConnection(GroupConnection):
 
     def backup(self, target: sqlite3.Connection, **kwargs: Any) -> None:
         if isinstance(target, GuardedConnection):
-            target.raise_if_stale()
+            target.role.raise_if_stale()
             if target.is_writable and target.in_transaction:
                 # After a plain BEGIN, SQLite would copy and commit here, without the commit lock and the confirmation.
                 raise sqlite3.OperationalError("destination database is in use")
@@ -155,7 +236,8 @@ class GuardedConnection(GroupConnection):
             extended.backup(target)
 
     def blobopen(self, *args: Any, readonly: bool = False, **kwargs: Any) -> sqlite3.Blob:
-        self.is_customized = True  # prevents reuse: an open blob keeps a read transaction open
+        self.setup.note_call()  # an open blob keeps a read transaction open
+        self.counters.apply()
         open_blob = super().blobopen
         if readonly or not self.is_writable:
             return open_blob(*args, readonly=True, **kwargs)
@@ -166,7 +248,8 @@ class GuardedConnection(GroupConnection):
 
 def _customizing(method: Any) -> Any:
     def customize(connection: GuardedConnection, *args: Any, **kwargs: Any) -> Any:
-        connection.is_customized = connection.has_callbacks = True
+        connection.setup.note_call()
+        connection.counters.apply()
         return method(connection, *args, **kwargs)
 
     return customize

@@ -5,26 +5,24 @@ from __future__ import annotations
 import logging
 import sqlite3
 import time
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import closing, suppress
 from functools import lru_cache
-from itertools import islice
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import ref
 
 from django.db.backends.sqlite3.base import SQLiteCursorWrapper
 
-from litefs_django.db.backends.sqlite3.group_connection import GroupConnection
-from litefs_django.db.backends.sqlite3.group_tables import prepare_counters
-from litefs_django.db.backends.sqlite3.sql_parser import (
-    StatementKind,
-    classify_sql,
-    is_whole_rollback,
-    parse_pragma,
-    split_script,
-)
+from litefs_django import current_request
+from litefs_django.db.backends.sqlite3.sql_parser import StatementKind, classify_sql, parse_pragma, split_script
 from litefs_django.db.backends.sqlite3.statement_checks import check_statement
+from litefs_django.db.backends.sqlite3.writing.group_queue import Statement, is_portable
+from litefs_django.db.backends.sqlite3.writing.transaction import State
 from litefs_django.exceptions import NotPrimaryError
+
+if TYPE_CHECKING:
+    from litefs_django.db.backends.sqlite3.connection import GuardedConnection
 
 logger = logging.getLogger("litefs_django.db")
 
@@ -32,159 +30,130 @@ logger = logging.getLogger("litefs_django.db")
 _OPTIONAL = {"optimize", "wal_checkpoint"}
 
 
-def _cancelable(fetch: Any) -> Any:
-    """Wrap a fetch method of sqlite3.Cursor, so that another thread can cancel the read."""
-
-    def guarded(cursor: GuardedCursor, *args: int) -> Any:
-        connection = cursor.connection
-        with connection.statement_lock:
-            if cursor.is_canceled:
-                raise connection.as_canceled()
-            try:
-                return fetch(cursor, *args)
-            except sqlite3.OperationalError as error:
-                connection.raise_if_unavailable(error)
-                raise
-
-    return guarded
+_DESCRIPTION: Any = sqlite3.Cursor.description
 
 
 class GuardedCursor(sqlite3.Cursor):
-    """The cursor that `connection.connection.cursor()` returns."""
+    """The cursor that `connection.connection.cursor()` returns.
 
-    connection: GroupConnection
-    _rows: Iterator[Any] | None = None
-    _changed: int | None = None
-    is_canceled = False
+    A write outside of a transaction has ended when execute() returns, maybe on another connection. `_rows` and `_shown`
+    then have the rows and the attributes that sqlite3's cursor would have.
+    """
+
+    connection: GuardedConnection
+    is_canceled = _is_closed = False
+    _rows: deque[Any] | None = None
+    _shown: Mapping[str, Any] = {}
 
     def execute(self, sql: str, parameters: Any = (), /) -> GuardedCursor:
         connection = self.connection
+        role, reads = connection.role, connection.reads
         # No method call: it takes half a microsecond, and each read runs this check.
-        if connection.role_has_changed or connection.generation != connection.node_file.generation():
-            connection.raise_if_stale()
-        if (cancellation := connection.cancellation) is not None:
+        if role.has_changed or role.generation != role.node_file.generation():
+            role.raise_if_stale()
+        if (cancellation := reads.cancellation) is not None:
             # Otherwise the watcher could also cancel the retry of a read. The wait needs a limit: inside an SQL
             # function, this thread holds `statement_lock`, and the watcher needs that lock.
             cancellation.wait(timeout=1)
-        if self._rows is not None or self._changed is not None or self.is_canceled:
-            self.__dict__.clear()
-        connection.cursors[ref(self, connection.forget_cursor)] = time.monotonic()
+        if self._shown or self._rows or self.is_canceled:
+            self._forget_result()
+        reads.cursors[ref(self, reads.forget_cursor)] = time.monotonic()
         connection.record_read()  # also for a write: an IntegrityError shows that a row exists
-        if connection.carried:
-            prepare_counters(connection, connection.carried, sql)
         if not sql.startswith("SELECT "):
             kind, sql = check_statement(connection, sql, parameters)
             if kind is not StatementKind.READ:
                 self._execute_guarded(kind, sql, parameters)
                 return self
-        is_new_read = connection.generation is not None and not connection.in_transaction
-        if is_new_read and connection.read_lock.prepare_read() and connection.is_writable:
-            connection.wal_index.try_to_repair()  # otherwise only the replicas would show a dead writer's commit
+        if not connection.in_transaction:
+            connection.prepare_read()
         try:
-            with connection.statement_lock:
-                if connection.canceled_transaction is not None:
-                    connection.raise_if_canceled()
-                return super().execute(sql, parameters)
+            with reads.statement_lock:
+                if reads.canceled_transaction is not None:
+                    reads.raise_if_canceled()
+                if connection.counters.pending:
+                    connection.counters.apply()
+                super().execute(sql, parameters)
         except sqlite3.OperationalError as error:
-            connection.raise_if_unavailable(error)
+            reads.raise_if_interrupted(error)
+            role.raise_if_unavailable(error)
             raise
+        self._shown = {}
+        return self
 
     def _execute_guarded(self, kind: StatementKind, sql: str, parameters: Any) -> None:
         connection, execute, fetchall = self.connection, super().execute, super().fetchall
 
         def statement() -> None:
-            with connection.statement_lock:
+            with connection.reads.statement_lock:
                 if kind is not StatementKind.ROLLBACK:
-                    connection.raise_if_canceled()
+                    connection.reads.raise_if_canceled()
                 execute(sql, parameters)
+                self._shown = {}
                 # A statement with RETURNING commits when its last row is fetched, which must happen under the commit
                 # lock.
                 if not connection.in_transaction and self.description is not None:
-                    self._keep_rows(fetchall())
+                    self._rows = deque(fetchall())
 
         self._run(kind, sql, statement)
 
     def _run(self, kind: StatementKind, sql: str, statement: Callable[[], object]) -> None:
-        if self.connection.group is not None and self._run_in_group(kind, sql):
-            return
-        if self.connection.is_prepared:
+        if self.connection.setup.is_complete:
             self.connection.run(kind, statement)
         elif not _run_preparation(self.connection, kind, sql, statement):
             self.reset_rowcount()
 
-    def _run_in_group(self, kind: StatementKind, sql: str) -> bool:
-        """Let BEGIN and ROLLBACK apply only to the current member. Return False for other statements."""
-        connection = self.connection
-        if kind is StatementKind.BEGIN_WRITE and connection.has_joined:
-            connection.has_joined = False
-            return True
-        if kind is not StatementKind.ROLLBACK:
-            return False
-        with connection.one_at_a_time:  # an earlier member may be ending the group
-            if connection.group is not None and is_whole_rollback(sql):
-                connection.roll_back_member()
-                return True
-        return False
-
     def executemany(self, sql: str, parameters: Iterable[Any], /) -> GuardedCursor:
         connection = self.connection
-        connection.raise_if_stale()
+        connection.role.raise_if_stale()
         kind, sql = check_statement(connection, sql, ())
         if kind not in (StatementKind.DML, StatementKind.WRITE):
             # sqlite3 would run BEGIN, COMMIT and some PRAGMAs.
             raise sqlite3.ProgrammingError("executemany() can only execute DML statements.")
-        self.__dict__.clear()
-        if connection.carried:
-            prepare_counters(connection, connection.carried, sql)
+        self._forget_result()
         begins = kind is StatementKind.DML and connection.isolation_level is not None
         if not connection.is_writable or connection.in_transaction or begins:
             execute = super().executemany
 
             def statement() -> None:
-                connection.writes_file.end_statement()  # the iterator may block, which is no hang of LiteFS
+                connection.role.writes_file.end_statement()  # the iterator may block, which is no hang of LiteFS
                 execute(sql, parameters)
 
             connection.record_read()
             self._run(kind, sql, statement)
-            return self
-        return self._execute_each(sql, parameters)
+        else:
+            changed = self._execute_each(sql, parameters)
+            self._shown = {**self._shown, "rowcount": changed if kind is StatementKind.DML else -1}
+        return self
 
-    def _execute_each(self, sql: str, parameters: Iterable[Any]) -> GuardedCursor:
+    def _execute_each(self, sql: str, parameters: Iterable[Any]) -> int:
         """Run executemany() in autocommit mode: one transaction per row, and no lock while the iterator works."""
+        self._fetch(sqlite3.Cursor.executemany, sql, ())  # ends the last statement, and compiles this one
         changed = 0
-        with self.connection.waiting_once():
+        with closing(GuardedCursor(self.connection)) as cursor, self.connection.transaction.confirmation.waiting_once():
             for done, row in enumerate(parameters):
                 try:
-                    GuardedCursor.execute(self, sql, row)
+                    cursor.execute(sql, row).fetchall()
                 except (sqlite3.OperationalError, NotPrimaryError) as error:
                     if not done:
                         raise
                     raise sqlite3.OperationalError(f"The first {done} rows are committed, then: {error}") from error
-                changed += max(self.rowcount, 0)
-        self.__dict__.clear()
-        self._changed = changed
-        return self
-
-    @property
-    def rowcount(self) -> int:
-        """As sqlite3's; after executemany() the sum over all rows."""
-        return super().rowcount if self._changed is None else self._changed
-
-    def reset_rowcount(self) -> None:
-        """Set `rowcount` to 0, as after a statement that matched no row."""
-        self._changed = 0
+                changed += cursor.rowcount
+        self._shown = {**self._shown, "description": cursor.description}
+        return changed
 
     def executescript(self, script: str, /) -> GuardedCursor:
         connection = self.connection
         connection.commit()
+        super().executescript("")  # fails if the cursor is closed
         isolation_level = connection.isolation_level
         if isolation_level is not None:
             connection.isolation_level = None
         try:
-            for statement in split_script(script):
-                GuardedCursor.execute(self, statement)
-                while self.fetchmany(1000):
-                    pass
+            with closing(GuardedCursor(connection)) as cursor:
+                for statement in split_script(script):
+                    cursor.execute(statement)
+                    while cursor.fetchmany(1000):
+                        pass
         finally:
             # Setting None would commit a transaction that the script has left open.
             if isolation_level is not None:
@@ -193,43 +162,103 @@ class GuardedCursor(sqlite3.Cursor):
 
     def close(self) -> None:
         """Close the cursor, unless its connection has been closed before."""
-        connection = self.connection
-        with connection.statement_lock, suppress(sqlite3.ProgrammingError):
-            connection.cursors.pop(ref(self), None)
-            self.__dict__.clear()
+        reads = self.connection.reads
+        with reads.statement_lock, suppress(sqlite3.ProgrammingError):
+            reads.cursors.pop(ref(self), None)
+            if self._rows or self.is_canceled:
+                self._shown, self._rows, self.is_canceled = {**self._shown, "rowcount": self.rowcount}, None, False
             super().close()
+            self._is_closed = True
+
+    # The result.
+
+    @property
+    def description(self) -> Any:
+        return self._shown.get("description", super().description)
+
+    @property
+    def lastrowid(self) -> Any:
+        return self._shown.get("lastrowid", super().lastrowid)
+
+    @property
+    def rowcount(self) -> int:
+        count: int = self._shown.get("rowcount", super().rowcount)
+        return min(count, 0) if self._rows else count  # sqlite3 counts after the last row
+
+    def reset_rowcount(self) -> None:
+        """Set `rowcount` to 0, as after a statement that matched no row."""
+        self._shown = {**self._shown, "rowcount": 0}
+
+    def _forget_result(self) -> None:
+        """Keep only the attributes that sqlite3 keeps until an execute() succeeds."""
+        kept = {"description": self.description} if self._is_closed else {}
+        self._shown, self._rows, self.is_canceled = {"lastrowid": self.lastrowid, **kept}, None, False
 
     def __next__(self) -> Any:
-        return next(self._rows) if self._rows is not None else self._fetch_next()
+        return self._rows.popleft() if self._rows else self._fetch(sqlite3.Cursor.__next__)
 
-    fetchone = _cancelable(sqlite3.Cursor.fetchone)
-    fetchall = _cancelable(sqlite3.Cursor.fetchall)
-    _fetch_next = _cancelable(sqlite3.Cursor.__next__)
-    _fetch_many = _cancelable(sqlite3.Cursor.fetchmany)
+    def fetchone(self) -> Any:
+        return self._rows.popleft() if self._rows else self._fetch(sqlite3.Cursor.fetchone)
+
+    def fetchall(self) -> Any:
+        return self.fetchmany(len(self._rows)) if self._rows else self._fetch(sqlite3.Cursor.fetchall)
 
     def fetchmany(self, size: int | None = None) -> Any:
         """Return the next rows. Like sqlite3, return all of them if the size is not positive."""
         size = self.arraysize if size is None else size
-        if self._rows is not None:
-            return list(islice(self._rows, size if size > 0 else None))
-        return self._fetch_many(size)
+        if rows := self._rows:
+            return [rows.popleft() for _ in range(size if 0 < size < len(rows) else len(rows))]
+        return self._fetch(sqlite3.Cursor.fetchmany, size)
 
-    def _keep_rows(self, fetched: list[Any]) -> None:
-        """Let the caller fetch rows that have been fetched from SQLite already."""
-        rows = iter(fetched)
-        self.__dict__.update(
-            _rows=rows,
-            fetchone=lambda: next(rows, None),
-            fetchall=lambda: list(rows),
-        )
+    def _fetch(self, fetch: Any, *args: Any) -> Any:
+        """Call a method of sqlite3.Cursor that reads, so that another thread can cancel the read."""
+        reads = self.connection.reads
+        with reads.statement_lock:
+            if self.is_canceled:
+                raise reads.as_canceled()
+            try:
+                return fetch(self, *args)
+            except sqlite3.OperationalError as error:
+                reads.raise_if_interrupted(error)
+                self.connection.role.raise_if_unavailable(error)
+                raise
 
 
 class DjangoCursor(SQLiteCursorWrapper, GuardedCursor):  # type: ignore[misc]
     """The cursor that Django uses: SQLiteCursorWrapper turns %s into ?, then GuardedCursor runs the statement."""
 
+    def _execute_guarded(self, kind: StatementKind, sql: str, parameters: Any) -> None:
+        """Run a single statement in a group if other threads write, too. If that saves nothing, run it alone."""
+        connection, locks = self.connection, self.connection.transaction.locks
+        if kind is not StatementKind.DML or connection.find_queue is None or not self._may_join_group():
+            super()._execute_guarded(kind, sql, parameters)
+            return
+        queue, began = connection.find_queue(), time.monotonic()
+        with queue.writing() as has_company:
+            if has_company and is_portable(parameters):
+                current_request.raise_if_forwarding()
+                if result := queue.run(Statement(sql, parameters), locks.timeout):
+                    rowid = connection.counters.add(result.rowid, result.rowcount, result.total_changes)
+                    self._shown = {"description": result.description, "rowcount": result.rowcount, "lastrowid": rowid}
+                    self._rows = deque(result.rows)
+                    return
+            with locks.having_waited(time.monotonic() - began):
+                super()._execute_guarded(kind, sql, parameters)
+
+    def _may_join_group(self) -> bool:
+        """Return True if a write commits by itself, and has the same effect on another connection."""
+        connection, setup = self.connection, self.connection.setup
+        if self._is_closed or connection.in_transaction or connection.isolation_level is not None:
+            return False
+        if setup.is_custom or not setup.is_complete or self.row_factory or connection.text_factory is not str:
+            return False
+        # Until its last row is fetched, a query keeps the connection from seeing the commits of another one.
+        cursors = filter(None, [each() for each in connection.reads.cursors.copy()])
+        return connection.transaction.state is State.WRITABLE and not any(map(_DESCRIPTION.__get__, cursors))
+
 
 def _run_preparation(
-    connection: GroupConnection, kind: StatementKind, sql: str, statement: Callable[[], object]
+    connection: GuardedConnection, kind: StatementKind, sql: str, statement: Callable[[], object]
 ) -> bool:
     """Run a statement of OPTIONS["init_command"] or of a receiver of connection_created. Return False if it is skipped.
 
@@ -238,7 +267,8 @@ def _run_preparation(
     """
     pragma = parse_pragma(sql) if classify_sql(sql) is StatementKind.PRAGMA else None
     if pragma is not None and pragma.name in _OPTIONAL:
-        with suppress(sqlite3.OperationalError, NotPrimaryError), connection.locks.waiting_at_most(0):
+        locks = connection.transaction.locks
+        with suppress(sqlite3.OperationalError, NotPrimaryError), locks.having_waited(locks.timeout):
             connection.run(kind, statement)
         return True
     try:

@@ -164,16 +164,22 @@ class DatabaseFile:
         return is_disk_full(self.settings.data_path)
 
 
+_located: dict[tuple[str, str | Path], DatabaseFile] = {}  # each request asks for its database
+
+
 def locate_database(alias: str, name: str | Path, settings: LiteFSSettings) -> DatabaseFile:
     """Return the database of this NAME. Raise ImproperlyConfigured if LiteFS cannot hold one of that name."""
+    if (file := _located.get((alias, name))) and file.settings is settings:
+        return file
     path = settings.mount_path / name
     if path.parent != settings.mount_path or (reason := database_name_problem(path.name)):
         what = 'is not on LITEFS["MOUNT_PATH"]' if path.parent != settings.mount_path else reason
         raise ImproperlyConfigured(f"NAME of database {alias!r}: {str(name)!r} {what}. Use a plain file name.")
-    return DatabaseFile(
+    _located[alias, name] = file = DatabaseFile(
         alias=alias,
         path=path,
         settings=settings,
         mount=LiteFSMount(settings.mount_path, settings.run_path),
         node_file=_node_file(settings.run_path),
     )
+    return file

@@ -38,26 +38,12 @@ class WriteRejected(LiteFSUnavailable):
     """A program without the writer lock died in its commit while this write waited for it. Nothing was written."""
 
 
-class GroupLost(LiteFSUnavailable):
-    """The common commit of several transactions has failed. Nothing of this one was written."""
-
-    def __init__(self, message: str = "") -> None:
-        super().__init__(
-            message
-            or "Nothing was written: this transaction shared its commit with others, which failed. Run it again."
-        )
-
-
 class DiskFull(sqlite3.OperationalError):
     """LiteFS has no room left on this node. Nothing was written."""
 
 
 class StandbyMissing(sqlite3.OperationalError):
     """SYNCHRONOUS_MODE is "strict", and no other node would have this write. Nothing was written."""
-
-
-class OtherProgramWrites(sqlite3.OperationalError):
-    """After BEGIN_QUEUED, another program or LiteFS has taken SQLite's write lock. Nothing was written."""
 
 
 class GuardedErrorWrapper(DatabaseErrorWrapper):
@@ -112,8 +98,6 @@ def raise_for_request(error: OperationalError, alias: str, sql: str = "") -> Non
             # The cache ignores errors of INSERT and UPDATE, but not of DELETE, which removes expired entries.
             if request is None and sql.startswith("DELETE"):
                 return
-    elif isinstance(cause, OtherProgramWrites):
-        request, reason = current_request.get(), StopReason.STALE_SNAPSHOT
     elif getattr(cause, "sqlite_errorname", None) == "SQLITE_BUSY_SNAPSHOT":
         request, reason = current_request.get(), StopReason.STALE_SNAPSHOT
         if request is not None and alias not in request.begun_without_lock:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import sqlite3
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
+
+from django.db.backends.sqlite3._functions import register as register_functions  # type: ignore[import-untyped]
 
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.system.mount_table import litefs_devices
@@ -16,6 +19,8 @@ from litefs_django.db.backends.sqlite3.connection import GuardedConnection
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile, Role
 from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable, is_storage_error
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
+from litefs_django.db.backends.sqlite3.writing import group_queue
+from litefs_django.db.backends.sqlite3.writing.group_connection import GroupConnection
 
 # Bytes of the first block of SQLite's WAL index, the only one mapped at opening (sqlite.org/walformat.html).
 _SHM_SIZE = 32768
@@ -56,6 +61,26 @@ def opening_parameters(database_file: DatabaseFile) -> dict[str, Any]:
     return {"database": database_file.uri("rw" if is_primary else "ro"), "uri": True, "factory": factory}
 
 
+def find_queue(database_file: DatabaseFile, options: dict[str, Any], pragmas: list[str]) -> group_queue.GroupQueue:
+    """Return the queue for all connections with this file, these arguments of sqlite3.connect() and these PRAGMAs."""
+    connect = partial(_open_for_groups, database_file, options, *pragmas)
+    return group_queue.find_queue(database_file.alias, (database_file.path, *options.items(), *pragmas), connect)
+
+
+def _open_for_groups(database_file: DatabaseFile, options: dict[str, Any], *pragmas: str) -> GroupConnection:
+    connection = inspect.unwrap(sqlite3.connect(**options | opening_parameters(database_file)))
+    try:
+        connection.isolation_level = None
+        register_functions(connection)
+        for pragma in pragmas:
+            connection.execute(pragma).close()
+        connection.setup.end_options()
+        return GroupConnection(connection.transaction, connection.counters)
+    except BaseException:
+        connection.close()
+        raise
+
+
 def _connect(is_empty: bool, *args: Any, **kwargs: Any) -> GuardedConnection:
     database_file: DatabaseFile = kwargs["database_file"]
     try:
@@ -77,9 +102,9 @@ def _prepare(connection: GuardedConnection, *, is_empty: bool) -> GuardedConnect
     try:
         if not connection.read_lock.is_open:
             _open_shm(connection, database_file)
-            connection.wal_index.store_size()
+            connection.transaction.wal_index.store_size()
             if connection.is_writable:
-                connection.wal_index.try_to_repair()
+                connection.transaction.wal_index.try_to_repair()
         if is_empty:
             # LiteFS replicates a new database from the moment it is in WAL mode. SQLite commits after the last row.
             cursor = sqlite3.Cursor(connection)
@@ -88,7 +113,7 @@ def _prepare(connection: GuardedConnection, *, is_empty: bool) -> GuardedConnect
         if connection.is_writable:
             # LiteFS syncs the WAL in each commit, so SQLite does not have to (v0.5.14, db.go: CommitWAL).
             sqlite3.Cursor(connection).execute("PRAGMA synchronous = NORMAL")
-            connection.spill_guard.limit()
+            connection.transaction.spill_guard.limit()
     except BaseException:
         connection.close()
         raise
@@ -101,10 +126,10 @@ def _open_shm(connection: GuardedConnection, database_file: DatabaseFile) -> Non
     SQLite opens it by its path at the first read, and creates a plain file if LiteFS has stopped by then.
     """
     sqlite3.Cursor(connection).execute("SELECT 1 FROM sqlite_master LIMIT 1").fetchone()
-    if database_file.role(connection.device) is Role.GONE:
+    if database_file.role(connection.role.device) is Role.GONE:
         if database_file.mount.device() is None:
             Path(f"{database_file.path}-shm").unlink(missing_ok=True)
-            _remove_plain_wal(database_file.path, connection.device)
+            _remove_plain_wal(database_file.path, connection.role.device)
         raise LiteFSUnavailable(f"LiteFS stopped while {database_file.path} was being opened.")
 
 

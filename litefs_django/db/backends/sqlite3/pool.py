@@ -8,81 +8,92 @@ from __future__ import annotations
 
 import os
 import sqlite3
+import sys
 import threading
-from contextlib import suppress
-from pathlib import Path
+from collections.abc import Hashable
+from contextlib import closing, suppress
+from typing import NamedTuple
 
-from litefs_django.db.backends.sqlite3 import group_tables
 from litefs_django.db.backends.sqlite3.connection import GuardedConnection
-from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
-from litefs_django.db.backends.sqlite3.error_handling import StaleConnection
-from litefs_django.db.backends.sqlite3.read_lock import is_serving
+from litefs_django.db.backends.sqlite3.reading.read_lock import is_serving
+from litefs_django.db.backends.sqlite3.writing.transaction import State
 
 _MAX_UNUSED = 10  # connections per database; others are closed
 
-# By process id, alias and path. A child process must not use its parent's connections: another thread can leave one
-# during the fork, and uWSGI forks without calling the functions of os.register_at_fork().
-_unused: dict[tuple[int, str, Path], list[GuardedConnection]] = {}
+
+class Entry(NamedTuple):
+    """A connection that may be reused. `key` is equal for those with the same file and OPTIONS."""
+
+    connection: GuardedConnection
+    key: Hashable
+    has_statistics: bool
+    schema: object
 
 
-def _unused_connections(database_file: DatabaseFile) -> list[GuardedConnection]:
-    return _unused.setdefault((os.getpid(), database_file.alias, database_file.path), [])
+# By process id and key. A child process must not use its parent's connections: another thread can leave one during
+# the fork, and uWSGI forks without calling the functions of os.register_at_fork().
+_unused: dict[tuple[int, Hashable], list[Entry]] = {}
 
 
-def keep(connection: GuardedConnection) -> bool:
-    """Keep the connection for `take`. Return False if it must be closed."""
-    connections = _unused_connections(connection.database_file)
-    if len(connections) >= _MAX_UNUSED or not is_serving() or connection.is_inherited or not _is_unchanged(connection):
-        return False
-    connection.row_factory, connection.text_factory = None, str
-    connection.carried.clear()
-    connections.append(connection)
-    return True
-
-
-def _is_unchanged(connection: GuardedConnection) -> bool:
-    """Return False if the next request could notice what this one did with the connection."""
-    with suppress(sqlite3.ProgrammingError):  # it is closed
-        if connection.is_customized or connection.in_transaction or connection.cursors or connection.generation is None:
-            return False
-        return not connection.locks.has_writer_lock  # held if an exception of a signal handler has interrupted a write
-    return False
-
-
-def take(database_file: DatabaseFile) -> GuardedConnection | None:
-    """Return an open connection of the node's current role, or None."""
-    connections = _unused_connections(database_file)
-    with suppress(IndexError):  # there is none, or another thread has taken the last one
-        while True:
-            connection = connections.pop()
-            with suppress(StaleConnection):
-                connection.check_role()
-                connection.thread = threading.get_ident()
-                return connection
-            connection.close()
+def register(connection: GuardedConnection, key: Hashable) -> Entry | None:
+    """Return the entry of a new connection, or None if it will not be reused."""
+    if is_serving() and connection.role.generation is not None and not connection.setup.is_custom:
+        # The unfetched row keeps one snapshot for all queries.
+        with suppress(sqlite3.Error), closing(sqlite3.Cursor(connection).execute("PRAGMA schema_version")):
+            has_statistics = bool(sqlite3.Cursor(connection).execute("PRAGMA table_info(sqlite_stat1)").fetchall())
+            return Entry(connection, key, has_statistics, _read_schema(connection, has_statistics))
     return None
 
 
-def ignore_repeatable_changes(connection: GuardedConnection) -> None:
-    """Allow reuse after changes by OPTIONS["init_command"] and receivers of connection_created.
+def keep(entry: Entry) -> bool:
+    """Make the connection like a new one, and keep it for `take`. Return False if it must be closed."""
+    # The entry, Django and the argument have a reference each. With any other one, such as a cursor's, the site could
+    # use the connection of a later request.
+    if sys.getrefcount(entry.connection) > entry.connection.own_references + 3:
+        return False
+    connection, entries = entry.connection, _unused.setdefault((os.getpid(), entry.key), [])
+    if len(entries) >= _MAX_UNUSED or connection.is_inherited or connection.setup.is_custom:
+        return False
+    try:
+        if connection.in_transaction or connection.transaction.state not in (State.READ_ONLY, State.WRITABLE):
+            return False
+        connection.setup.undo_receivers()
+        connection.counters.reset()
+    except sqlite3.Error:  # it is closed
+        return False
+    connection.row_factory, connection.text_factory = None, str
+    entries.append(entry)
+    return True
 
-    These changes are the same for each request. An attached database or a temporary table still prevents reuse: its
-    rows would stay, and creating it again would fail.
-    """
-    if connection.is_customized:
-        with suppress(sqlite3.Error):  # an authorizer can refuse the PRAGMA
-            databases = sqlite3.Cursor(connection).execute("PRAGMA database_list").fetchall()
-            if connection.probe is not None:  # only these tables may be in the temporary database
-                (count,) = sqlite3.Cursor(connection).execute("SELECT count(*) FROM temp.sqlite_master").fetchone()
-                databases = databases[1:] if count == group_tables.COUNT else databases
-            connection.is_customized = len(databases) > 1
+
+def take(key: Hashable) -> Entry | None:
+    """Return an open connection of the node's current role, or None."""
+    entries = _unused.get((os.getpid(), key), [])
+    with suppress(IndexError):  # there is none, or another thread has taken the last one
+        while True:
+            entry = entries.pop()
+            with suppress(sqlite3.Error):
+                entry.connection.role.check()
+                entry.connection.prepare_read()
+                if _read_schema(entry.connection, entry.has_statistics) == entry.schema:
+                    entry.connection.reads.thread = threading.get_ident()
+                    return entry
+            entry.connection.close()
+    return None
+
+
+def _read_schema(connection: GuardedConnection, has_statistics: bool) -> object:
+    """Return the schema's version, and the statistics of ANALYZE, which only a new connection would load."""
+    version = sqlite3.Cursor(connection).execute("PRAGMA schema_version")  # keeps the read lock until it is fetched
+    query = "SELECT group_concat(coalesce(idx, tbl) || ' ' || stat) FROM sqlite_stat1"
+    return has_statistics and sqlite3.Cursor(connection).execute(query).fetchall(), version.fetchall()
 
 
 def close_unused() -> None:
-    for connections in list(_unused.values()):
-        while connections:
+    for entries in list(_unused.values()):
+        while entries:
             with suppress(IndexError):
-                connections.pop().close()
+                entries.pop().connection.close()
 
 
 # A child process could not use them.

@@ -11,15 +11,11 @@ from django.db.utils import OperationalError
 
 from litefs_django.db.backends.sqlite3.error_handling import raise_for_request, was_not_run
 
-_WRITES = ("INSERT ", "UPDATE ", "DELETE ")
-
 
 class RetryingCursor(utils.CursorWrapper):
     db: Any  # the DatabaseWrapper of base.py
 
     def _execute(self, *args: Any) -> Any:
-        if isinstance(args[0], str) and args[0].startswith(_WRITES) and self.db.run_in_group(self, args[0], args[1]):
-            return self.cursor
         try:
             return super()._execute(*args)  # type: ignore[misc]
         except OperationalError as error:

@@ -16,8 +16,6 @@ from enum import Enum
 from functools import lru_cache
 from typing import Any
 
-BEGIN_QUEUED = "BEGIN /* with the writer lock */"
-
 
 class StatementKind(Enum):
     """Kinds of statements that need different locks or checks."""
@@ -28,8 +26,6 @@ class StatementKind(Enum):
     DML = "dml"
     BEGIN = "begin"
     BEGIN_WRITE = "begin write"
-    # Takes the writer lock like BEGIN_WRITE, but SQLite's write lock only at the first write.
-    BEGIN_QUEUED = "begin queued"
     SAVEPOINT = "savepoint"
     # Commits if it releases the savepoint that began the transaction.
     RELEASE = "release"
@@ -48,9 +44,6 @@ _NOTHING = re.compile(_SKIPPED, re.DOTALL)
 _FIRST_WORDS = re.compile(f"{_SKIPPED}([A-Za-z]+)(?:{_SKIPPED}([A-Za-z]+))?", re.DOTALL)
 _ATTACH_PARAMETER = re.compile(r"ATTACH\s+(?:DATABASE\s+)?[?:@$]\w*\s+(?:AS\s+)?\S+\s*;?\s*\Z", re.IGNORECASE)
 _NAME = r"""(?:\w+|"[^"]*"|'[^']*'|`[^`]*`|\[[^\]]*\])"""
-_ROLLBACK_TO = re.compile(
-    f"{_SKIPPED}ROLLBACK{_SKIPPED}(?:TRANSACTION{_SKIPPED}(?:{_NAME}{_SKIPPED})??)?TO\\b", re.IGNORECASE | re.DOTALL
-)
 _VACUUM_INTO = re.compile(f"VACUUM{_SKIPPED}(?:{_NAME}{_SKIPPED})?INTO\\b", re.IGNORECASE | re.DOTALL)
 
 # Semicolons with the blanks after them, and what can contain semicolons: comments and quoted text. An unclosed
@@ -155,18 +148,11 @@ def classify_sql(sql: str) -> StatementKind | None:
         return None
     keyword = match[1].upper()
     kind = _KINDS.get(keyword)
-    if sql == BEGIN_QUEUED:
-        return StatementKind.BEGIN_QUEUED
     if kind is StatementKind.BEGIN and (match[2] or "").upper() in ("IMMEDIATE", "EXCLUSIVE"):
         return StatementKind.BEGIN_WRITE
     if keyword == "VACUUM" and _VACUUM_INTO.match(sql, match.start(1)):
         return StatementKind.VACUUM_INTO
     return kind
-
-
-def is_whole_rollback(sql: str) -> bool:
-    """True if this ROLLBACK ends the transaction, instead of returning to a savepoint."""
-    return _ROLLBACK_TO.match(sql) is None
 
 
 def is_empty(sql: str) -> bool:

@@ -4,28 +4,26 @@ from __future__ import annotations
 
 import sqlite3
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qs, unquote, urlsplit
 
 from litefs_django.db.backends.sqlite3 import sql_parser
-from litefs_django.db.backends.sqlite3.long_reads import CancelableConnection
 from litefs_django.db.backends.sqlite3.sql_parser import Pragma, StatementKind
+
+if TYPE_CHECKING:
+    from litefs_django.db.backends.sqlite3.connection import GuardedConnection
 
 # A query without rows, in place of a PRAGMA that must not run.
 _NOTHING = "SELECT NULL LIMIT 0"
 
-# Kinds that can change the connection itself. WRITE includes CREATE TEMPORARY TABLE.
-_CUSTOMIZING = {StatementKind.PRAGMA, StatementKind.ATTACH, StatementKind.WRITE}
 
-
-def check_statement(connection: CancelableConnection, sql: str, parameters: Any) -> tuple[StatementKind, str]:
+def check_statement(connection: GuardedConnection, sql: str, parameters: Any) -> tuple[StatementKind, str]:
     """Return the statement's kind, and the SQL to run, which differs for ignored PRAGMAs.
 
     Raise NotSupportedError, on every node, for one that would break LiteFS.
     """
     kind = sql_parser.classify_sql(sql)
-    if kind in _CUSTOMIZING:
-        connection.is_customized = True
+    connection.setup.note_statement(kind, sql)
     mount_path = connection.database_file.settings.mount_path
     if kind is StatementKind.PRAGMA:
         pragma = sql_parser.parse_pragma(sql)
@@ -40,17 +38,17 @@ def check_statement(connection: CancelableConnection, sql: str, parameters: Any)
         return StatementKind.READ, sql
     if kind is None:
         return (StatementKind.WRITE if _is_known_to_write(connection, sql, parameters) else StatementKind.READ), sql
-    if kind is StatementKind.WRITE and not connection.is_prepared:
+    if kind is StatementKind.WRITE and not connection.setup.is_complete:
         # CREATE TEMP TABLE, or CREATE TABLE IF NOT EXISTS for one that exists, must not wait for other writers.
         writes = _explains_write(connection, sql, parameters, ignores_temporary=True)
         return (StatementKind.READ if writes is False else kind), sql
     return kind, sql
 
 
-def _check_pragma(connection: CancelableConnection, pragma: Pragma, sql: str) -> tuple[StatementKind, str]:
+def _check_pragma(connection: GuardedConnection, pragma: Pragma, sql: str) -> tuple[StatementKind, str]:
     """Do the same for a PRAGMA. To ignore it, only read its value, as SQLite does if it cannot set one."""
     if pragma.name == "incremental_vacuum":
-        if connection.is_prepared:
+        if connection.setup.is_complete:
             raise _as_shrinking_error("PRAGMA incremental_vacuum")
         return StatementKind.READ, _NOTHING
     if pragma.name == "optimize" and not connection.is_writable:
@@ -62,7 +60,7 @@ def _check_pragma(connection: CancelableConnection, pragma: Pragma, sql: str) ->
     if pragma.is_unsafe:
         ((current,),) = _fetch(connection, query)
         if not pragma.has_value(current):
-            if connection.is_prepared:
+            if connection.setup.is_complete:
                 raise sqlite3.NotSupportedError(
                     f"PRAGMA {pragma.name} = {pragma.value} is not supported: the value is {current!r} and must not "
                     "change on LiteFS."
@@ -71,9 +69,9 @@ def _check_pragma(connection: CancelableConnection, pragma: Pragma, sql: str) ->
     return (StatementKind.WRITE if pragma.writes else StatementKind.READ), sql
 
 
-def _fetch(connection: CancelableConnection, sql: str, parameters: Any = ()) -> list[Any]:
+def _fetch(connection: GuardedConnection, sql: str, parameters: Any = ()) -> list[Any]:
     """Return the rows of a query of this module, with str for text whatever the connection's text_factory is."""
-    with connection.statement_lock:
+    with connection.reads.statement_lock:
         text_factory, connection.text_factory = connection.text_factory, str
         try:
             return sqlite3.Cursor(connection).execute(sql, parameters).fetchall()
@@ -84,7 +82,7 @@ def _fetch(connection: CancelableConnection, sql: str, parameters: Any = ()) -> 
 _known_to_write: dict[str, bool] = {}
 
 
-def _is_known_to_write(connection: CancelableConnection, sql: str, parameters: Any) -> bool:
+def _is_known_to_write(connection: GuardedConnection, sql: str, parameters: Any) -> bool:
     known = _known_to_write.get(sql)
     if known is None:
         known = _explains_write(connection, sql, parameters)
@@ -96,7 +94,7 @@ def _is_known_to_write(connection: CancelableConnection, sql: str, parameters: A
     return known
 
 
-def _explains_write(connection: CancelableConnection, sql: str, parameters: Any, **options: bool) -> bool | None:
+def _explains_write(connection: GuardedConnection, sql: str, parameters: Any, **options: bool) -> bool | None:
     """Return None if SQLite raises an error. Running the statement will raise the same."""
     try:
         return sql_parser.explains_write(_fetch(connection, f"EXPLAIN {sql}", parameters), **options)

@@ -33,6 +33,7 @@ class WriteLocks:
     def __init__(self, database_file: DatabaseFile, timeout: float) -> None:
         self._database_file = database_file
         self.timeout = timeout
+        self._waited = 0.0
         self._writer_lock: FileLock | None = None
         self._commit_lock: FileLock | None = None
 
@@ -52,36 +53,36 @@ class WriteLocks:
         if self._writer_lock is None:
             self._writer_lock = open_lock(self._database_file, writer_lock_path)
         begin = time.monotonic()
+        deadline = begin + self.timeout - self._waited
         try:
-            self._acquire(self._writer_lock, self.timeout, should_give_up)
+            self._acquire(self._writer_lock, deadline, should_give_up)
         finally:
             metrics.observe_duration(metrics.writer_lock_wait, begin, self._database_file.alias)
         self.taken_by = threading.get_ident()
         if with_commit_lock:
             try:
-                self.take_commit_lock(should_give_up, begin + self.timeout)
+                self.take_commit_lock(should_give_up, deadline)
             except BaseException:
                 self._writer_lock.release()
                 raise
-        waited = time.monotonic() - begin
+        waited = time.monotonic() - begin + self._waited
         return waited if waited > self.timeout / 10 else 0.0
 
     def take_commit_lock(self, should_give_up: ShouldGiveUp, deadline: float | None = None) -> bool:
         """Take the commit lock and return True if another holder had it before."""
         if self._commit_lock is None:
             self._commit_lock = open_lock(self._database_file, commit_lock_path)
-        timeout = self.timeout if deadline is None else max(0, deadline - time.monotonic())
-        self._acquire(self._commit_lock, timeout, should_give_up)
+        self._acquire(self._commit_lock, deadline or time.monotonic() + self.timeout - self._waited, should_give_up)
         return self._commit_lock.has_waited
 
     @contextmanager
-    def waiting_at_most(self, seconds: float) -> Iterator[None]:
-        """Raise OperationalError in the `with` block if a lock is taken for this long."""
-        timeout, self.timeout = self.timeout, max(seconds, 0.0)
+    def having_waited(self, seconds: float) -> Iterator[None]:
+        """Let these seconds count towards the timeout in the `with` block."""
         try:
+            self._waited = seconds
             yield
         finally:
-            self.timeout = timeout
+            self._waited = 0.0
 
     def release_writer_lock(self) -> None:
         if self._writer_lock is not None:
@@ -96,9 +97,9 @@ class WriteLocks:
             if lock is not None:
                 lock.close()
 
-    def _acquire(self, lock: FileLock, timeout: float, should_give_up: ShouldGiveUp) -> None:
+    def _acquire(self, lock: FileLock, deadline: float, should_give_up: ShouldGiveUp) -> None:
         try:
-            is_taken = lock.acquire(timeout, should_give_up)
+            is_taken = lock.acquire(max(0, deadline - time.monotonic()), should_give_up)
         except OSError as error:  # the file was removed and cannot be made again
             raise _as_lock_file_error(lock.path, error) from error
         if not is_taken:
@@ -138,9 +139,8 @@ def run_with_remaining_timeout(waited: float, connection: sqlite3.Connection, st
 
 
 class _Holder(Protocol):
-    @property
-    def locks(self) -> WriteLocks: ...
-    def close(self) -> None: ...
+    connection: sqlite3.Connection
+    locks: WriteLocks
 
 
 class _EndOfThread:
@@ -157,14 +157,14 @@ class _EndOfThread:
         for holder in self.holders:
             # Another thread may be writing through a connection that both share.
             if holder.locks.has_writer_lock and holder.locks.taken_by == self._thread:
-                holder.close()
+                holder.connection.close()
 
 
 _thread = threading.local()
 
 
 def close_with_thread(holder: _Holder) -> None:
-    """Close this connection if the current thread ends in a transaction: garbage collection may come much later."""
+    """Close its connection if the current thread ends in a transaction: garbage collection may come much later."""
     if not hasattr(_thread, "end"):
         _thread.end = _EndOfThread()
     _thread.end.holders.add(holder)

@@ -26,8 +26,8 @@ from time import thread_time
 from typing import TypeVar
 
 from litefs_django._litefs.databases import wal
-from litefs_django.db.backends.sqlite3.role_tracking import RoleTrackingConnection
-from litefs_django.db.backends.sqlite3.wal_index import WalIndex, committed_frames, read_salt
+from litefs_django.db.backends.sqlite3.role_tracking import RoleTracker
+from litefs_django.db.backends.sqlite3.writing.wal_index import WalIndex, committed_frames, read_salt
 
 T = TypeVar("T")
 
@@ -52,8 +52,9 @@ _MAX_ROW_SIZE = 1 << 20  # bytes
 class SpillGuard:
     """Decides when a connection's transaction may spill, and prepares its COMMIT."""
 
-    def __init__(self, connection: RoleTrackingConnection, wal_index: WalIndex) -> None:
+    def __init__(self, connection: sqlite3.Connection, role: RoleTracker, wal_index: WalIndex) -> None:
         self._connection = connection
+        self._role = role
         self._wal_index = wal_index
         self._is_forbidden = False
         self._has_rolled_back = False
@@ -87,7 +88,7 @@ class SpillGuard:
         """Extend the database to the highest page that was spilled. Raise OperationalError if LiteFS cannot commit."""
         if not self._has_rolled_back:
             return
-        self._connection.check_role()  # the files of a LiteFS that has stopped cannot be read
+        self._role.check()  # the files of a LiteFS that has stopped cannot be read
         if self._is_damaged:
             raise sqlite3.OperationalError(
                 f"Cannot commit: a statement failed after it had changed more than {_LIMIT // 1024} MB, which SQLite "
@@ -141,7 +142,7 @@ class SpillGuard:
         if shm is None:
             return False
         (page_size,) = sqlite3.Cursor(self._connection).execute("PRAGMA main.page_size").fetchone()
-        with open(f"{self._connection.database_file.path}-wal", "rb", buffering=0) as log:
+        with open(f"{self._role.database_file.path}-wal", "rb", buffering=0) as log:
             # SQLite writes the salt of some frames, and that of a new WAL into the -shm file, only at COMMIT.
             salts = read_salt(shm), wal.read_salt(log.fileno()), bytes(8)
             log.seek(_WAL_HEADER_SIZE + committed_frames(shm) * (_FRAME_HEADER_SIZE + page_size))

@@ -30,7 +30,7 @@ from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.system.node_file import NodeFile
 from litefs_django._litefs.system.threads import Loop
-from litefs_django.db.backends.sqlite3.role_tracking import RoleTrackingConnection
+from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.exceptions import ReadCanceled
 
 logger = logging.getLogger("litefs_django.db")
@@ -39,12 +39,12 @@ _INTERVAL = 1.0  # seconds between checks, and the age at which a read counts as
 
 # Directories of Django, this app and Python.
 _LIBRARIES = tuple(
-    f"{path}{os.sep}" for path in (*django.__path__, Path(__file__).parents[3], Path(os.__file__).parent)
+    f"{path}{os.sep}" for path in (*django.__path__, Path(__file__).parents[4], Path(os.__file__).parent)
 )
 
 
-class CancelableConnection(RoleTrackingConnection):
-    """A connection whose reads the watcher's thread can cancel.
+class OpenReads:
+    """The reads of a connection, which the watcher's thread can cancel.
 
     - `thread`: the thread that uses the connection
     - `statement_lock`: held while SQLite runs a statement or fetches rows
@@ -61,30 +61,28 @@ class CancelableConnection(RoleTrackingConnection):
     was_in_transaction = False
     cancellation: threading.Event | None = None
 
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
+    def __init__(self, connection: sqlite3.Connection, database_file: DatabaseFile) -> None:
+        self._connection = connection
+        self.database_file = database_file
         self.statement_lock = threading.RLock()
         self.cursors: dict[ref[Any], float] = {}
         # For a cursor that is deleted. It can be closed already: a copy of `cursors` keeps its reference alive.
         cursors = self.cursors
         self.forget_cursor: Callable[[ref[Any]], object] = lambda cursor: cursors.pop(cursor, None)
         self.thread = threading.get_ident()
-        super().__init__(*args, **kwargs)
         _watch(self)
 
+    def begin_transaction(self) -> None:
+        self.last_transaction = time.monotonic(), _place(sys._getframe(1))
+
     def raise_if_canceled(self) -> None:
-        if self.canceled_transaction is self.last_transaction and self.in_transaction:
+        if self.canceled_transaction is self.last_transaction and self._connection.in_transaction:
             raise self.as_canceled()
 
-    def is_interrupted(self, error: sqlite3.Error) -> bool:
-        """True if SQLite raised `error` because the watcher canceled the statement."""
-        code = getattr(error, "sqlite_errorcode", 0)
-        return self.canceled_transaction is not None and code == sqlite3.SQLITE_INTERRUPT
-
-    def raise_if_unavailable(self, error: sqlite3.Error) -> None:
-        """Also raise ReadCanceled, if that is why `error` was raised."""
-        if self.is_interrupted(error):
+    def raise_if_interrupted(self, error: sqlite3.Error) -> None:
+        """Raise ReadCanceled if SQLite raised `error` because the watcher canceled the statement."""
+        if self.canceled_transaction is not None and getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_INTERRUPT:
             raise self.as_canceled() from error
-        super().raise_if_unavailable(error)
 
     def as_canceled(self) -> ReadCanceled:
         file, settings = self.database_file, self.database_file.settings
@@ -121,16 +119,16 @@ class CancelableConnection(RoleTrackingConnection):
 
     def _cancel_reads(self) -> None:
         self.canceled_transaction = self.last_transaction
-        self.interrupt()
+        self._connection.interrupt()
         while not self.statement_lock.acquire(timeout=0.01):
-            self.interrupt()
+            self._connection.interrupt()
         try:
             self.canceled_transaction = self.last_transaction  # another transaction may have begun
             for each in list(self.cursors):
                 if (cursor := each()) is not None:
                     self._cancel_fetch(cursor)
-            if self.in_transaction:
-                execute = sqlite3.Cursor(self).execute
+            if self._connection.in_transaction:
+                execute = sqlite3.Cursor(self._connection).execute
                 execute("ROLLBACK")
                 # The application still runs its COMMIT or ROLLBACK. BEGIN alone takes no lock.
                 execute("BEGIN")
@@ -138,7 +136,7 @@ class CancelableConnection(RoleTrackingConnection):
             self.statement_lock.release()
 
     def _cancel_fetch(self, cursor: Any) -> None:
-        self.interrupt()
+        self._connection.interrupt()
         try:
             # SQLite raises an error only if there are more rows, and then releases the cursor's lock.
             sqlite3.Cursor.fetchone(cursor)
@@ -146,12 +144,8 @@ class CancelableConnection(RoleTrackingConnection):
             cursor.is_canceled = True
 
 
-def caller() -> str:
-    """Return file and line of the innermost call in the project's own code."""
-    return _place(sys._getframe(1))
-
-
 def _place(frame: FrameType | None) -> str:
+    """Return file and line of the innermost call in the project's own code."""
     place = "an unknown place"
     while frame is not None:
         place = f"{frame.f_code.co_filename}:{frame.f_lineno}"
@@ -165,7 +159,7 @@ class _Watcher:
     """Cancels the reads of this process on one node."""
 
     def __init__(self, settings: LiteFSSettings) -> None:
-        self.connections: set[ref[CancelableConnection]] = set()
+        self.connections: set[ref[OpenReads]] = set()
         self._settings = settings
         self._node_file = NodeFile(settings.run_path)
         self._blocked_since: float | None = None
@@ -208,7 +202,7 @@ class _Watcher:
 _watchers: dict[tuple[int, Path], _Watcher] = {}
 
 
-def _watch(connection: CancelableConnection) -> None:
+def _watch(connection: OpenReads) -> None:
     settings = connection.database_file.settings
     if settings.max_replication_wait == math.inf:
         return

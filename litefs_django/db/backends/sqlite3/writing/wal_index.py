@@ -13,7 +13,7 @@ from contextlib import closing, suppress
 from litefs_django._litefs.databases import wal
 from litefs_django._litefs.system.file_lock import writer_lock_path
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
-from litefs_django.db.backends.sqlite3.write_locks import open_lock
+from litefs_django.db.backends.sqlite3.writing.write_locks import open_lock
 
 logger = logging.getLogger("litefs_django.db")
 

@@ -13,7 +13,7 @@ from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
 from litefs_django._litefs.system.file_lock import commit_lock_path, has_green_threads
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
-from litefs_django.db.backends.sqlite3.write_locks import open_lock
+from litefs_django.db.backends.sqlite3.writing.write_locks import open_lock
 
 logger = logging.getLogger("litefs_django.db")
 

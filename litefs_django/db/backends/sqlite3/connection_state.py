@@ -1,0 +1,118 @@
+"""The state that SQLite keeps for each connection. Groups and the reuse of connections must not show in it."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import suppress
+from typing import Any
+
+from litefs_django.db.backends.sqlite3.sql_parser import UNSAFE_PRAGMAS, StatementKind, parse_pragma
+
+# PRAGMAs that change nothing of the connection. The backend ignores new values of the unsafe ones.
+_STATELESS = {"optimize", "wal_checkpoint", "encoding", *UNSAFE_PRAGMAS}
+# PRAGMAs that apply to all statements alike. The value of the reversible ones can be read, and set again.
+_REVERSIBLE = {
+    *("analysis_limit", "automatic_index", "busy_timeout", "cache_size", "cell_size_check", "foreign_keys"),
+    *("journal_size_limit", "legacy_alter_table", "mmap_size", "recursive_triggers", "synchronous", "temp_store"),
+    *("threads", "trusted_schema", "wal_autocheckpoint"),
+}
+_REPEATABLE = {"cache_spill", "case_sensitive_like", "secure_delete", *_REVERSIBLE}
+# Kinds that can change the connection itself. WRITE includes CREATE TEMPORARY TABLE.
+_CUSTOMIZING = {StatementKind.PRAGMA, StatementKind.ATTACH, StatementKind.WRITE}
+
+_TOTAL_CHANGES: Any = sqlite3.Connection.total_changes
+# Only a write sets the counters. An attached database leaves no trace, unlike a temporary table.
+_SET_COUNTERS = """
+    ATTACH ':memory:' AS litefs_counters;
+    CREATE TABLE litefs_counters.t (x);
+    INSERT INTO litefs_counters.t (rowid) VALUES ({0});
+    WITH RECURSIVE n(i) AS (SELECT {0} UNION ALL SELECT i FROM n LIMIT {1})
+        REPLACE INTO litefs_counters.t (rowid) SELECT i FROM n;
+    DETACH litefs_counters
+"""
+
+
+class Setup:
+    """The changes that the site has made to a connection: by OPTIONS, by receivers of connection_created, and later.
+
+    - `is_complete`: False while OPTIONS["init_command"] or a receiver runs
+    - `pragmas`: the statements that give another connection the same settings
+    - `is_custom`: True after any other change. Such a connection is neither reused nor part of a group.
+    """
+
+    def __init__(self, connection: sqlite3.Connection) -> None:
+        self.is_complete = self.is_custom = False
+        self.pragmas: list[str] = []
+        self._connection = connection
+        self._reversals: list[str] | None = None  # of the receivers' PRAGMAs; None before `end_options`
+
+    def end_options(self) -> None:
+        """Record that Django has added its functions, and has run OPTIONS["init_command"]."""
+        self.is_complete, self._reversals = True, []
+
+    def note_call(self) -> None:
+        """Call this before a method that changes the connection, such as create_function()."""
+        self.is_custom |= self._reversals is not None
+
+    def note_statement(self, kind: StatementKind | None, sql: str) -> None:
+        """Call this before a statement."""
+        is_setting = kind is StatementKind.PRAGMA and not (self.is_complete or self._connection.in_transaction)
+        pragma = parse_pragma(sql) if is_setting and not self.is_custom else None
+        if pragma is None or (pragma.schema or "main") != "main":
+            self.is_custom |= kind in _CUSTOMIZING or (self._reversals is None and kind is not StatementKind.READ)
+        elif self._reversals is None and pragma.name in _REPEATABLE:
+            self.pragmas.append(sql)
+        elif self._reversals is not None and pragma.name in _REVERSIBLE:
+            (value,) = sqlite3.Cursor(self._connection).execute(f"PRAGMA {pragma.name}").fetchone()
+            self._reversals.append(f"PRAGMA {pragma.name} = {value}")
+            self.pragmas.append(sql)
+        elif pragma.name not in _STATELESS:
+            self.is_custom = True
+
+    def undo_receivers(self) -> None:
+        while self._reversals:
+            sqlite3.Cursor(self._connection).execute(self._reversals.pop()).close()
+            self.pragmas.pop()
+
+
+class Counters:
+    """Corrects last_insert_rowid(), changes() and total_changes(), if SQLite has not counted what the site has run.
+
+    `pending` has the first two until `apply`, which must precede the next statement. `offset` is added to the third.
+    """
+
+    def __init__(self, connection: sqlite3.Connection) -> None:
+        self.pending: tuple[int, int] | None = None
+        self.offset = 0
+        self.are_zero = True
+        self._connection = connection
+
+    def total_changes(self) -> int:
+        return int(_TOTAL_CHANGES.__get__(self._connection)) + self.offset
+
+    def add(self, rowid: int | None, changes: int, total_changes: int) -> int:
+        """Count a statement that has run on another connection. Return last_insert_rowid()."""
+        self.pending = (self.pending or self._read())[0] if rowid is None else rowid, changes
+        self.offset += total_changes
+        self.are_zero = False
+        return self.pending[0]
+
+    def reset(self) -> None:
+        if not self.are_zero:
+            self.pending, self.offset, self.are_zero = (0, 0), self.offset - self.total_changes(), True
+
+    def apply(self) -> None:
+        if self.pending is not None and self.pending != self._read():
+            total = self.total_changes()
+            try:
+                sqlite3.Cursor(self._connection).executescript(_SET_COUNTERS.format(*self.pending))
+            except sqlite3.Error:  # the next call must be able to attach it again
+                with suppress(sqlite3.Error):
+                    sqlite3.Cursor(self._connection).execute("DETACH litefs_counters")
+                raise
+            finally:
+                self.offset += total - self.total_changes()
+        self.pending = None
+
+    def _read(self) -> Any:
+        return sqlite3.Cursor(self._connection).execute("SELECT last_insert_rowid(), changes()").fetchone()

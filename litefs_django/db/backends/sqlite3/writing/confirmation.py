@@ -1,0 +1,103 @@
+"""The evidence that a commit is saved: first in LiteFS, then on the standby."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import NamedTuple
+
+from litefs_django import current_request, metrics
+from litefs_django._litefs.errors import MountError
+from litefs_django.db.backends.sqlite3.database_file import Role
+from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable
+from litefs_django.db.backends.sqlite3.role_tracking import RoleTracker
+from litefs_django.db.backends.sqlite3.writing import standby_wait
+from litefs_django.db.backends.sqlite3.writing.failures import as_unknown_outcome
+
+# For each caller whose write is in a commit, its request if it has one.
+Requests = Sequence[current_request.RequestState | None]
+
+
+class Commit(NamedTuple):
+    """A commit that LiteFS has. `grant` and `txid` are 0 without SYNCHRONOUS_MODE."""
+
+    role: RoleTracker
+    grant: int
+    txid: int
+    began: float
+
+    def wait_for_standby(self) -> None:
+        """Return once each node that could be the next primary has received it (_litefs/synchronous/).
+
+        Raise CommitOutcomeUnknown if this node loses its role before that.
+        """
+        file = self.role.database_file
+        if self.txid:
+            try:
+                standby_wait.wait_for_commit(file, self.role.received_file, self.grant, self.txid)
+            except standby_wait.NotOnStandby as error:
+                raise as_unknown_outcome(file.alias, str(error)) from None
+            except LiteFSUnavailable:
+                raise as_unknown_outcome(file.alias, "the state of the standby is unreadable") from None
+            if request := current_request.get():
+                request.reads.pop(file.alias, None)  # the standby has all that was read before this commit
+        metrics.observe_duration(metrics.commit_duration, self.began, file.alias)
+
+
+class Confirmation:
+    """Confirms the commits of a connection. `pending` is the last one until the standby has it."""
+
+    def __init__(self, role: RoleTracker) -> None:
+        self.pending: Commit | None = None
+        self._role = role
+        self._alias = role.database_file.alias
+        self._grant = 0  # in which the current commit began
+        self._waits_later = False
+
+    def prepare(self) -> None:
+        """Call this with the commit lock, before SQLite commits."""
+        self._grant = self._role.received_file.grant()
+        if self._waits_later and self.pending and self.pending.txid and self.pending.grant != self._grant:
+            raise as_unknown_outcome(self._alias, standby_wait.ROLE_LOST)
+
+    def confirm(self, began: float, requests: Requests, *, has_changed_rows: bool) -> None:
+        """Raise CommitOutcomeUnknown unless LiteFS still runs and is still the primary.
+
+        LiteFS commits when SQLite unlocks the database, and SQLite ignores an error there. Of 2,997 commits that SQLite
+        acknowledged while LiteFS was killed 4 were lost; of those that this check confirmed, none.
+        """
+        role = self._role
+        role.node_file.wait_until_confirmed()
+        generation, current = role.generation, role.refresh()
+        if current is Role.GONE:
+            role.writes_file.record_failure(generation)
+        if current is not Role.PRIMARY:
+            what = "this node lost the primary role" if current is Role.REPLICA else "LiteFS stopped"
+            raise as_unknown_outcome(self._alias, f"SQLite acknowledged it, but {what} at that moment")
+        role.writes_file.record_transaction(has_changed_rows=has_changed_rows)
+        try:
+            self.pending = Commit(role, self._grant, role.database_file.last_txid() if self._grant else 0, began)
+        except MountError as error:
+            raise as_unknown_outcome(self._alias, f"SQLite acknowledged it, but then: {error}") from error
+        # With the commit lock, so that a change of the primary finds these requests unfinished.
+        for request in requests:
+            if request is not None and request.is_open:
+                request.record_commit(self._alias)
+        metrics.observe(metrics.group_size, len(requests), self._alias)
+
+    def wait_for_standby(self) -> None:
+        if self.pending is not None and not self._waits_later:
+            try:
+                self.pending.wait_for_standby()
+            finally:
+                self.pending = None
+
+    @contextmanager
+    def waiting_once(self) -> Iterator[None]:
+        """Let all commits in the `with` block wait together, at its end."""
+        self._waits_later = True
+        try:
+            yield
+        finally:
+            self._waits_later = False
+            self.wait_for_standby()

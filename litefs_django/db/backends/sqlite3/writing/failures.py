@@ -1,0 +1,74 @@
+"""The errors of a write. Each one says whether something may have been saved."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import suppress
+
+from litefs_django import current_request, metrics
+from litefs_django._litefs.synchronous.received_file import State
+from litefs_django.db.backends.sqlite3.database_file import Role
+from litefs_django.db.backends.sqlite3.error_handling import StandbyMissing, WriteRejected, is_storage_error
+from litefs_django.db.backends.sqlite3.role_tracking import RoleTracker
+from litefs_django.db.backends.sqlite3.writing.wal_index import WalIndex
+from litefs_django.exceptions import CommitOutcomeUnknown
+
+# SQLite's errors when LiteFS refuses a write, fails or has stopped.
+_FROM_LITEFS = {
+    sqlite3.SQLITE_BUSY,
+    sqlite3.SQLITE_READONLY,
+    sqlite3.SQLITE_IOERR,
+    sqlite3.SQLITE_FULL,
+    sqlite3.SQLITE_CANTOPEN,
+    sqlite3.SQLITE_PROTOCOL,
+}
+
+
+def check_first_write(role: RoleTracker) -> None:
+    """Raise DiskFull if LiteFS may have no room: it can stop in such a commit after SQLite has acknowledged it.
+
+    Raise StandbyMissing if the commit could not be acknowledged.
+    """
+    if role.database_file.is_disk_full():
+        raise role.database_file.as_disk_full_error()
+    if role.received_file.state() is State.REFUSING:
+        raise StandbyMissing(
+            "Nothing was written: no other node is connected to receive the write, and "
+            "LITEFS[\"SYNCHRONOUS_MODE\"] is 'strict'."
+        )
+
+
+def translate_error(error: sqlite3.Error, role: RoleTracker, wal_index: WalIndex, *, is_commit: bool) -> Exception:
+    """Return the error to raise for one of SQLite's, which depends on the state of LiteFS."""
+    code = getattr(error, "sqlite_errorcode", 0)
+    if code & 0xFF not in _FROM_LITEFS and not is_storage_error(error):
+        return error
+    file, generation, current = role.database_file, role.generation, role.refresh()
+    if current is Role.REPLICA:
+        return file.as_not_primary_error("The node has just lost the primary role.")
+    if current is Role.GONE:
+        if is_commit:
+            role.writes_file.record_failure(generation)
+            return as_unknown_outcome(file.alias, f"SQLite reported {str(error)!r}, and LiteFS has stopped")
+        return role.as_unavailable(f"has stopped (SQLite: {error})")
+    if file.is_disk_full():
+        # After a failed write LiteFS has not committed. After another I/O error it may have.
+        if is_commit and code & 0xFF == sqlite3.SQLITE_IOERR and code != sqlite3.SQLITE_IOERR_WRITE:
+            return as_unknown_outcome(file.alias, f"SQLite reported {str(error)!r}, and the disk is full")
+        return file.as_disk_full_error()
+    with suppress(OSError):
+        if code == sqlite3.SQLITE_IOERR_WRITE and wal_index.lacks_commit():
+            return WriteRejected("Another program died in its commit. Nothing was written: try again.")
+    if is_storage_error(error):
+        role.writes_file.record_failure(generation)
+    return error
+
+
+def as_unknown_outcome(alias: str, why: str) -> CommitOutcomeUnknown:
+    """Return the error, and record it for the current request, which must not run again."""
+    error = CommitOutcomeUnknown(
+        f"The commit to database {alias!r} may or may not have succeeded: {why}. Check before you retry.", alias
+    )
+    current_request.record_unknown_commit(error)
+    metrics.increment(metrics.unknown_commits, alias)
+    return error

@@ -1,0 +1,221 @@
+"""Lets single statements that wait at the same time share one commit (../DESIGN.md, "Groups")."""
+
+from __future__ import annotations
+
+import copy
+import logging
+import os
+import sqlite3
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import Context
+from decimal import Decimal
+from typing import Any
+
+from litefs_django import current_request, metrics
+from litefs_django._litefs.system.file_lock import GIVE_UP_INTERVAL
+from litefs_django.db.backends.sqlite3.writing.confirmation import Commit
+from litefs_django.db.backends.sqlite3.writing.failures import as_unknown_outcome
+from litefs_django.db.backends.sqlite3.writing.group_connection import GroupConnection, Result
+from litefs_django.exceptions import CommitOutcomeUnknown
+
+logger = logging.getLogger("litefs_django.db")
+
+_MAX_AGE = 0.05  # seconds after which a group takes no further statement, so that other writers get their turn
+_IDLE = 1.0  # seconds without statements after which the thread ends
+_LIFETIME = 5.0  # seconds after which the connection is replaced: only a new one reads the statistics of ANALYZE
+
+# The usual types of parameters, with Django's adapters for them.
+_ADAPTERS: dict[type, object] = dict.fromkeys([type(None), bool, int, float, str, bytes, memoryview]) | {Decimal: str}
+_DJANGO = "django.db.backends.sqlite3.base"
+
+
+def is_portable(parameters: Any) -> bool:
+    """Return True if sqlite3 calls none of the site's code for these parameters, or for returned rows."""
+    if type(parameters) not in (tuple, list):
+        return False
+    adapters, converters = sqlite3.adapters, list(sqlite3.converters.values())
+    return all(getattr(each, "__module__", None) == _DJANGO or each == b"1".__eq__ for each in converters) and all(
+        kind in _ADAPTERS and adapters.get((kind, sqlite3.PrepareProtocol)) is _ADAPTERS[kind]
+        for kind in set(map(type, parameters))
+    )
+
+
+class Statement:
+    """A write outside of a transaction. If it is done without an `outcome`, nothing of it is saved."""
+
+    def __init__(self, sql: str, parameters: Any) -> None:
+        self.sql = sql
+        self.parameters = parameters
+        self.request = current_request.get()
+        self.began = time.monotonic()
+        self.result: Result | None = None
+        self.outcome: Commit | CommitOutcomeUnknown | None = None
+        self.is_taken = False  # by the queue's thread, until it releases `done`
+        self.done = threading.Lock()
+        self.done.acquire()
+
+
+class GroupQueue:
+    """The statements that wait for one database, and the thread that runs them."""
+
+    def __init__(self, alias: str, connect: Callable[[], GroupConnection]) -> None:
+        self.writers: set[object] = set()  # the threads that run a single statement now, in a group or alone
+        self._alias = alias
+        self._connect = connect
+        # Used directly: a signal's exception can leave Condition.__enter__ with the lock taken.
+        self._lock = threading.Lock()
+        self._changed = threading.Condition(self._lock)
+        self._waiting: deque[Statement] = deque()
+        self._thread: threading.Thread | None = None
+
+    @contextmanager
+    def writing(self) -> Iterator[bool]:
+        """Count this thread as a writer in the `with` block. Yield True if it has company, and may call `run`."""
+        thread = threading.get_ident()
+        if thread in self.writers or (self._thread and thread == self._thread.ident):
+            yield False  # a signal handler or a __del__ method would wait for its own thread
+            return
+        try:
+            self.writers.add(thread)
+            yield len(self.writers) > 1
+        finally:
+            self.writers.discard(thread)
+
+    def run(self, statement: Statement, timeout: float) -> Result | None:
+        """Return the result once the statement is saved, or None if it has to run alone. Raise CommitOutcomeUnknown."""
+        try:
+            is_waiting = self._add(statement)
+            # In steps: the exception of a task's timeout does not wake a thread.
+            while is_waiting and (left := statement.began + timeout - time.monotonic()) > 0:
+                is_waiting = not statement.done.acquire(timeout=min(left, GIVE_UP_INTERVAL))
+        finally:
+            self._leave(statement)
+        if isinstance(statement.outcome, CommitOutcomeUnknown):
+            raise statement.outcome
+        if statement.outcome is None:
+            return None
+        statement.outcome.wait_for_standby()
+        return statement.result
+
+    def _leave(self, statement: Statement) -> None:
+        """Return once the outcome is decided, also after an interrupt: the caller may check what is saved."""
+        try:
+            with self._lock, suppress(ValueError):
+                self._waiting.remove(statement)
+            if statement.is_taken:
+                statement.done.acquire()
+        finally:
+            if statement.is_taken:
+                as_unknown_outcome(self._alias, "its thread was interrupted")
+            elif isinstance(statement.outcome, CommitOutcomeUnknown):
+                current_request.record_unknown_commit(statement.outcome)
+
+    def close_connection(self) -> None:
+        """Close the group's connection, unless a group runs now."""
+        with _closing:
+            if connection := _unused.pop(self, None):
+                connection.close()
+
+    def _add(self, statement: Statement) -> bool:
+        with self._lock:
+            if self._thread is None or not self._thread.is_alive():
+                thread = threading.Thread(target=Context().run, args=[self._serve], name="litefs-groups", daemon=True)
+                try:
+                    thread.start()
+                except RuntimeError:  # too many threads, or the interpreter is shutting down
+                    return False
+                self._thread = thread
+            self._waiting.append(statement)
+            self._changed.notify()
+        return True
+
+    # The queue's thread.
+
+    def _serve(self) -> None:
+        while self._wait_for_statement():
+            taken: list[Statement] = []
+            try:
+                self._run_group(taken)
+            except Exception:  # each statement runs alone, and gets its own error
+                logger.debug("A group of statements failed.", exc_info=True)
+                while self._take(taken):
+                    pass
+            finally:
+                while taken:
+                    taken[0].is_taken = False
+                    taken.pop(0).done.release()
+
+    def _wait_for_statement(self) -> bool:
+        """Return False if the thread has to end."""
+        with self._lock:
+            if self._thread is not threading.current_thread():  # its start was interrupted
+                return False
+            if self._changed.wait_for(lambda: self._waiting, _IDLE):
+                return True
+            self._thread = None
+        self.close_connection()
+        return False
+
+    def _take(self, taken: list[Statement]) -> bool:
+        with self._lock:
+            if is_waiting := bool(self._waiting):
+                taken.append(self._waiting.popleft())
+                taken[-1].is_taken = True
+            return is_waiting
+
+    def _run_group(self, taken: list[Statement]) -> None:
+        connection, is_usable = _unused.pop(self, None) or self._connect(), False
+        try:
+            connection.begin()
+            end = time.monotonic() + _MAX_AGE
+            while time.monotonic() < end and self._take(taken):
+                if len(taken) > 1:  # BEGIN has counted for the first one
+                    metrics.observe_duration(metrics.writer_lock_wait, taken[-1].began, self._alias)
+                taken[-1].result = connection.run(taken[-1].sql, taken[-1].parameters)
+            is_usable = self._commit(connection, [each for each in taken if each.result is not None])
+        finally:
+            if is_usable and time.monotonic() < connection.opened_at + _LIFETIME:
+                _unused[self] = connection
+            else:
+                connection.close()  # this rolls back, also after LiteFS has stopped
+
+    def _commit(self, connection: GroupConnection, members: list[Statement]) -> bool:
+        """Set the outcome of the members. Return False if the connection has to be closed."""
+        if not members:
+            connection.roll_back()
+            return True
+        outcome: Commit | CommitOutcomeUnknown | None
+        try:
+            outcome = connection.commit([each.request for each in members], time.monotonic() - members[0].began)
+        except CommitOutcomeUnknown as error:
+            outcome = error
+        except BaseException as error:
+            outcome = as_unknown_outcome(self._alias, f"it failed with {error!r}")
+        for member in members:
+            member.outcome = copy.copy(outcome) if isinstance(outcome, Exception) else outcome
+        return isinstance(outcome, Commit)
+
+
+_queues: dict[tuple[int, str, Hashable], GroupQueue] = {}
+_unused: dict[GroupQueue, GroupConnection] = {}  # between two groups
+_closing = threading.RLock()  # held while such a connection is closed, and during a fork
+
+
+def find_queue(alias: str, key: Hashable, connect: Callable[[], GroupConnection]) -> GroupQueue:
+    """Return the queue of this process for the connections with this key."""
+    index = os.getpid(), alias, key
+    return _queues.get(index) or _queues.setdefault(index, GroupQueue(alias, connect))
+
+
+def _begin_fork() -> None:
+    """Close the connections: SQLite in the child would rely on the parent's locks."""
+    _closing.acquire()
+    for queue in list(_unused):
+        queue.close_connection()
+
+
+os.register_at_fork(before=_begin_fork, after_in_parent=_closing.release, after_in_child=_closing.release)

@@ -1,0 +1,280 @@
+"""The path of a write: locks, checks and commit.
+
+1. Take the writer lock: the queue of writers on this machine.
+2. Check that this node is still the primary, and that the last writer has not died in its commit (`wal_index.py`).
+3. Run the statements.
+4. Take the commit lock. The supervisor takes it to stop LiteFS or to change the primary.
+5. Commit.
+6. Confirm that LiteFS still runs and is still the primary (`confirmation.py`).
+7. Release the locks. With SYNCHRONOUS_MODE, wait until another node has received the transaction.
+
+`_begin`, `_write` and `_commit` are steps 1 to 2, 3 and 4 to 7 of a transaction; `_write_and_commit` is all of them for
+a statement in autocommit mode. On a replica SQLite itself refuses writes, because the database is opened read-only.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+import time
+from collections.abc import Callable
+from enum import Enum, auto
+from functools import partial
+from typing import TypeVar
+
+from litefs_django import current_request
+from litefs_django.db.backends.sqlite3.database_file import Role
+from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable, StaleConnection, WriteRejected
+from litefs_django.db.backends.sqlite3.role_tracking import RoleTracker
+from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
+from litefs_django.db.backends.sqlite3.writing.confirmation import Confirmation, Requests
+from litefs_django.db.backends.sqlite3.writing.failures import check_first_write, translate_error
+from litefs_django.db.backends.sqlite3.writing.large_transactions import SpillGuard
+from litefs_django.db.backends.sqlite3.writing.wal_index import WalIndex
+from litefs_django.db.backends.sqlite3.writing.write_locks import (
+    WriteLocks,
+    close_with_thread,
+    run_with_remaining_timeout,
+)
+from litefs_django.exceptions import NotPrimaryError
+
+T = TypeVar("T")
+
+
+class State(Enum):
+    """The rows of the table in DESIGN.md, "States of a transaction"."""
+
+    READ_ONLY = auto()
+    WRITABLE = auto()
+    WRITING = auto()
+    COMMITTING = auto()
+    WAITING_FOR_STANDBY = auto()
+    STALE = auto()
+
+
+class Transaction:
+    """The current transaction of a connection. It writes under the writer lock, and commits under the commit lock."""
+
+    def __init__(self, connection: sqlite3.Connection, role: RoleTracker, timeout: float) -> None:
+        self.connection = connection
+        self.locks = WriteLocks(role.database_file, timeout)
+        self.wal_index = WalIndex(role.database_file, role.device)
+        self.spill_guard = SpillGuard(connection, role, self.wal_index)
+        self.confirmation = Confirmation(role)
+        self._role = role
+        self._changes_before: int | None = None  # `total_changes` at the first write; None if nothing is written
+        self._began_with_savepoint = False
+
+    @property
+    def state(self) -> State:
+        """The state follows from the locks, so it is also right after a signal handler's exception."""
+        if self.locks.has_commit_lock:
+            return State.COMMITTING
+        if self.locks.has_writer_lock:
+            return State.WRITING
+        if self.confirmation.pending is not None:
+            return State.WAITING_FOR_STANDBY
+        if self._role.has_changed or self._role.litefs_has_stopped():
+            return State.STALE
+        return State.WRITABLE if self._role.is_writable else State.READ_ONLY
+
+    def run(self, kind: StatementKind, statement: Callable[[], T], requests: Requests = ()) -> T:
+        """Run anything but a plain read, with the locks and checks that its kind needs. `requests` record a commit."""
+        if self._role.is_writable:
+            return self._run_on_primary(kind, partial(self._run_watched, statement), requests)
+        return self._run_on_replica(kind, statement)
+
+    def _run_watched(self, statement: Callable[[], T]) -> T:
+        """Let the supervisor see if the statement hangs (_litefs/supervisor/watches/failing_writes.py)."""
+        if not self.locks.has_writer_lock:
+            return statement()
+        self._role.writes_file.begin_statement()
+        try:
+            return statement()
+        finally:
+            self._role.writes_file.end_statement()
+
+    def _run_on_primary(self, kind: StatementKind, statement: Callable[[], T], requests: Requests) -> T:
+        if not self.connection.in_transaction:
+            self._began_with_savepoint = kind is StatementKind.SAVEPOINT
+        if kind is StatementKind.COMMIT or (kind is StatementKind.RELEASE and self._began_with_savepoint):
+            return self._commit(statement, requests)
+        if kind is StatementKind.SAVEPOINT:
+            self.spill_guard.begin_savepoint()
+        if kind in (StatementKind.BEGIN, StatementKind.SAVEPOINT, StatementKind.RELEASE):
+            return statement()
+        if kind is StatementKind.ROLLBACK:
+            return self._roll_back(statement)
+        if self.connection.in_transaction:
+            return self._write(statement)
+        if kind is StatementKind.BEGIN_WRITE or (
+            kind is StatementKind.DML and self.connection.isolation_level is not None
+        ):
+            return self._begin(kind, statement)
+        return self._write_and_commit(statement, requests)
+
+    def _run_on_replica(self, kind: StatementKind, statement: Callable[[], T]) -> T:
+        was_in_transaction = self.connection.in_transaction
+        if kind is StatementKind.BEGIN_WRITE and not was_in_transaction:
+            self._role.check()
+        try:
+            return statement()
+        except sqlite3.OperationalError as error:
+            if getattr(error, "sqlite_errorcode", 0) != sqlite3.SQLITE_READONLY:
+                self._role.raise_if_unavailable(error)
+                raise
+            if not was_in_transaction:
+                # With AUTOCOMMIT=False sqlite3 has begun a transaction for this statement.
+                sqlite3.Connection.rollback(self.connection)
+            why = ""
+            if self._role.refresh() is Role.PRIMARY:
+                if not was_in_transaction:
+                    raise StaleConnection("This node is the primary now.") from error
+                why = "The node became the primary during this transaction: run it again."
+            raise self._role.database_file.as_not_primary_error(why) from error
+
+    # The steps.
+
+    def _begin(self, kind: StatementKind, statement: Callable[[], T]) -> T:
+        """Begin a write transaction: by a BEGIN or, with AUTOCOMMIT=False, for the first DML statement."""
+        try:
+            waited = self._take_writer_lock(may_skip_check=True)
+            if kind is StatementKind.DML:
+                check_first_write(self._role)  # a refused write must leave no transaction open
+                self._execute(lambda: sqlite3.Cursor(self.connection).execute("BEGIN IMMEDIATE"), waited=waited)
+                self._role.writes_file.record_transaction()
+                self._changes_before = self.connection.total_changes
+                return self._write(statement)
+            result = self._execute(statement, waited=waited)
+            self._role.writes_file.record_transaction()
+            return result
+        except NotPrimaryError:
+            if kind is StatementKind.BEGIN_WRITE:
+                # The transaction may only read, which a replica allows.
+                raise StaleConnection("This node is no longer the primary.") from None
+            raise
+        except LiteFSUnavailable as error:
+            if self.connection.in_transaction:
+                raise
+            raise StaleConnection("LiteFS has stopped.") from error
+        finally:
+            self._release_locks()
+
+    def _write(self, statement: Callable[[], T]) -> T:
+        """Run a write inside a transaction, which may have begun without the writer lock."""
+        waited = 0.0 if self.locks.has_writer_lock else self._take_writer_lock()
+        if self._changes_before is None:
+            check_first_write(self._role)
+            self._changes_before = self.connection.total_changes
+        try:
+            return self._execute(lambda: self.spill_guard.run(statement), waited=waited)
+        finally:
+            self._release_locks()
+
+    def _roll_back(self, statement: Callable[[], T]) -> T:
+        self.spill_guard.roll_back_part()
+        try:
+            return statement()
+        finally:
+            self._release_locks()
+
+    def _commit(self, statement: Callable[[], T], requests: Requests) -> T:
+        role, changes = self._role, self._changes_before
+        try:
+            if changes is None:
+                return statement()
+            self._execute(self.spill_guard.prepare_commit)
+            began = time.monotonic()
+            has_waited = self._explain_timeout(lambda: self.locks.take_commit_lock(role.litefs_has_stopped))
+            if has_waited or role.node_file.generation() is None or not role.database_file.has_valid_lease():
+                # The supervisor may have had the lock. COMMIT on a LiteFS that it has stopped has an unknown outcome.
+                role.require_primary()
+            role.raise_if_stale()
+            result = self._execute(statement, is_commit=True)
+            if self.connection.in_transaction:  # a RELEASE of an inner savepoint
+                return result
+            # The next writer may begin. It cannot commit before this commit is confirmed.
+            self.release_writer_lock()
+            self.confirmation.confirm(began, requests, has_changed_rows=self.connection.total_changes != changes)
+        finally:
+            self._release_locks()
+        self.confirmation.wait_for_standby()
+        return result
+
+    def _write_and_commit(self, statement: Callable[[], T], requests: Requests) -> T:
+        if self.locks.has_commit_lock:
+            # A function that SQLite calls inside another write runs this one; they commit together.
+            return statement()
+        try:
+            waited = self._take_writer_lock(with_commit_lock=True)
+            began, changes = time.monotonic(), self.connection.total_changes
+            check_first_write(self._role)
+            try:
+                result = self._execute(statement, is_commit=True, waited=waited)
+            except WriteRejected:
+                result = self._execute(statement, is_commit=True, waited=self._repair_wal_index(waited))
+            self.confirmation.confirm(began, requests, has_changed_rows=self.connection.total_changes != changes)
+        finally:
+            self._release_locks()
+        self.confirmation.wait_for_standby()
+        return result
+
+    def _execute(self, statement: Callable[[], T], *, is_commit: bool = False, waited: float = 0.0) -> T:
+        if is_commit:
+            self.confirmation.prepare()
+        try:
+            return run_with_remaining_timeout(waited, self.connection, statement)
+        except sqlite3.Error as error:
+            translated = translate_error(error, self._role, self.wal_index, is_commit=is_commit)
+            if translated is error:
+                raise
+            raise translated from error
+
+    # Locks.
+
+    def _take_writer_lock(self, *, with_commit_lock: bool = False, may_skip_check: bool = False) -> float:
+        """Take the writer lock, check that this node is still the primary, and return the seconds waited.
+
+        `may_skip_check` allows to skip the check right after another one. Raise OperationalError ('database is
+        locked') after the connection's timeout, or as `require_primary`; the lock is free then.
+        """
+        current_request.raise_if_forwarding()
+        waited = self._explain_timeout(
+            lambda: self.locks.take_writer_lock(self._role.litefs_has_stopped, with_commit_lock=with_commit_lock)
+        )
+        try:
+            if not (may_skip_check and self._role.was_just_primary()):
+                self._role.require_primary()
+            close_with_thread(self)
+            return self._repair_wal_index(waited)
+        except BaseException:
+            self.locks.release_writer_lock()
+            raise
+
+    def _repair_wal_index(self, waited: float) -> float:
+        """Return the seconds waited in all, as `_take_writer_lock` does."""
+        began, timeout = time.monotonic(), self.locks.timeout
+        try:
+            self._execute(lambda: self.wal_index.repair(max(0.0, timeout - waited)))
+        except OSError as error:
+            self._role.require_primary()
+            raise self._role.as_unavailable(f"cannot read the WAL ({error})") from error
+        waited += time.monotonic() - began
+        return waited if waited > timeout / 10 else 0.0
+
+    def _explain_timeout(self, take_lock: Callable[[], T]) -> T:
+        """Take a lock. If that fails because LiteFS has stopped, and the lock's holder hangs, raise that error."""
+        try:
+            return take_lock()
+        except sqlite3.OperationalError:
+            self._role.require_primary()
+            raise
+
+    def release_writer_lock(self) -> None:
+        self._changes_before = None
+        self.locks.release_writer_lock()
+
+    def _release_locks(self) -> None:
+        self.locks.release_commit_lock()
+        if not self.connection.in_transaction:
+            self.spill_guard.end_transaction()
+            self.release_writer_lock()
