@@ -11,7 +11,7 @@ import matplotlib as mpl
 from matplotlib import pyplot
 
 IMAGES = Path(__file__).parents[2] / "docs/images"
-SIDES = {"without groups": "#c9f0dd", "three nodes": "#44b78b", "PostgreSQL": "#336791"}
+SIDES = {"three nodes": "#44b78b", "LiteFS alone": "#c9f0dd", "PostgreSQL": "#336791"}
 PANELS = {"connections": "connections", "megabytes": "size of the database (MB)", "databases": "databases"}
 
 

@@ -4,7 +4,8 @@ PostgreSQL (Debian's package) has two standbys, of which one is synchronous. `cr
 with a read, an INSERT and an UPDATE. The sides take turns. The load is processes x threads, or clients that send POST
 requests to two workers of a server. Each side's rows are counted against the writes that succeeded.
 
-Three nodes with a fixed primary have no relays and wait for no standby. They show the limit that LiteFS itself sets.
+"LiteFS alone" is three nodes with a fixed primary, which have no relays and wait for no standby. They show the limit
+that LiteFS itself sets. The sides named after a commit run the backend of that release on the same three nodes.
 
 - LITEFS_BENCH_SECONDS, LITEFS_BENCH_ROUNDS: the length and the number of each side's turns
 - LITEFS_BENCH_LOADS: a part of the loads, for example "1x1 2x32 gunicorn"
@@ -29,6 +30,7 @@ from tests.benchmarks.postgresql import postgresql
 from tests.cluster.run.applications import web_server
 from tests.cluster.run.nodes import SupervisedNode, primary_of, raft_nodes, static_nodes
 from tests.machine import SECRET, free_ports, fuse_problem, litefs, wait_until
+from tests.released import THIRD, unpack
 
 SECONDS = float(os.environ.get("LITEFS_BENCH_SECONDS", "3"))
 ROUNDS = int(os.environ.get("LITEFS_BENCH_ROUNDS", "3"))
@@ -36,18 +38,22 @@ LOADS = os.environ.get("LITEFS_BENCH_LOADS", "1x1 2x8 2x32 gunicorn uvicorn").sp
 CLIENTS = 32
 
 OURS, UNGROUPED, ALONE, POSTGRESQL, PLAIN = "three nodes", "without groups", "one node", "PostgreSQL", "plain file"
-FIXED = "fixed primary"
+FIXED = "LiteFS alone"
+ROOT = Path(__file__).parents[2]
 SITE = "tests.benchmarks.commits_site"
 
 
 class Side:
-    """Two processes that write, with this environment."""
+    """Two processes that write, with this environment. They import litefs_django from the directory `code`."""
 
-    def __init__(self, stack: ExitStack, node: SupervisedNode, **environment: str) -> None:
+    def __init__(self, stack: ExitStack, node: SupervisedNode, code: Path = ROOT, /, **environment: str) -> None:
         self._environment = node.environment | {"LITEFS_TEST_LITEFS": node.litefs_json(), **environment}
+        self._environment["PYTHONPATH"], self._code = f"{code}:{ROOT}", code
         command = [sys.executable, "-c", f"from {SITE} import serve_orders; serve_orders()"]
         options: dict[str, Any] = {"env": self._environment, "stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-        self._writers = [stack.enter_context(subprocess.Popen(command, text=True, **options)) for _ in range(2)]
+        self._writers = [
+            stack.enter_context(subprocess.Popen(command, cwd=code, text=True, **options)) for _ in range(2)
+        ]
         self._port = 0
         self.for_servers: dict[str, str] = {}  # further variables
 
@@ -67,7 +73,9 @@ class Side:
         (self._port,) = free_ports(1)
         command = web_server(server, f"127.0.0.1:{self._port}", workers=2, threads=CLIENTS // 2)
         command += ["--workers=2"] if server == "uvicorn" else []
-        with subprocess.Popen(command, env=self._environment | self.for_servers, stderr=subprocess.DEVNULL) as process:
+        with subprocess.Popen(
+            command, cwd=self._code, env=self._environment | self.for_servers, stderr=subprocess.DEVNULL
+        ) as process:
             try:
                 wait_until(self._answers, "the server answers")
                 self._post("create", 1.0)
@@ -124,15 +132,18 @@ def run() -> list[dict[str, Any]]:
         file = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(directory / "plain.sqlite3")}
         file_options = {"init_command": "PRAGMA journal_mode = WAL", "transaction_mode": "IMMEDIATE", "timeout": 20}
         pooled = server | {"OPTIONS": {"pool": {"min_size": CLIENTS}}}
+        released = unpack(THIRD, directory / "released")
         sides = {
             OURS: Side(stack, primary),
             UNGROUPED: Side(stack, primary, LITEFS_TEST_OPTIONS='{"group_commit": false}'),
+            THIRD: Side(stack, primary, released),
+            f"{THIRD} {UNGROUPED}": Side(stack, primary, released, LITEFS_TEST_OPTIONS='{"group_commit": false}'),
             ALONE: Side(stack, alone),
             FIXED: Side(stack, fixed),
             POSTGRESQL: Side(stack, primary, LITEFS_BENCH_DATABASE=json.dumps(server)),
             PLAIN: Side(stack, primary, LITEFS_BENCH_DATABASE=json.dumps(file | {"OPTIONS": file_options})),
         }
-        for name in sides.keys() - {UNGROUPED}:
+        for name in (OURS, ALONE, FIXED, POSTGRESQL, PLAIN):
             sides[name].prepare()
         # Without a pool, each request would open a connection to PostgreSQL.
         sides[POSTGRESQL].for_servers["LITEFS_BENCH_DATABASE"] = json.dumps(pooled)
@@ -156,9 +167,7 @@ def start_nodes(
 
 
 def _measure(sides: dict[str, Side], load: str) -> Iterator[dict[str, Any]]:
-    sides = {
-        name: side for name, side in sides.items() if load in {ALONE: ["1x1"], FIXED: ["1x1", "2x8"]}.get(name, LOADS)
-    }
+    sides = {name: side for name, side in sides.items() if name != ALONE or load == "1x1"}
     with ExitStack() as stack:
         for side in sides.values() if "x" not in load else ():
             stack.enter_context(side.serving(load))

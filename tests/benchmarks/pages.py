@@ -23,12 +23,14 @@ from litefs_django import conf
 from tests.benchmarks.postgresql import postgresql
 from tests.benchmarks.sides import cluster
 from tests.cluster.nodes import LiteFSNode
+from tests.released import THIRD, unpack
 
 ROOT = Path(__file__).parents[2]
 STARTS = 5  # of each process, because some are 5% slower than others until they end
 ROUNDS = 30  # for each start, on a quiet site and again after a write
 BATCH = 4  # pages
 PLAIN, PRIMARY, REPLICA, POSTGRESQL = "plain SQLite file", "LiteFS, primary", "LiteFS, replica", "PostgreSQL"
+RELEASED = f"{THIRD}, primary"
 PAGES = ("/2/", "/20/", "/20-ATOMIC_REQUESTS/", "/20-atomic/")
 QUIET, WRITTEN = "quiet", "written"
 MAXIMUM = dict(zip(PAGES, (1.1, 1.12, 1.15, 1.15), strict=True))
@@ -41,7 +43,7 @@ class _Side:
         self._process = subprocess.Popen(
             [sys.executable, "-m", "tests.benchmarks.pages_process", interface],
             env=_environment(site, CONN_MAX_AGE=None if interface == "wsgi" else 0),
-            cwd=ROOT,
+            cwd=site.get("code", ROOT),  # Python imports litefs_django from there
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -96,7 +98,7 @@ def _sites() -> Iterator[dict[str, dict[str, Any]]]:
                 fill = [sys.executable, "-m", "tests.benchmarks.pages_process", "fill"]
                 subprocess.run(fill, env=_environment(site), cwd=ROOT, check=True)
         nodes.wait_equal("board.sqlite3")
-        yield sites
+        yield sites | {RELEASED: sites[PRIMARY] | {"code": str(unpack(THIRD, Path(directory, "released")))}}
 
 
 def _settings(node: LiteFSNode) -> dict[str, Any]:
