@@ -35,7 +35,7 @@ authors = Author.objects.using(ALIAS)
 
 
 class Site:
-    """Its statements join a group whenever they may, as if another thread wrote all the while."""
+    """Its statements join a group whenever they may, as if another thread kept writing."""
 
     def __init__(self, cluster: StaticCluster, connect: DjangoConnections, supervisor: Supervisor) -> None:
         self.cluster, self.supervisor, self._connect = cluster, supervisor, connect

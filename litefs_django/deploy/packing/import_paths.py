@@ -1,4 +1,4 @@
-"""What makes the project's own packages importable on this computer, such as an editable install of src/."""
+"""The import paths of the project's own packages on this computer, such as an editable install of src/."""
 
 from __future__ import annotations
 

@@ -31,7 +31,7 @@ _Table = dict[str, Any]
 
 
 def workspace_lock(member: Pyproject) -> Path | None:
-    """Return the uv.lock of the workspace to which this project belongs."""
+    """Return the uv.lock of this project's workspace."""
     directory = member.path.parent
     for above in directory.parents:
         if (lock := above / "uv.lock").is_file():

@@ -31,7 +31,7 @@ _TIMEOUT = 300  # seconds
 class LoadedSettings:
     """`base` has the values of the site's own module. `with_debug` are the imported files in which DEBUG is true.
 
-    The settings have read the `files` and the `variables`, of which some were `unset`. They fail without the
+    The settings have read the `files` and the `variables`, some of them `unset`. They fail without the
     `stand_ins`, which are variables with made-up values or with those of this computer.
     """
 
@@ -180,7 +180,7 @@ def example_value(name: str) -> str:
 
 
 def _stand_ins(name: str) -> list[str]:
-    """Return values of which the settings may accept one. No server has these addresses."""
+    """Return values that the settings may accept. No server has these addresses."""
     values = [example_value(name)] if example_value(name) != "..." else []
     if re.search("UR[LI]|DSN|ORIGIN", name):
         values += [f"{scheme}://{PLACEHOLDER}.invalid/" for scheme in ("https", "redis", "smtp")]

@@ -65,7 +65,7 @@ class SettingsChecks:
         if not shipped.error and not differing:
             return
         effect = f"Without them, these settings differ: {listing(differing)}." if differing else "They may be needed."
-        # What turns DEBUG on is meant for this computer.
+        # A file that turns DEBUG on is for local use.
         code = "W105" if here.base.get("DEBUG") and not shipped.base.get("DEBUG", True) else "E114"
         if others := [path for path in files if ".env" not in path.name]:
             message = f"The settings read files that the release leaves out: {listing(map(project.name, others))}."

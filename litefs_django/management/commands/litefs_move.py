@@ -97,7 +97,7 @@ def _refuse_query(*arguments: Any) -> None:
 
 
 def _old_names(tables: set[str], old_tables: set[str], limit: int | None) -> dict[str, str]:
-    """Return the old name of each table that has one. Only SQLite has no limit for the length of names."""
+    """Return the old name of each table that has one. Only SQLite has no limit on name length."""
     found = {}
     for table in sorted(tables):
         # Django shortens the name of a model's table before it appends that of a many-to-many field.

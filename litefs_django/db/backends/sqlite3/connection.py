@@ -96,7 +96,7 @@ class GuardedConnection(sqlite3.Connection):
                 if not self.is_writable:
                     self.read_lock.pause()
                 self.reads.begin_transaction()
-            request = current_request.get() if self.setup.is_complete else None  # it has not caused the other writes
+            request = current_request.get() if self.setup.is_complete else None  # no request causes setup writes
             self.counters.are_zero = False
             try:
                 if self.counters.pending:

@@ -1,4 +1,4 @@
-"""The state that SQLite keeps for each connection. Groups and the reuse of connections must not show in it."""
+"""SQLite's per-connection state. Groups and connection reuse must leave no trace in it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 from litefs_django.db.backends.sqlite3.sql_parser import UNSAFE_PRAGMAS, StatementKind, parse_pragma
 
-# PRAGMAs that change nothing of the connection. The backend ignores new values of the unsafe ones.
+# PRAGMAs that do not change the connection. The backend ignores new values of the unsafe ones.
 _STATELESS = {"optimize", "wal_checkpoint", "encoding", *UNSAFE_PRAGMAS}
 # PRAGMAs that apply to all statements alike. The value of the reversible ones can be read, and set again.
 _REVERSIBLE = {

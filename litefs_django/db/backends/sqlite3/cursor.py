@@ -115,7 +115,7 @@ class GuardedCursor(sqlite3.Cursor):
             execute = super().executemany
 
             def statement() -> None:
-                connection.role.writes_file.end_statement()  # the iterator may block, which is no hang of LiteFS
+                connection.role.writes_file.end_statement()  # the iterator may block, which is not a LiteFS hang
                 execute(sql, parameters)
 
             connection.record_read()
@@ -228,7 +228,7 @@ class DjangoCursor(SQLiteCursorWrapper, GuardedCursor):  # type: ignore[misc]
     """The cursor that Django uses: SQLiteCursorWrapper turns %s into ?, then GuardedCursor runs the statement."""
 
     def _execute_guarded(self, kind: StatementKind, sql: str, parameters: Any) -> None:
-        """Run a single statement in a group if other threads write, too. If that saves nothing, run it alone."""
+        """Run a single statement in a group if other threads write, too. If it is not saved, run it alone."""
         connection, locks = self.connection, self.connection.transaction.locks
         if kind is not StatementKind.DML or connection.find_queue is None or not self._may_join_group():
             super()._execute_guarded(kind, sql, parameters)

@@ -14,7 +14,7 @@ from litefs_django.db.backends.sqlite3.role_tracking import RoleTracker
 from litefs_django.db.backends.sqlite3.writing import standby_wait
 from litefs_django.db.backends.sqlite3.writing.failures import as_unknown_outcome
 
-# For each caller whose write is in a commit, its request if it has one.
+# The request, if any, of each caller whose write is in a commit.
 Requests = Sequence[current_request.RequestState | None]
 
 

@@ -17,7 +17,7 @@ from litefs_django.db.backends.sqlite3.writing.transaction import Transaction
 from litefs_django.exceptions import NotPrimaryError
 
 _SLOW = 0.1  # seconds after which a statement is interrupted, because the others wait for it
-_CHECK_INTERVAL = 50_000  # instructions of SQLite between two checks of that time
+_CHECK_INTERVAL = 50_000  # SQLite instructions between checks of that time
 
 # sqlite3 also raises Python's own errors, for a number that is too large or for invalid text.
 _STATEMENT_ERRORS = (sqlite3.Error, OverflowError, ValueError)
@@ -50,7 +50,7 @@ class GroupConnection:
     """Runs statements in one transaction, each only if its result is the same as in a transaction of its own."""
 
     def __init__(self, transaction: Transaction, counters: Counters) -> None:
-        """Take over the new connection to which the arguments belong. Raise sqlite3.Error."""
+        """Take over the transaction's new connection. May raise sqlite3.Error."""
         self._transaction, self._counters = transaction, counters
         self._connection = connection = transaction.connection
         self._execute = sqlite3.Cursor(connection).execute

@@ -28,7 +28,7 @@ _MAX_AGE = 0.05  # seconds after which a group takes no further statement, so th
 _IDLE = 1.0  # seconds without statements after which the thread ends
 _LIFETIME = 5.0  # seconds after which the connection is replaced: only a new one reads the statistics of ANALYZE
 
-# The usual types of parameters, with Django's adapters for them.
+# The usual parameter types, with Django's adapters for them.
 _ADAPTERS: dict[type, object] = dict.fromkeys([type(None), bool, int, float, str, bytes, memoryview]) | {Decimal: str}
 _DJANGO = "django.db.backends.sqlite3.base"
 
@@ -74,7 +74,7 @@ class GroupQueue:
 
     @contextmanager
     def writing(self) -> Iterator[bool]:
-        """Count this thread as a writer in the `with` block. Yield True if it has company, and may call `run`."""
+        """Count this thread as a writer in the `with` block. Yield True if it is not alone and may call `run`."""
         thread = threading.get_ident()
         if thread in self.writers or (self._thread and thread == self._thread.ident):
             yield False  # a signal handler or a __del__ method would wait for its own thread
@@ -89,7 +89,7 @@ class GroupQueue:
         """Return the result once the statement is saved, or None if it has to run alone. Raise CommitOutcomeUnknown."""
         try:
             is_waiting = self._add(statement)
-            # In steps: the exception of a task's timeout does not wake a thread.
+            # Wait in steps: a task's timeout exception does not wake a thread.
             while is_waiting and (left := statement.began + timeout - time.monotonic()) > 0:
                 is_waiting = not statement.done.acquire(timeout=min(left, GIVE_UP_INTERVAL))
         finally:
