@@ -14,6 +14,7 @@ from unittest.mock import Mock
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 from django.db import IntegrityError, OperationalError, ProgrammingError, connections
+from django.db.models import TextChoices
 
 from litefs_django import CommitOutcomeUnknown, current_request
 from litefs_django._litefs.synchronous.received_file import ReceivedFile
@@ -32,6 +33,10 @@ pytestmark = pytest.mark.cluster
 
 ALIAS = "groups"
 authors = Author.objects.using(ALIAS)
+
+
+class Name(TextChoices):
+    B = "b"
 
 
 class Site:
@@ -112,6 +117,7 @@ def before_first_call(monkeypatch: pytest.MonkeyPatch, owner: object, name: str,
     ("second", "error", "names", "commits"),
     [
         (create("b"), None, "abc", 1),
+        (create(Name.B), None, "abc", 1),
         (sql("/* text */ replace into cluster_author (name) values (%s)", "b"), None, "abc", 1),
         (create("a"), IntegrityError, "ac", 1),
         (create("\ud800"), UnicodeEncodeError, "ac", 1),

@@ -28,20 +28,22 @@ _MAX_AGE = 0.05  # seconds after which a group takes no further statement, so th
 _IDLE = 1.0  # seconds without statements after which the thread ends
 _LIFETIME = 5.0  # seconds after which the connection is replaced: only a new one reads the statistics of ANALYZE
 
-# The usual parameter types, with Django's adapters for them.
-_ADAPTERS: dict[type, object] = dict.fromkeys([type(None), bool, int, float, str, bytes, memoryview]) | {Decimal: str}
+_PLAIN_TYPES = (type(None), int, float, str, bytes, memoryview)
 _DJANGO = "django.db.backends.sqlite3.base"
 
 
 def is_portable(parameters: Any) -> bool:
     """Return True if sqlite3 calls none of the site's code for these parameters, or for returned rows."""
-    if type(parameters) not in (tuple, list):
+    if type(parameters) not in (tuple, list) or not all(map(_is_plain, set(map(type, parameters)))):
         return False
-    adapters, converters = sqlite3.adapters, list(sqlite3.converters.values())
-    return all(getattr(each, "__module__", None) == _DJANGO or each == b"1".__eq__ for each in converters) and all(
-        kind in _ADAPTERS and adapters.get((kind, sqlite3.PrepareProtocol)) is _ADAPTERS[kind]
-        for kind in set(map(type, parameters))
-    )
+    return all(getattr(it, "__module__", "") == _DJANGO or it == b"1".__eq__ for it in [*sqlite3.converters.values()])
+
+
+def _is_plain(kind: type) -> bool:
+    """Subclasses count, such as Django's TextChoices and SafeString."""
+    if adapter := sqlite3.adapters.get((kind, sqlite3.PrepareProtocol)):
+        return (kind, adapter) == (Decimal, str)  # Django's own
+    return issubclass(kind, _PLAIN_TYPES) and not hasattr(kind, "__conform__")
 
 
 class Statement:
