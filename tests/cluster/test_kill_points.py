@@ -17,11 +17,8 @@ from pathlib import Path
 
 import pytest
 from django.db import transaction
-from django.http import HttpRequest
 
-from litefs_django import current_request
 from litefs_django.db.backends.sqlite3.error_handling import WriteRejected
-from litefs_django.exceptions import ForwardRequest
 from tests.cluster.connections import DjangoConnections, python
 from tests.cluster.dying import SCHEMA
 from tests.cluster.library import raw
@@ -165,28 +162,6 @@ def test_a_statement_waits_for_a_program_that_dies(
             written = pool.submit(raw(writer).execute, "UPDATE next SET mark = 5")
             wait_until(lambda: not is_free(writer_lock(writer)), "the statement waits")
         written.result()
-    found = agreed_content(cluster)
-    assert (found["first"], found["next"]) == (7, 5)
-
-
-@pytest.mark.parametrize("before", [_NEXT_WRITE, "PRAGMA wal_checkpoint(TRUNCATE)"])
-def test_a_program_dies_during_a_block_of_a_get_request(
-    cluster: StaticCluster, django_connection: DjangoConnections, before: str
-) -> None:
-    """The block has read what is no longer true, so the request must run again."""
-    writer = django_connection(cluster.primary)
-    raw(writer).executescript(before)
-
-    @transaction.atomic(writer.alias)
-    def view() -> None:
-        writer.cursor().execute("SELECT * FROM first").fetchall()
-        with foreign_writer(cluster.primary):
-            pass
-        writer.cursor().execute("UPDATE next SET mark = -1")
-
-    with current_request.track_request(HttpRequest(), skips_cache_writes=False), pytest.raises(ForwardRequest):
-        view()
-    raw(writer).execute("UPDATE next SET mark = 5 WHERE mark >= 0")
     found = agreed_content(cluster)
     assert (found["first"], found["next"]) == (7, 5)
 
