@@ -192,7 +192,7 @@ def litefs() -> Path:
 @cache
 def _own_ports() -> Iterator[int]:
     """Ports in turn that are this process's alone among those that run tests, below those of outgoing connections."""
-    for first in range(10_000, 30_000, 250):
+    for first in range(10_000, 30_000, 500):
         guard = socket.socket()
         try:
             guard.bind(("127.0.0.1", first))
@@ -201,7 +201,7 @@ def _own_ports() -> Iterator[int]:
             continue
         # It stays bound, and so the ports after it taken, for as long as this process lives.
         guard.detach()
-        return cycle(range(first + 1, first + 250))
+        return cycle(range(first + 1, first + 500))
     raise RuntimeError("Too many processes run tests: each port that stands for a range of ports is taken")
 
 
@@ -213,7 +213,8 @@ def free_ports(count: int) -> list[int]:
         port = next(ports)
         with socket.socket() as probe, suppress(OSError):
             probe.bind(("127.0.0.1", port))
-            found.append(port)
+            if port not in found:  # the others may all be in TIME_WAIT
+                found.append(port)
     return found
 
 
