@@ -83,6 +83,8 @@ def site(
     monkeypatch.setattr(group_connection, "_SLOW", 60)
     with Supervisor(static_cluster.primary) as supervisor:
         yield Site(static_cluster, django_connection, supervisor)
+    for queue in list(group_queue._unused):
+        queue.close_connection()
 
 
 def create(name: str) -> Callable[[], object]:
