@@ -297,6 +297,13 @@ def test_a_changed_connection_takes_no_part(site: Site, change: str, monkeypatch
     assert run.called == (change == "nothing")
 
 
+def test_django_is_loaded_from_bytecode(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Python 3.11 then has several objects for b"1", whose methods are not equal."""
+    monkeypatch.setitem(sqlite3.converters, "BOOL", bytes(bytearray(b"1")).__eq__)
+    before = site.txid()
+    assert (site.run(create("a"), create("b")), site.txid() - before) == ([None, None], 1)
+
+
 @pytest.mark.parametrize(
     ("options", "takes_part"),
     [

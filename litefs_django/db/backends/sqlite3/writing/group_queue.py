@@ -36,7 +36,12 @@ def is_portable(parameters: Any) -> bool:
     """Return True if sqlite3 calls none of the site's code for these parameters, or for returned rows."""
     if type(parameters) not in (tuple, list) or not all(map(_is_plain, set(map(type, parameters)))):
         return False
-    return all(getattr(it, "__module__", "") == _DJANGO or it == b"1".__eq__ for it in [*sqlite3.converters.values()])
+    return all(map(_is_django_converter, [*sqlite3.converters.values()]))
+
+
+def _is_django_converter(converter: object) -> bool:
+    """Django converts booleans with b"1".__eq__."""
+    return getattr(converter, "__module__", "") == _DJANGO or type(getattr(converter, "__self__", None)) is bytes
 
 
 def _is_plain(kind: type) -> bool:
