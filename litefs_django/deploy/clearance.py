@@ -104,16 +104,18 @@ class Clearance:
         newest = self._cluster.newest
         # The upgrade must go through: until then, a deploy with the old code deletes the files.
         if newest is not None and "keeps_files" not in newest.facts:
-            self.warnings += [f"{each}\n\tThe next deploy stops until this is mended." for each in stopping]
+            self.warnings += [f"{each}\n\tLater deploys stop until you fix or silence this." for each in stopping]
         elif stopping:
             silenced = [*self._loaded.values.get("SILENCED_SYSTEM_CHECKS", ()), stopping[0].id]
             self.needs_editing = True
             self.refusals.add(*map(str, stopping))
             self.refusals.footer = (
                 f"If a finding with an id does not apply, silence it in {self._file.path.name}, like this: "
-                f"SILENCED_SYSTEM_CHECKS = {json.dumps(silenced)}\n"
-                f"If you create {self._cluster.deploy.env_file}, add it to .gitignore."
+                f"SILENCED_SYSTEM_CHECKS = {json.dumps(silenced)}"
             )
+            deploy = self._cluster.deploy
+            if not exists(deploy.environment_path(self._file.project)):
+                self.refusals.footer += f"\nIf you create {deploy.env_file}, add it to .gitignore."
 
     def check_secrets(self, *, has_consent: bool) -> None:
         """Name the variables that change, and ask before one is lost."""

@@ -65,7 +65,7 @@ class Deployment:
             with clearance.refusals.collecting():
                 data = self._find_data(builder.site, copies_data) if builder else None
             if clearance.needs_editing:
-                self._save("No machine was changed. Append to it as told below, and run the same command again.")
+                self._save("No machine was changed. Fix the problems below, and run the same command again.")
             clearance.refusals.raise_if_any()
             assert builder is not None
             self._note_machines()

@@ -18,8 +18,12 @@ class NotServing(DeployError):
     """A node was switched, but does not serve the release."""
 
 
+class MissingPackage(DeployError):
+    """The machines' settings need a package that the user's computer lacks."""
+
+
 class Refusals:
-    """Collects the reasons against a deploy, so that the owner can mend all of them at once."""
+    """Collects the reasons against a deploy, so that the owner can fix all of them at once."""
 
     def __init__(self) -> None:
         self._texts: list[str] = []

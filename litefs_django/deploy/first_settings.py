@@ -79,7 +79,7 @@ def settings_module(file: SettingsFile, first: FirstArguments, checkout: Loader,
     loader = checkout.having(environment)
     loaded = loader.load_settings(text)
     if loaded.error:
-        raise as_loading_error(f"{loaded.error}\nThey get their variables from {file.env_file}.")
+        raise as_loading_error(f"{loaded.error}\nThe settings read their variables from {file.env_file}.")
     loader = loader.having(loaded.stand_ins)
     key_variable = _key_variable(loader, text, loaded)
     if not environment.get(key_variable) and not environment.get("SECRET_KEY"):

@@ -67,7 +67,7 @@ class SettingsFile:
             self.text
         )
         if loaded.error:
-            raise as_loading_error(f"{loaded.error}\nThey get their variables from {env_file}.")
+            raise as_loading_error(f"{loaded.error}\nThe settings read their variables from {env_file}.")
         raw = loaded.values.get("LITEFS_DEPLOY")
         if not isinstance(raw, dict) or not isinstance(loaded.values.get("LITEFS"), dict):
             raise DeployError(f"{self.path} lacks LITEFS or LITEFS_DEPLOY. Remove it, and let litefs_deploy write it.")

@@ -83,7 +83,7 @@ def _import_uploads(cluster: Cluster, console: Console, release: Release, source
         if found["count"]:
             console.note(
                 f"Imported {_files(found['count'])} from {release.uploads}/ on {machine.name} into the database. The "
-                f"originals end in {layout.STATE}/rescued or {layout.STATE}/directories, where you can remove them."
+                f"originals move to {layout.STATE}/rescued or {layout.STATE}/directories, where you can delete them."
             )
         if conflicts := found["conflicts"]:
             console.note(

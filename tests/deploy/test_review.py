@@ -100,6 +100,15 @@ def test_one_refusal_whose_lines_are_enough(checkout: Checkout) -> None:
     assert printed == "FileSystemStorage text 403 403 404 404"
 
 
+def test_a_package_that_only_production_has(checkout: Checkout) -> None:
+    settings = 'STORAGES = {"default": {"BACKEND": "fastfiles.Storage"}}'
+    checkout.add({"shop/production.py": f"from .settings import *\n{settings}"})
+    checkout.add({"shop/models.py": 'from django.core.files.storage import storages\nstorages["default"]'})
+    refusal = checkout.deploy(*FIRST).refusal
+    assert "which lacks 'fastfiles'. Install the site's dependencies for production here" in refusal
+    assert not re.search("INCLUDE|File ", refusal)
+
+
 def test_development_settings_stop_only_the_first_deploy(checkout: Checkout) -> None:
     checkout.add({SETTINGS: f'{MEDIA}\nif DEBUG:\n    INSTALLED_APPS += ["silk"]', "silk/__init__.py": ""})
     checkout.add({"shop/prod.py": "from .settings import *", "package.json": "{}"})
@@ -151,7 +160,7 @@ def test_uploads_that_are_added_later(checkout: Checkout) -> None:
     checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = ["public/"]'})
     result = checkout.deploy()
     assert result.has_begun, result.refusal
-    assert "only superusers see uploads of shop.Invoice.pdf (invoices/)" in result.stdout
+    assert "Only superusers can read the uploads of shop.Invoice.pdf (invoices/)" in result.stdout
     assert checkout.printed_on_machine(GET_UPLOADS) == "DatabaseStorage text 403 403 404 404"
 
 

@@ -82,10 +82,11 @@ def check_uploads(root: Path, deploy: DeploySettings, file: str) -> Iterator[Fin
         yield Finding("W109", "Everyone who has the URL of an uploaded file can read it.", hint)
     hidden = {label: prefix for label, prefix in prefixes.items() if not prefix.startswith(public)}
     if hidden or (settings.MEDIA_ROOT and not public and not _upload_fields()):
-        names = listing(f"{label} ({prefix})" if prefix else label for label, prefix in hidden.items()) or "any kind"
-        message = f"Under MEDIA_URL, only superusers see uploads of {names}. The site's own views can serve them."
+        names = listing(f"{label} ({prefix})" if prefix else label for label, prefix in hidden.items())
+        uploads = f"the uploads of {names}" if names else "uploads"
+        message = f"Only superusers can read {uploads} under MEDIA_URL. The site's own views can serve them."
         line = f'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = {json.dumps([*public, "DIRECTORY/"])}  # or True, for all'
-        yield Finding("W110", message, f"If a directory of uploads or thumbnails is for all, add to {file}:", [line])
+        yield Finding("W110", message, f"To make a directory of uploads or thumbnails public, add to {file}:", [line])
 
 
 def _check_documents(are_public: bool, file: str) -> Iterator[Finding]:

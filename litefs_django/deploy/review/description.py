@@ -91,7 +91,7 @@ def _is_in_release(path: Path, copy: Path) -> bool:
 def _as_foreign_storage(place: str, path: Path) -> Finding:
     name = str(path).replace(str(Path.home()), "~", 1)
     message = f"{place} stores uploads in {name}, which litefs_deploy does not create, share or back up."
-    hint = "Unless the user litefs-site can write there, on a disk that all machines share, use another storage."
+    hint = "Use another storage, or a disk that all machines share and that the user litefs-site can write to."
     return Finding("E124", message, hint)
 
 

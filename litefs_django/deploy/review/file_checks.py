@@ -87,7 +87,7 @@ def check_written(project: Project, storages: Mapping[str, Path]) -> Iterator[Fi
         yield Finding("E112", message, f"Move it into a directory that outlives releases, in {project.file}:", lines)
     if others:
         message = f"{listing(others)}: files that the site writes there would be missing in the next release."
-        hint = f"{_ONE_MACHINE_EACH} If the site cannot live with that, deploy it to one machine. " * is_cluster
+        hint = f"{_ONE_MACHINE_EACH} If all requests need these files, deploy to one machine. " * is_cluster
         hint += f'If the site only reads there, use "INCLUDE". To keep the files, add to {project.file}:'
         yield Finding("E112", message, hint, [adding(project, "DIRECTORIES", others.values())])
     if kept:

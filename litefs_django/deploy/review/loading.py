@@ -11,11 +11,12 @@ import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 from litefs_django.deploy import layout
-from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.errors import DeployError, MissingPackage
 from litefs_django.deploy.packing.import_paths import is_in_project
 from litefs_django.deploy.site import read_result
 
@@ -141,7 +142,8 @@ class Loader:
                 timeout=_TIMEOUT,
             )
         except subprocess.TimeoutExpired:
-            raise as_loading_error(f"It has not loaded within {_TIMEOUT} s. Does it wait for a server?") from None
+            reason = f"Timed out after {_TIMEOUT} s. Check whether the settings or an app connect to a server."
+            raise as_loading_error(reason) from None
         if ended.returncode:
             raise as_loading_error("\n".join(ended.stderr.strip().removeprefix("CommandError: ").splitlines()[-25:]))
         if layout.RESULT not in ended.stdout:
@@ -153,10 +155,14 @@ class Loader:
 
 
 def as_loading_error(reason: str) -> DeployError:
-    hint = "\nIf this is a package that only production needs, install it on this computer, too."
-    return DeployError(
-        f"The site cannot be loaded with the machines' settings:\n{reason}{hint * ('ModuleNotFoundError' in reason)}"
-    )
+    failure = "The site cannot be loaded with the machines' settings"
+    found = re.search(r"^.*No module named '(\w+).*", reason, re.MULTILINE)
+    if found and found[1] not in sys.modules and find_spec(found[1]) is None:
+        return MissingPackage(
+            f"{failure}:\n{found[0]}\nThe deploy loads the site on this computer first, which lacks {found[1]!r}. "
+            "Install the site's dependencies for production here, too."
+        )
+    return DeployError(f"{failure}:\n{reason}")
 
 
 def _of_the_machines(temporary: Path) -> dict[str, str]:

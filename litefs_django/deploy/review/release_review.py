@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from litefs_django.deploy import layout
-from litefs_django.deploy.errors import DeployError, Refusals
+from litefs_django.deploy.errors import DeployError, MissingPackage, Refusals
 from litefs_django.deploy.packing.import_paths import import_paths
 from litefs_django.deploy.packing.requirements import Requirements
 from litefs_django.deploy.review import file_checks
@@ -57,7 +57,7 @@ class ReleaseReview:
             )
             found = self._describe(loader, shipped)
         for error in found.get("errors", ()):
-            refusals.add(f"{error}\n\tThis is with the settings of {project.file} and {project.deploy.env_file}.")
+            refusals.add(f"{error}\n\tThe check ran with {project.file} and {project.deploy.env_file}.")
         storages = {place: Path(os.path.normpath(project.root / it)) for place, it in found.get("storages", {}).items()}
         self.findings += file_checks.check_left_out(project)
         self.findings += file_checks.check_written(project, storages)
@@ -113,6 +113,8 @@ class ReleaseReview:
                 env_file=deploy.env_file,
                 static_root=shipped.base.get("STATIC_ROOT"),
             )
+        except MissingPackage:
+            raise
         except DeployError as error:
             raise DeployError(
                 f"{str(error).replace(f'{self._copy}/', '')}\nThe release has only the variables of {deploy.env_file}, "
