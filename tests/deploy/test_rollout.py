@@ -12,6 +12,7 @@ from litefs_django.deploy.configuration import DeploySettings
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.new_cluster import refuse_unless_new_site
 from litefs_django.deploy.switching import Switch, can_forward_page
+from tests.deploy.checkout import FIRST, Checkout
 
 
 @pytest.mark.parametrize(
@@ -54,3 +55,21 @@ def test_only_a_new_site_starts_without_its_backup() -> None:
     machine.ask.return_value = ""
     with pytest.raises(DeployError, match=r"(?s)no backup in file:///typo.*litefs_deploy site\.test root@a\.test$"):
         refuse_unless_new_site(cluster, "file:///typo")
+
+
+def test_rollback_keeps_the_uploads(checkout: Checkout) -> None:
+    checkout.deploy(*FIRST)
+    code = """
+        import io
+        from django.core.files.storage import default_storage
+        from django.core.management import call_command
+        from litefs_django.deploy.on_machine import migrations, tasks
+        call_command("migrate", verbosity=0)
+        default_storage.save("imported", io.BytesIO(b"text"))
+        known = [it for it in migrations.known_migrations() if not it.startswith(("litefs_files", "auth.0012"))]
+        print(*(name[:9] for name in tasks.plan_way_back(known)["names"]))
+        migrations.unapply("default", migrations.later_migrations("default", known))
+        call_command("migrate", verbosity=0)
+        print(default_storage.exists("imported"))
+    """
+    assert checkout.printed_on_machine(code).split() == ["auth.0012", "True"]

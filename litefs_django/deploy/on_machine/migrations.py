@@ -42,7 +42,10 @@ def has_unknown_migrations(alias: str) -> bool:
 
 
 def later_migrations(alias: str, known: Collection[str]) -> list[Migration]:
-    """Return the applied migrations that an older release does not know, the last one first."""
+    """Return the applied migrations that an older release does not know, the last one first.
+
+    The tables of the uploads stay. Older code does not notice them, and the keeper imports no upload twice.
+    """
     executor = MigrationExecutor(connections[alias])
     plan = executor.migration_plan(executor.loader.graph.leaf_nodes(), clean_start=True)
     return [
@@ -52,7 +55,7 @@ def later_migrations(alias: str, known: Collection[str]) -> list[Migration]:
         if not all(
             f"{app}.{name}" in known for app, name in migration.replaces or [(migration.app_label, migration.name)]
         )
-        if str(migration) not in known
+        if str(migration) not in (*known, "litefs_files.0001_initial")
     ]
 
 
