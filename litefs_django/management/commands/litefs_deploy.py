@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import argparse
 import json
+import re
 import sys
 import tempfile
 from pathlib import Path
 from typing import Any
 
+from django.conf import settings
 from django.core.management.base import CommandError, CommandParser
 
 from litefs_django.deploy import daily
@@ -89,8 +91,7 @@ class Command(LiteFSCommand):
 
 def _run(console: Console, options: dict[str, Any], temporary: Path) -> int:
     """Return the exit code."""
-    if misplaced := [it for it in options["manage"] or () if it.partition("=")[0] in ("--deployment", "--settings")]:
-        raise CommandError(f"Write {misplaced[0]} before --manage, which passes all later arguments to its command.")
+    _check_choice_of_site(options)
     file = choose_deployment(_find_manage_py().parent, options["deployment"])
     deployment = Deployment(file, _first_arguments(options), console, temporary)
     if options["manage"] is not None:
@@ -110,6 +111,17 @@ def _run(console: Console, options: dict[str, Any], temporary: Path) -> int:
             replaces_secrets=options["replace_secrets"],
         )
     return 0
+
+
+def _check_choice_of_site(options: dict[str, Any]) -> None:
+    """Refuse options that only seem to choose a site. Django accepts an abbreviated --settings, and ignores it."""
+    if misplaced := [it for it in options["manage"] or () if re.match("--(deployment|sett(i|in|ings?)?)(=|$)", it)]:
+        raise CommandError(f"Write {misplaced[0]} before --manage, which passes all later arguments to its command.")
+    if (module := options["settings"]) not in (None, settings.SETTINGS_MODULE):
+        raise CommandError(
+            f"This command runs with {settings.SETTINGS_MODULE}, not {module}. Write --settings in full, or use "
+            "--deployment."
+        )
 
 
 def _find_manage_py() -> Path:
