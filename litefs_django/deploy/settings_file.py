@@ -19,6 +19,7 @@ from litefs_django.deploy.review.settings_modules import is_for_development
 
 PRODUCTION = "production"
 _NAME = "[a-z][a-z0-9_]*"
+_STRING = re.compile(r"""["']([^"'\s]+)["']""")
 _ENV_FILE = re.compile(r"""^[^#\n]*["']ENV_FILE["']\]?\s*[:=]\s*["']([^"']+)["']""", re.MULTILINE)
 
 
@@ -77,25 +78,28 @@ class SettingsFile:
 
     def check_separate(self, deploy: DeploySettings, loaded: LoadedSettings, checkout: Loader) -> None:
         """Raise DeployError if this file, perhaps a copy, reaches the site or the data of another deployment."""
+        backup = _backup_place(loaded.values["LITEFS"].get("BACKUP"))
         for other in self.others():
             try:
                 theirs, their_settings = other.load(checkout)
-            except DeployError:
-                continue  # a command for that deployment reports it
-            backup, their_backup = (_backup_place(each) for each in (loaded, their_settings))
+                domains, env_file = theirs.domains, theirs.env_file
+                backups = [their_settings.values["LITEFS"].get("BACKUP")]
+            except DeployError:  # this computer may lack its packages or files, so any string in it counts
+                domains = backups = _STRING.findall(re.sub(r"(?m)^\s*#.*", "", other.text))
+                env_file = other.env_file
             shared = {
-                'LITEFS_DEPLOY["DOMAINS"]': not set(deploy.domains).isdisjoint(theirs.domains),
+                'LITEFS_DEPLOY["DOMAINS"]': not set(deploy.domains).isdisjoint(domains),
                 'LITEFS_DEPLOY["ENV_FILE"]': deploy.environment_path(self.project)
-                == theirs.environment_path(self.project),
-                'LITEFS["BACKUP"]': bool(backup) and backup == their_backup,
+                == self.project / Path(env_file).expanduser(),
+                'LITEFS["BACKUP"]': bool(backup) and backup in map(_backup_place, backups),
             }
             if names := [name for name, is_shared in shared.items() if is_shared]:
                 raise DeployError(f"{self.path} shares {' and '.join(names)} with {other.path.name}. They must differ.")
 
 
-def _backup_place(loaded: LoadedSettings) -> str:
+def _backup_place(setting: object) -> str:
     """Return the backup's URL without options; "" if other machines do not reach it."""
-    url = str(loaded.values["LITEFS"].get("BACKUP") or "")
+    url = str(setting or "")
     return "" if url.startswith("file:") or PLACEHOLDER in url else url.partition("?")[0].rstrip("/")
 
 

@@ -34,6 +34,19 @@ def test_staging(checkout: Checkout) -> None:
     assert checkout.deploy(*flush).stderr.startswith("Site: site.test ")
 
 
+def test_copy_of_a_deployment_that_does_not_load_here(checkout: Checkout) -> None:
+    checkout.add({f"shop/{name}.py": "from .settings import *" for name in ("production", "staging")})
+    assert checkout.deploy(*FIRST, "--backup=s3://bucket/live").has_begun
+    checkout.add({"shop/production.py": "import only_for_production"})
+    text = (checkout.path / "litefs_settings.py").read_text()
+    checkout.add({"litefs_settings_staging.py": text.replace("production", "staging")})
+    assert (
+        'shares LITEFS_DEPLOY["DOMAINS"] and LITEFS["BACKUP"] with' in checkout.deploy("--deployment=staging").refusal
+    )
+    checkout.add({"litefs_settings_staging.py": 'LITEFS_DEPLOY["DOMAINS"] = ["staging.test"]\nLITEFS["BACKUP"] += "2"'})
+    assert checkout.deploy("--deployment=staging").has_begun
+
+
 def test_environment_file_that_lacks_secrets(checkout: Checkout) -> None:
     checkout.deploy(*FIRST)
     checkout.add({"litefs_settings.py": 'API_KEY = os.environ["API_KEY"]'})
