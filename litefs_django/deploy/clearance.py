@@ -38,6 +38,7 @@ class Clearance:
         self._cluster = cluster
         self._console = console
         self._temporary = temporary
+        self._secret_key: str | None = None
         self.refusals = Refusals()
         self.warnings: list[str] = []
         self.needs_editing = False
@@ -93,7 +94,7 @@ class Clearance:
         )
         review = ReleaseReview(project, file.text, environment, self._temporary)
         review.run(self.refusals, requirements)
-        self.needs_editing = review.site is None
+        self.needs_editing, self._secret_key = review.site is None, review.secret_key
         self.warnings += review.warnings
         self._sort_findings(review.findings, is_first_deploy=is_first_deploy)
         return ReleaseBuilder(review.site, requirements, review.files) if review.site and requirements else None
@@ -125,7 +126,7 @@ class Clearance:
         console, name = self._console, self._cluster.deploy.env_file
         if changed := deployed.changed(new):
             console.note(f"{name} changes these variables: {', '.join(changed)}")
-        key_names = [each for each, value in new.items() if value == self._loaded.values.get("SECRET_KEY")]
+        key_names = [each for each, value in new.items() if value == self._secret_key]
         if losses := deployed.losses(new, key_names):
             problem = f"{name} may be an old file. It would {'; and '.join(losses)}."
             if has_consent:

@@ -62,6 +62,15 @@ def test_environment_file_that_lacks_secrets(checkout: Checkout) -> None:
     assert checkout.deploy("--noinput", "--replace-secrets").has_begun
 
 
+def test_new_key_while_this_computer_has_its_own(checkout: Checkout) -> None:
+    """Like load_dotenv(override=True)."""
+    checkout.deploy(*FIRST)
+    checkout.add({"shop/settings.py": 'if os.path.exists(".env"): os.environ["SECRET_KEY"] = open(".env").read()'})
+    checkout.add({".env": "local", ".env.production": "SECRET_KEY=other"})
+    checkout.pretend_deployed("export SECRET_KEY=live")
+    assert "It would change SECRET_KEY" in checkout.deploy("--noinput").refusal
+
+
 @pytest.mark.parametrize(
     ("new", "losses"),
     [

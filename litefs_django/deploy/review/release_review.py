@@ -23,6 +23,7 @@ class ReleaseReview:
     """`text` is the deployment's settings module, which each release has as litefs_settings.py.
 
     `site` is None if the release does not load. `warnings` cannot stop a deploy. `findings` lacks the silenced ones.
+    `secret_key` is the SECRET_KEY of the release.
     """
 
     def __init__(self, project: Project, text: str, environment: Mapping[str, str], temporary: Path) -> None:
@@ -36,6 +37,7 @@ class ReleaseReview:
         name = (project.directory / layout.SETTINGS_FILE).relative_to(project.root).as_posix()
         self.files = dict(sorted((project.files.shipped | {name: module}).items()))
         self.site: Site | None = None
+        self.secret_key: str | None = None
         self.findings: list[Finding] = []
         self.warnings: list[str] = []
 
@@ -46,6 +48,7 @@ class ReleaseReview:
         loader = self._unpack()
         with refusals.collecting():
             shipped = loader.load_settings(self._text)
+            self.secret_key = shipped.values.get("SECRET_KEY")
             if shipped.stand_ins:
                 lines = "".join(f"\n\t    {name}={example_value(name)}" for name in shipped.stand_ins)
                 env_file = project.deploy.env_file
