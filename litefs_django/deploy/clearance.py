@@ -95,6 +95,8 @@ class Clearance:
         review = ReleaseReview(project, file.text, environment, self._temporary)
         review.run(self.refusals, requirements)
         self.needs_editing, self._secret_key = review.site is None, review.secret_key
+        if review.secret_key == "":
+            self.refusals.add(f"SECRET_KEY is empty. In {project.deploy.env_file}, give it a value or remove its line.")
         self.warnings += review.warnings
         self._sort_findings(review.findings, is_first_deploy=is_first_deploy)
         return ReleaseBuilder(review.site, requirements, review.files) if review.site and requirements else None

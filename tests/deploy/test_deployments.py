@@ -71,6 +71,11 @@ def test_new_key_while_this_computer_has_its_own(checkout: Checkout) -> None:
     assert "It would change SECRET_KEY" in checkout.deploy("--noinput").refusal
 
 
+def test_empty_key(checkout: Checkout) -> None:
+    checkout.add({".env.production": "SECRET_KEY="})
+    assert checkout.deploy(*FIRST).refusal.startswith("SECRET_KEY is empty.")
+
+
 @pytest.mark.parametrize(
     ("new", "losses"),
     [
