@@ -175,6 +175,22 @@ def test_package_in_src(checkout: Checkout) -> None:
     assert '="$release"/site/src:' in result.file("run")
 
 
+def test_assets_beside_the_project(checkout: Checkout) -> None:
+    checkout.add({SETTINGS: 'STATICFILES_DIRS = [BASE_DIR.parent / "frontend/dist"]', "../frontend/dist/a.js": ""})
+    checkout.add({SETTINGS: 'TEMPLATES[0]["DIRS"] = ["../frontend/pages"]', "../frontend/pages/a.html": ""})
+    checkout.add({SETTINGS: 'LOCALE_PATHS = ["/usr/share"]'})
+    assert "The site needs ../frontend/dist, ../frontend/pages, but" in checkout.deploy(*FIRST).refusal
+    checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["INCLUDE"] = ["../frontend"]'})
+    assert checkout.deploy().errors == {"E102", "E111"}
+
+    (checkout.path / "frontend").symlink_to("../frontend")
+    checkout.add({SETTINGS: 'STATICFILES_DIRS, TEMPLATES[0]["DIRS"] = ["frontend/dist"], ["frontend/pages"]'})
+    checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["INCLUDE"] = ["frontend"]'})
+    result = checkout.deploy("--dry-run")
+    assert not result.refusal
+    assert "frontend/dist/a.js" in result.file("files of the project")
+
+
 def test_every_id_is_documented() -> None:
     sources = "".join(path.read_text() for path in (ROOT / "litefs_django/deploy").rglob("*.py"))
     documented = re.findall(r"^``litefs_django\.(\w+)``", (ROOT / "docs/reference/deploy_checks.rst").read_text(), re.M)

@@ -33,6 +33,11 @@ def check_left_out(project: Project) -> Iterator[Finding]:
     if lacking := [each for each in project.deploy.include or () if not project.matches(each)]:
         message = f'LITEFS_DEPLOY["INCLUDE"]: this computer has no {listing(lacking)}.'
         yield Finding("E102", message, f"Build or copy these files, or remove the entries from {project.file}.")
+    if outside := [
+        each for each in project.deploy.include or () if not project.path(each).is_relative_to(project.root)
+    ]:
+        message = f'LITEFS_DEPLOY["INCLUDE"]: the release lacks {listing(outside)}, which is not in {project.root}.'
+        yield Finding("E102", message, f"Link to it from there, and name the link in {project.file}.")
     needed = dict(_needed_files(project))
     if needed:
         message = f"The site seems to need files that the release leaves out: {listing(map(project.name, needed))}."

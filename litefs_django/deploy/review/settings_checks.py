@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import json
+import os
 import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -18,6 +19,7 @@ from litefs_django.deploy.review.settings_modules import is_complete, is_for_dev
 
 _LOCAL_URL = re.compile(r"https?://(localhost|127(\.\d+){3}|0\.0\.0\.0|\[::1\])(:\d+)?(?P<path>/.*)?")
 _ONLY_ALLOWS = re.compile("ORIGIN|CORS|CSP|CONTENT_SECURITY|ALLOWED|INTERNAL_IPS")
+_WITH_ASSETS = re.compile("^(STATICFILES_DIRS|TEMPLATES|LOCALE_PATHS)$|WEBPACK|VITE")
 _DEBUGGING_APPS = {"debug_toolbar", "django_browser_reload", "django_watchfiles", "livereload", "silk"}
 _WORKERS = {
     "huey.contrib.djhuey": "python manage.py run_huey",
@@ -43,6 +45,7 @@ class SettingsChecks:
         """`base` is the name of the site's own settings module."""
         yield from self._check_sources()
         if not self._shipped.error:
+            yield from self._check_outside()
             yield from self._check_module(base)
             yield from self._check_debug()
             yield from self._check_replaced()
@@ -87,6 +90,22 @@ class SettingsChecks:
             for name, text in texts.items()
             if text.replace(copy, root) != json.dumps(here.get(name)) and not any(each in text for each in made_up)
         ]
+
+    def _check_outside(self) -> Iterator[Finding]:
+        """Find assets and templates that the settings reach from the project, like BASE_DIR.parent / "frontend"."""
+        project = self._project
+        directory = self._copy / project.directory.relative_to(project.root)
+        shipped = {place: directory / text for _, place, text in self._shipped.texts()}
+        outside = [
+            project.name(path)
+            for name, place, text in project.loaded.texts()
+            if _WITH_ASSETS.search(name) and not (path := project.path(text)).is_relative_to(project.root)
+            if os.path.exists(path) and not os.path.exists(shipped.get(place, path))
+        ]
+        if outside:
+            message = f"The site needs {listing(outside)}, but the release has only the files in {project.root}."
+            hint = f'Link to each from there, name the link in the settings, and add it to "INCLUDE" in {self._file}.'
+            yield Finding("E111", message, hint)
 
     def _check_module(self, base: str) -> Iterator[Finding]:
         loaded = set(map(self._in_checkout, self._shipped.files))
