@@ -120,6 +120,11 @@ class Deployment:
         data = LocalData.find(site)
         if data is None and copies_data:
             raise DeployError("--copy-data: this computer has no database that contains data. Remove the option.")
+        if data and data.uploads and copies_data is not False and site.project.is_relative_to(data.uploads.resolve()):
+            raise DeployError(
+                f"The uploads are in {data.uploads}, so the project's code and secrets would be copied as uploads. "
+                "Move the uploads to a directory of their own, and set MEDIA_ROOT to it. Or add --no-copy-data."
+            )
         if data is not None and copies_data is None and not self._console.is_interactive:
             raise DeployError(f"Add --copy-data to start with {data}, or --no-copy-data to start without.")
         return data

@@ -57,24 +57,30 @@ class LocalData:
             else:
                 primary.change("import_data", release.id, alias, data=_copy(path, directory / "database"))
         if self.uploads is not None:
+            root = self.uploads.resolve()
             others = {f"./{prefix.rstrip('/')}" for prefix in release.not_uploads}
+            others |= {f"./{path.relative_to(root)}" for path in self.directories.private if root in path.parents}
             with tarfile.open(directory / "uploads.tar", "w", dereference=True) as tar:
-                tar.add(self.uploads.resolve(), ".", filter=lambda it: None if it.name in others else it)
+                tar.add(root, ".", filter=lambda it: None if it.name in others else it)
             primary.change("import_data", release.id, data=directory / "uploads.tar")
 
 
 class LocalDirectories:
-    """LITEFS_DEPLOY["DIRECTORIES"] on this computer. `filled` are those with something to copy."""
+    """LITEFS_DEPLOY["DIRECTORIES"] on this computer. `filled` are those with something to copy.
+
+    `private` are the environment file and the replicated databases, which are never copied as files.
+    """
 
     def __init__(self, site: Site) -> None:
         self._project = site.project
         self._named = [Path(os.path.normpath(site.project / each)) for each in site.deploy.directories]
         databases = [
-            path for alias, path in local_databases().items() if f'DATABASES["{alias}"]["NAME"]' in site.node_settings
+            Path(f"{path}{suffix}")
+            for alias, path in local_databases().items()
+            for suffix in ("", *SQLITE_SUFFIXES)
+            if f'DATABASES["{alias}"]["NAME"]' in site.node_settings
         ]
-        self._private = {
-            path.resolve() for path in (*databases, site.project / Path(site.deploy.env_file).expanduser())
-        }
+        self.private = {path.resolve() for path in (*databases, site.project / Path(site.deploy.env_file).expanduser())}
         self.filled = [each for each in self._named if any(map(os.path.isfile, self._walk(each)))]
 
     def _walk(self, path: Path, above: Collection[Path] = ()) -> Iterator[Path]:
@@ -92,7 +98,7 @@ class LocalDirectories:
     def _is_wanted(self, path: Path) -> bool:
         if path.name.endswith(SQLITE_SUFFIXES) and _is_sqlite(Path(str(path).rpartition("-")[0])):
             return False
-        is_private = path.resolve() in self._private or f"{path.name}.".startswith(".env.")
+        is_private = path.resolve() in self.private or f"{path.name}.".startswith(".env.")
         return not is_private and path.name not in (".gitignore", ".gitkeep")
 
     def pack(self, release: Release, directory: Path) -> Path:

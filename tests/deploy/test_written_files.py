@@ -7,6 +7,7 @@ import json
 import sqlite3
 import tarfile
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -24,6 +25,7 @@ from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.layout import RESULT
 from litefs_django.deploy.on_machine.old_uploads import import_uploads
 from tests.database import django_db_setup
+from tests.deploy.checkout import FIRST, Checkout
 from tests.deploy.disk import Disk, read, write
 
 __all__ = ["django_db_setup"]
@@ -97,12 +99,23 @@ def test_uploads_that_were_not_imported_are_a_problem(tmp_path: Path, monkeypatc
     assert problem.startswith("web1: uploads of earlier releases are not in the database yet.")
 
 
-def test_files_of_other_storages_are_not_copied_as_uploads(tmp_path: Path) -> None:
-    write(tmp_path / "media", {"a": "", "scans/b": "", "scans.txt": ""})
-    data = local_data.LocalData({}, tmp_path / "media", Mock(filled=[]))
+def test_other_files_are_not_copied_as_uploads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write(tmp_path / "data", dict.fromkeys(["a", "scans/b", "scans.txt", "site.db", "site.db-wal", "secrets"], ""))
+    monkeypatch.setattr(local_data, "local_databases", lambda: {"default": tmp_path / "data/site.db"})
+    site = Mock(
+        project=tmp_path, deploy=replace(DEPLOY, directories=[]), node_settings=['DATABASES["default"]["NAME"]']
+    )
+    data = local_data.LocalData({}, tmp_path / "data", local_data.LocalDirectories(site))
     data.copy_to(Mock(), primary := Mock(), Mock(not_uploads=["scans/"]), tmp_path, Mock())
     with tarfile.open(primary.change.call_args.kwargs["data"]) as archive:
         assert archive.getnames() == [".", "./a", "./scans.txt"]
+
+
+def test_the_project_is_not_copied_as_uploads(checkout: Checkout) -> None:
+    checkout.add({"shop/settings.py": 'MEDIA_ROOT, MEDIA_URL = BASE_DIR, "/media/"'})
+    checkout.manage("migrate")
+    assert "code and secrets would be copied" in checkout.deploy(*FIRST, "--copy-data").refusal
+    assert checkout.deploy(*FIRST, "--no-copy-data").has_begun
 
 
 def test_copy_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
