@@ -17,14 +17,19 @@ from litefs_django.deploy.local_data import LocalData
 from litefs_django.deploy.packing.release import ReleaseBuilder
 from litefs_django.deploy.review.loading import Loader
 from litefs_django.deploy.rollout import Rollout
-from litefs_django.deploy.settings_file import PRODUCTION, SettingsFile, check_same_site
+from litefs_django.deploy.settings_file import PRODUCTION, SettingsFile, check_same_site, check_variables
 from litefs_django.deploy.site import Site
 
 
 class Deployment:
-    """One site with its machines. `temporary` is a directory that lasts as long as the command."""
+    """One site with its machines. `temporary` is a directory that lasts as long as the command.
 
-    def __init__(self, file: SettingsFile, first: FirstArguments | None, console: Console, temporary: Path) -> None:
+    `is_named` is True if the user has chosen the `file` with --deployment.
+    """
+
+    def __init__(
+        self, file: SettingsFile, first: FirstArguments | None, console: Console, temporary: Path, *, is_named: bool
+    ) -> None:
         self._console = console
         self._temporary = temporary
         self._is_new_site = first is not None
@@ -44,6 +49,8 @@ class Deployment:
         self._settings, self._loaded = file.load(checkout)
         check_same_site(file, self._settings)
         if first is None:
+            if not is_named:
+                check_variables(file, self._loaded)
             console.announce(self._settings.domains[0], file.path.name)
         else:
             first.check_matches(file, self._settings, self._loaded)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -125,6 +126,17 @@ def check_same_site(file: SettingsFile, deploy: DeploySettings) -> None:
     own = getattr(settings, "LITEFS_DEPLOY", None)
     if isinstance(own, Mapping) and set(own.get("DOMAINS", deploy.domains)).isdisjoint(deploy.domains):
         raise _as_other_site(file)
+
+
+def check_variables(file: SettingsFile, loaded: LoadedSettings) -> None:
+    """Raise DeployError if the settings read a variable that names another deployment, like DJANGO_ENV=staging."""
+    others = {"staging", *(each.name for each in file.others())} - {file.name}
+    for name in loaded.variables:
+        if (value := os.environ.get(name, "")).lower() in others:
+            raise DeployError(
+                f"Cannot choose a deployment: {name}={value} does not select one. Nothing was changed.\n"
+                f"Add --deployment {file.name} or --deployment {value.lower()}."
+            )
 
 
 def _as_other_site(file: SettingsFile) -> DeployError:

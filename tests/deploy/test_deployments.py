@@ -34,6 +34,16 @@ def test_staging(checkout: Checkout) -> None:
     assert checkout.deploy(*flush).stderr.startswith("Site: site.test ")
 
 
+def test_a_variable_names_another_deployment(checkout: Checkout) -> None:
+    checkout.add({"shop/settings.py": 'STAGE = os.environ.get("SHOP_ENV")'})
+    assert checkout.deploy(*FIRST).has_begun
+    (checkout.machine / "calls").unlink()
+    assert "SHOP_ENV=Staging does not select one" in checkout.deploy("--manage", "flush", SHOP_ENV="Staging").refusal
+    assert not (checkout.machine / "calls").exists()
+    assert checkout.deploy("--status", BRANCH="staging").stderr.startswith("Site: site.test ")
+    assert checkout.deploy("--status", "--deployment=production", SHOP_ENV="staging").stderr.startswith("Site: ")
+
+
 def test_copy_of_a_deployment_that_does_not_load_here(checkout: Checkout) -> None:
     checkout.add({f"shop/{name}.py": "from .settings import *" for name in ("production", "staging")})
     assert checkout.deploy(*FIRST, "--backup=s3://bucket/live").has_begun

@@ -93,7 +93,7 @@ def _run(console: Console, options: dict[str, Any], temporary: Path) -> int:
     """Return the exit code."""
     _check_choice_of_site(options)
     file = choose_deployment(_find_manage_py().parent, options["deployment"])
-    deployment = Deployment(file, _first_arguments(options), console, temporary)
+    deployment = Deployment(file, _first_arguments(options), console, temporary, is_named=bool(options["deployment"]))
     if options["manage"] is not None:
         return daily.manage(deployment.cluster, options["manage"])
     if options["status"]:
