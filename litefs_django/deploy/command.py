@@ -77,7 +77,7 @@ class Deployment:
             assert builder is not None
             self._note_machines()
             if data is not None and copies_data is None:
-                copies_data = console.ask(f"Copy {data} to the machines")
+                copies_data = console.ask(f"Copy {data} to the machines, with all accounts and their passwords")
             self._save("Commit it, and from now on run litefs_deploy without the domain and the machines.")
             site, secrets, archive = (
                 builder.site,

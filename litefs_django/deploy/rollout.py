@@ -77,7 +77,17 @@ class Rollout:
             switch.complete(cluster.machines)
         except NotServing as error:
             raise self._recover(error, release, *way_back, running) from error
+        if not self._current:
+            self._check_stored_domains(release)
         finish(self._cluster, self._console, release)
+
+    def _check_stored_domains(self, release: Release) -> None:
+        try:
+            warnings = self._primary().task(release.id, "check_stored_domains")
+        except DeployError as error:
+            warnings = [f"The domain in the database was not checked: {error}"]
+        for warning in warnings:
+            self._console.note(f"Warning: {warning}")
 
     def _begin_without_data(self, backup: str, data: LocalData | None) -> None:
         if backup:

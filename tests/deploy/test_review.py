@@ -164,6 +164,22 @@ def test_uploads_that_are_added_later(checkout: Checkout) -> None:
     assert checkout.printed_on_machine(GET_UPLOADS) == "DatabaseStorage text 403 403 404 404"
 
 
+def test_domain_in_the_database(checkout: Checkout) -> None:
+    checkout.add({SETTINGS: 'INSTALLED_APPS += ["django.contrib.sites"]\nSITE_ID = 1'})
+    assert checkout.deploy(*FIRST).has_begun
+    code = """
+        from django.core.management import call_command
+        from litefs_django.deploy.on_machine.tasks import TASKS
+        call_command("migrate", verbosity=0)
+        print(*TASKS["check_stored_domains"]())
+        Site.objects.update(domain="site.test")
+        print(TASKS["check_stored_domains"]())
+    """
+    before, after = checkout.printed_on_machine(code).splitlines()
+    assert "lead to example.com, the domain of the Site in the database. Change it to site.test" in before
+    assert after == "[]"
+
+
 def test_package_in_src(checkout: Checkout) -> None:
     checkout.add({"shop/urls.py": "import forgotten", "src/forgotten.py": "", ".gitignore": "forgotten.py"})
     (checkout.path / "shop").rename(checkout.path / "src/shop")

@@ -26,6 +26,7 @@ from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.on_machine import migrations
 from litefs_django.deploy.on_machine.old_uploads import import_uploads
+from litefs_django.deploy.on_machine.stored_domains import check_stored_domains
 from litefs_django.deploy.on_machine.trial import try_server
 from litefs_django.deploy.review.description import check_texts, describe
 
@@ -117,6 +118,7 @@ def databases_with_tables() -> list[str]:
 
 _ALL: list[Callable[..., object]] = [
     certificates,
+    check_stored_domains,
     databases_with_tables,
     describe,
     import_uploads,

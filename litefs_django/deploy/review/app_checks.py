@@ -85,6 +85,8 @@ def check_uploads(root: Path, deploy: DeploySettings, file: str) -> Iterator[Fin
         names = listing(f"{label} ({prefix})" if prefix else label for label, prefix in hidden.items())
         uploads = f"the uploads of {names}" if names else "uploads"
         message = f"Only superusers can read {uploads} under MEDIA_URL. The site's own views can serve them."
+        if deploy.public_uploads is not False and apps.is_installed("wagtail.images"):
+            message += " Pages show Wagtail's resized images, which are public."
         line = f'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = {json.dumps([*public, "DIRECTORY/"])}  # or True, for all'
         yield Finding("W110", message, f"To make a directory of uploads or thumbnails public, add to {file}:", [line])
 

@@ -55,5 +55,6 @@ def test_images_are_public_and_documents_private(project: Project, machines: Mac
 
     output = site.deploy(DOMAIN, "root@10.0.0.1", answers="y\n")
     assert "extend cms.settings.production" in output
+    assert "Wagtail's full URLs lead to http://localhost, its default site" in output
     assert output.endswith("Healthy.\n")
     assert {url: request(machines, 1, url)[0] for url in statuses} == statuses
