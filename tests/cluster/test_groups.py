@@ -144,6 +144,14 @@ def test_no_statement_sees_a_row_that_violates_a_key(site: Site) -> None:
     assert site.run(orphan, sql("DELETE FROM cluster_book")) == [IntegrityError, None]
 
 
+@pytest.mark.parametrize("prefix", [";", "\ufeff", "/* a */ ; /* b */"])
+def test_a_statement_whose_rows_sqlite3_does_not_count(site: Site, prefix: str) -> None:
+    connection = site.connect()
+    cursor = connection.cursor().execute(f"{prefix}INSERT INTO cluster_author (name) VALUES ('a'), ('b')")
+    assert (cursor.rowcount, connection.connection.counters.pending) == (-1, None)
+    assert cursor.execute("SELECT changes()").fetchall() == [(2,)]
+
+
 def test_a_slow_statement_runs_alone(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(group_connection, "_SLOW", 0)
     numbers = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i FROM n LIMIT 99999)"

@@ -22,7 +22,7 @@ class StatementKind(Enum):
 
     READ = "read"
     WRITE = "write"
-    # With AUTOCOMMIT=False Python's sqlite3 begins a transaction before these statements.
+    # Python's sqlite3 counts their rows, and with AUTOCOMMIT=False begins a transaction before them.
     DML = "dml"
     BEGIN = "begin"
     BEGIN_WRITE = "begin write"
@@ -41,6 +41,8 @@ class StatementKind(Enum):
 # White space, comments, empty statements and byte order marks, which SQLite ignores before and between words.
 _SKIPPED = r"(?:[\s;\ufeff]|--[^\n]*+|/\*.*?(?:\*/|\Z))*+"
 _NOTHING = re.compile(_SKIPPED, re.DOTALL)
+# What Python's sqlite3 skips before it looks for the first word (statement.c: lstrip_sql).
+_BLANKS = re.compile(r"(?:\s|--[^\n]*+|/\*.*?\*/)*+", re.DOTALL | re.ASCII)
 _FIRST_WORDS = re.compile(f"{_SKIPPED}([A-Za-z]+)(?:{_SKIPPED}([A-Za-z]+))?", re.DOTALL)
 _ATTACH_PARAMETER = re.compile(r"ATTACH\s+(?:DATABASE\s+)?[?:@$]\w*\s+(?:AS\s+)?\S+\s*;?\s*\Z", re.IGNORECASE)
 _NAME = r"""(?:\w+|"[^"]*"|'[^']*'|`[^`]*`|\[[^\]]*\])"""
@@ -150,6 +152,8 @@ def classify_sql(sql: str) -> StatementKind | None:
     kind = _KINDS.get(keyword)
     if kind is StatementKind.BEGIN and (match[2] or "").upper() in ("IMMEDIATE", "EXCLUSIVE"):
         return StatementKind.BEGIN_WRITE
+    if kind is StatementKind.DML and not _BLANKS.fullmatch(sql, 0, match.start(1)):
+        return StatementKind.WRITE
     if keyword == "VACUUM" and _VACUUM_INTO.match(sql, match.start(1)):
         return StatementKind.VACUUM_INTO
     return kind
