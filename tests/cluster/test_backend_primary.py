@@ -19,6 +19,7 @@ from django.db import IntegrityError, NotSupportedError, OperationalError, trans
 from django.db.utils import DatabaseError
 from pytest_django import DjangoDbBlocker
 
+from litefs_django import current_request
 from litefs_django._litefs.system.file_lock import FileLock, ShouldGiveUp
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.connection import GuardedConnection
@@ -633,6 +634,18 @@ def test_rows_are_made_by_the_row_factory(connection: DatabaseWrapper) -> None:
     below = raw(connection)
     below.row_factory = sqlite3.Row
     assert [dict(row) for row in below.execute(RETURNING)] == [{"name": f"r{n}"} for n in (1, 2, 3)]
+
+
+@pytest.mark.parametrize(
+    ("column", "error"), [("'2020-13-45' AS \"day [date]\"", ValueError), ("CAST(x'ff' AS TEXT)", OperationalError)]
+)
+def test_a_row_that_cannot_be_converted_is_committed_with_the_guards(
+    connection: DatabaseWrapper, column: str, error: type[Exception]
+) -> None:
+    with current_request.track_request(None, skips_cache_writes=False) as request, connection.cursor() as cursor:
+        with pytest.raises(error):
+            cursor.execute(f"{RETURNING}, {column}")
+        assert (request.has_written, names_elsewhere(connection)) == (True, {"r1", "r2", "r3"})
 
 
 def test_returning_inside_a_transaction(connection: DatabaseWrapper) -> None:

@@ -82,6 +82,7 @@ class GuardedCursor(sqlite3.Cursor):
 
     def _execute_guarded(self, kind: StatementKind, sql: str, parameters: Any) -> None:
         connection, execute, fetchall = self.connection, super().execute, super().fetchall
+        errors: list[BaseException] = []
 
         def statement() -> None:
             with connection.reads.statement_lock:
@@ -92,9 +93,17 @@ class GuardedCursor(sqlite3.Cursor):
                 # A statement with RETURNING commits when its last row is fetched, which must happen under the commit
                 # lock.
                 if not connection.in_transaction and self.description is not None:
-                    self._rows = deque(fetchall())
+                    try:
+                        self._rows = deque(fetchall())
+                    except BaseException as error:
+                        if hasattr(error, "sqlite_errorcode"):
+                            raise
+                        execute("")  # a row cannot be converted: end the statement, which commits it
+                        errors.append(error)
 
         self._run(kind, sql, statement)
+        if errors:
+            raise errors.pop()
 
     def _run(self, kind: StatementKind, sql: str, statement: Callable[[], object]) -> None:
         if self.connection.setup.is_complete:
