@@ -61,6 +61,18 @@ def test_the_next_request_uses_the_same_connection(connection: DatabaseWrapper) 
     assert authors(connection).filter(name="new").exists()
 
 
+@pytest.mark.parametrize(
+    "sql",
+    ["PRAGMA optimize(0)", "PRAGMA wal_checkpoint(PASSIVE)", "PRAGMA user_version", "EXPLAIN QUERY PLAN SELECT 1"],
+)
+def test_a_statement_that_changes_no_setting_allows_reuse(connection: DatabaseWrapper, sql: str) -> None:
+    first = ref(raw(connection))
+    execute(sql)(connection)
+    assert not connection.connection.setup.is_custom
+    connection.close()
+    assert raw(connection) is first()
+
+
 @pytest.mark.parametrize("keep", [raw, lambda connection: raw(connection).cursor()], ids=["connection", "cursor"])
 def test_what_the_site_keeps_is_closed(connection: DatabaseWrapper, keep: Callable[[DatabaseWrapper], Any]) -> None:
     kept = keep(connection)

@@ -17,8 +17,8 @@ _REVERSIBLE = {
     *("threads", "trusted_schema", "wal_autocheckpoint"),
 }
 _REPEATABLE = {"cache_spill", "case_sensitive_like", "secure_delete", *_REVERSIBLE}
-# Kinds that can change the connection itself. WRITE includes CREATE TEMPORARY TABLE.
-_CUSTOMIZING = {StatementKind.PRAGMA, StatementKind.ATTACH, StatementKind.WRITE}
+# Other kinds that can change the connection itself. WRITE includes CREATE TEMPORARY TABLE.
+_CUSTOMIZING = {StatementKind.ATTACH, StatementKind.WRITE}
 
 _TOTAL_CHANGES: Any = sqlite3.Connection.total_changes
 # Only a write sets the counters. An attached database leaves no trace, unlike a temporary table.
@@ -56,17 +56,21 @@ class Setup:
 
     def note_statement(self, kind: StatementKind | None, sql: str) -> None:
         """Call this before a statement."""
-        is_setting = kind is StatementKind.PRAGMA and not (self.is_complete or self._connection.in_transaction)
-        pragma = parse_pragma(sql) if is_setting and not self.is_custom else None
-        if pragma is None or (pragma.schema or "main") != "main":
+        if kind is not StatementKind.PRAGMA:
             self.is_custom |= kind in _CUSTOMIZING or (self._reversals is None and kind is not StatementKind.READ)
+            return
+        pragma = parse_pragma(sql)
+        if self.is_custom or pragma is None or pragma.value is None or pragma.name in _STATELESS:
+            return
+        if self.is_complete or self._connection.in_transaction or (pragma.schema or "main") != "main":
+            self.is_custom = True
         elif self._reversals is None and pragma.name in _REPEATABLE:
             self.pragmas.append(sql)
         elif self._reversals is not None and pragma.name in _REVERSIBLE:
             (value,) = sqlite3.Cursor(self._connection).execute(f"PRAGMA {pragma.name}").fetchone()
             self._reversals.append(f"PRAGMA {pragma.name} = {value}")
             self.pragmas.append(sql)
-        elif pragma.name not in _STATELESS:
+        else:
             self.is_custom = True
 
     def undo_receivers(self) -> None:
