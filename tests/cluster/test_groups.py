@@ -14,6 +14,7 @@ from unittest.mock import Mock
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 from django.db import IntegrityError, OperationalError, ProgrammingError, connections
+from django.db.backends.sqlite3 import base
 from django.db.models import TextChoices
 
 from litefs_django import CommitOutcomeUnknown, current_request
@@ -303,6 +304,17 @@ def test_a_changed_connection_takes_no_part(site: Site, change: str, monkeypatch
     _kept = CHANGES[change](site.connect(), monkeypatch)
     authors.create(name="a")
     assert run.called == (change == "nothing")
+
+
+def test_a_function_from_a_patch_of_djangos_backend(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    def connect(self: Any, options: Any, original: Any = base.DatabaseWrapper.get_new_connection) -> Any:
+        connection = original(self, options)
+        connection.create_function("lower", 1, str.lower)
+        return connection
+
+    monkeypatch.setattr(base.DatabaseWrapper, "get_new_connection", connect)
+    site.connect()
+    assert sql("INSERT INTO cluster_author (name) VALUES (lower('Ä')) RETURNING name")() == [("ä",)]
 
 
 def test_django_is_loaded_from_bytecode(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:

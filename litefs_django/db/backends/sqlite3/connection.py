@@ -15,6 +15,8 @@ from contextlib import closing, suppress
 from typing import Any, TypeVar
 from weakref import proxy
 
+from django.db.backends.sqlite3 import _functions
+
 from litefs_django import current_request
 from litefs_django.db.backends.sqlite3.connection_state import Counters, Setup
 from litefs_django.db.backends.sqlite3.cursor import DjangoCursor, GuardedCursor
@@ -78,7 +80,7 @@ class GuardedConnection(sqlite3.Connection):
         self.own_references = sys.getrefcount(self) - references  # for the pool
         # Python does not collect a cycle that goes through an SQL function.
         counters = proxy(self.counters)
-        self.create_function("total_changes", 0, lambda: counters.total_changes())
+        super().create_function("total_changes", 0, lambda: counters.total_changes())
 
     @property
     def is_inherited(self) -> bool:
@@ -236,7 +238,7 @@ class GuardedConnection(sqlite3.Connection):
             extended.backup(target)
 
     def blobopen(self, *args: Any, readonly: bool = False, **kwargs: Any) -> sqlite3.Blob:
-        self.setup.note_call()  # an open blob keeps a read transaction open
+        self.setup.is_custom = True  # an open blob keeps a read transaction open
         self.counters.apply()
         open_blob = super().blobopen
         if readonly or not self.is_writable:
@@ -248,7 +250,8 @@ class GuardedConnection(sqlite3.Connection):
 
 def _customizing(method: Any) -> Any:
     def customize(connection: GuardedConnection, *args: Any, **kwargs: Any) -> Any:
-        connection.setup.note_call()
+        # Django's own functions are the same on each connection. Patched code may add others before `end_options`.
+        connection.setup.is_custom |= sys._getframe(1).f_globals is not vars(_functions)
         connection.counters.apply()
         return method(connection, *args, **kwargs)
 

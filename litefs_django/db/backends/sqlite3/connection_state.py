@@ -50,10 +50,6 @@ class Setup:
         """Record that Django has added its functions, and has run OPTIONS["init_command"]."""
         self.is_complete, self._reversals = True, []
 
-    def note_call(self) -> None:
-        """Call this before a method that changes the connection, such as create_function()."""
-        self.is_custom |= self._reversals is not None
-
     def note_statement(self, kind: StatementKind | None, sql: str) -> None:
         """Call this before a statement."""
         if kind is not StatementKind.PRAGMA:
