@@ -101,6 +101,17 @@ def test_other_options_get_another_connection(connection: DatabaseWrapper) -> No
     assert not authors(connection).filter(name__startswith="A").exists()
 
 
+def test_connections_to_many_files_do_not_pile_up(connection: DatabaseWrapper, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pool, "_MAX_DATABASES", 2)
+    connection.close()
+    for tenant in range(4):
+        connection.settings_dict["NAME"] = f"{tenant}.sqlite3"
+        connection.ensure_connection()
+        connection.close()
+    files = [entry.connection.database_file.path.stem for entries in pool._unused.values() for entry in entries]
+    assert files == ["2", "3"]
+
+
 def execute(sql: str) -> Callable[[DatabaseWrapper], object]:
     return lambda connection: connection.cursor().execute(sql)
 

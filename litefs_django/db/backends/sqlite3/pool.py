@@ -19,6 +19,7 @@ from litefs_django.db.backends.sqlite3.reading.read_lock import is_serving
 from litefs_django.db.backends.sqlite3.writing.transaction import State
 
 _MAX_UNUSED = 10  # connections per database; others are closed
+_MAX_DATABASES = 50  # with unused connections: a site may have a file for each of many tenants
 
 
 class Entry(NamedTuple):
@@ -63,6 +64,8 @@ def keep(entry: Entry) -> bool:
         return False
     connection.row_factory, connection.text_factory = None, str
     entries.append(entry)
+    for oldest in list(_unused)[:-_MAX_DATABASES]:
+        _close(_unused.pop(oldest, []))
     return True
 
 
@@ -91,9 +94,13 @@ def _read_schema(connection: GuardedConnection, has_statistics: bool) -> object:
 
 def close_unused() -> None:
     for entries in list(_unused.values()):
-        while entries:
-            with suppress(IndexError):
-                entries.pop().connection.close()
+        _close(entries)
+
+
+def _close(entries: list[Entry]) -> None:
+    while entries:
+        with suppress(IndexError):
+            entries.pop().connection.close()
 
 
 # A child process could not use them.
