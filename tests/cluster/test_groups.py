@@ -233,6 +233,28 @@ caught.set()
     assert (run_python(site.cluster.primary, code).split(), site.names()) == (["saved:", *names], names)
 
 
+def test_an_interrupt_does_not_keep_the_lock_of_the_queue(site: Site) -> None:
+    """Python 3.14 can raise it between __enter__ and the block. A real signal rarely hits that, so it is faked."""
+    code = """
+from django.db import connection
+from tests.cluster.models import Author
+connection.ensure_connection()
+queue = connection.connection.find_queue()
+queue.writers.add("another thread")
+def interrupt(statement):
+    del queue._add
+    queue._lock.__enter__()
+    raise KeyboardInterrupt
+queue._add = interrupt
+try:
+    Author.objects.create(name="a")
+except KeyboardInterrupt:
+    Author.objects.create(name="b")
+print(connection.connection.counters.pending)
+"""
+    assert (run_python(site.cluster.primary, code), site.names()) == ("(1, 1)\n", "b")
+
+
 def test_the_timeout_of_a_task_ends_the_wait(site: Site) -> None:
     """Huey and Dramatiq raise it in the task's thread."""
     with ThreadPoolExecutor(1) as threads, held(writer_lock(site.connect())):

@@ -74,7 +74,7 @@ class GroupQueue:
         self._alias = alias
         self._connect = connect
         # Used directly: a signal's exception can leave Condition.__enter__ with the lock taken.
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         self._changed = threading.Condition(self._lock)
         self._waiting: deque[Statement] = deque()
         self._thread: threading.Thread | None = None
@@ -116,6 +116,8 @@ class GroupQueue:
             if statement.is_taken:
                 statement.done.acquire()
         finally:
+            with suppress(RuntimeError):  # in Python 3.14, a signal's exception can leave `with` without releasing it
+                self._lock.release()
             if statement.is_taken:
                 as_unknown_outcome(self._alias, "its thread was interrupted")
             elif isinstance(statement.outcome, CommitOutcomeUnknown):
