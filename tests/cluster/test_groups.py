@@ -255,6 +255,26 @@ print(connection.connection.counters.pending)
     assert (run_python(site.cluster.primary, code), site.names()) == ("(1, 1)\n", "b")
 
 
+def test_the_process_exits_while_a_group_begins(site: Site) -> None:
+    code = """
+import signal, threading, time
+from django.db import connection
+from tests.cluster.models import Author
+from litefs_django.db.backends.sqlite3.reading.long_reads import OpenReads
+def interrupt(reads):
+    signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+    time.sleep(600)
+connection.ensure_connection()
+connection.connection.find_queue().writers.add("another thread")
+OpenReads.raise_if_canceled = interrupt  # BEGIN calls it, with the writer lock and the statement lock
+try:
+    Author.objects.create(name="a")
+except KeyboardInterrupt:
+    print("exiting")
+"""
+    assert (run_python(site.cluster.primary, code), site.names()) == ("exiting\n", "")
+
+
 def test_the_timeout_of_a_task_ends_the_wait(site: Site) -> None:
     """Huey and Dramatiq raise it in the task's thread."""
     with ThreadPoolExecutor(1) as threads, held(writer_lock(site.connect())):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sqlite3
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -152,8 +153,8 @@ class _EndOfThread:
         self._thread = threading.get_ident()
 
     def __del__(self) -> None:
-        if os.getpid() != self._process:
-            return  # After a fork, close() could wait forever for a thread that does not exist.
+        if os.getpid() != self._process or sys.is_finalizing():
+            return  # After a fork or at exit, close() could wait forever for a thread that no longer runs.
         for holder in self.holders:
             # Another thread may be writing through a connection that both share.
             if holder.locks.has_writer_lock and holder.locks.taken_by == self._thread:
