@@ -17,6 +17,7 @@ import pytest
 
 from litefs_django._litefs.system import file_lock
 from litefs_django._litefs.system.file_lock import FileLock, commit_lock_path, find_holder, writer_lock_path
+from litefs_django._litefs.system.threads import run_in_thread
 from tests.machine import wait_until
 from tests.verdicts import check_duration
 
@@ -490,6 +491,24 @@ def test_interrupted_while_the_helper_thread_starts(path: Path, monkeypatch: pyt
         holder.release()
         assert late.acquire(10)
     end.set()
+
+
+def test_interrupted_before_the_block_of_a_with_statement(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Python 3.14 then keeps the lock. The interrupt is a fake, because a real signal rarely hits that moment."""
+
+    def interrupt(queue: file_lock._Queue) -> None:
+        queue._lock.__enter__()
+        raise Interrupt
+
+    with closing(FileLock(path)) as holder, closing(FileLock(path)) as waiter:
+        assert holder.acquire(0)
+        queue = file_lock._queue(path.stat())
+        with monkeypatch.context() as patch, pytest.raises(Interrupt):
+            patch.setattr(queue._changed, "notify_all", lambda: interrupt(queue))
+            waiter.acquire(30)
+        assert not run_in_thread(lambda: waiter.acquire(0.01)).result(timeout=30)
+        holder.release()
+        assert waiter.acquire(30)
 
 
 # Python reports a KeyError in a thread whose start was interrupted.

@@ -146,7 +146,7 @@ class _Queue:
     def __init__(self) -> None:
         self._waiters: deque[_Waiter] = deque()
         # Used directly: a signal's exception can leave Condition.__enter__ with the lock taken.
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         self._changed = threading.Condition(self._lock)
         self._thread: threading.Thread | None = None
 
@@ -176,21 +176,25 @@ class _Queue:
             while not waiter.wake.acquire(timeout=max(0.0, min(deadline - time.monotonic(), step))):
                 if time.monotonic() >= deadline or (should_give_up is not None and should_give_up()):
                     break
+            if waiter.error is not None:
+                raise waiter.error
+            return self._give_up(waiter)
         except BaseException:
             self._give_up(waiter)
             raise
-        if waiter.error is not None:
-            raise waiter.error
-        return self._give_up(waiter)
 
     def _give_up(self, waiter: _Waiter) -> bool:
         """Stop waiting. Return True if the lock was granted in the meantime."""
-        with self._lock:
-            waiter.has_given_up = not waiter.is_granted
-            # The helper thread may be blocked on the first waiter's file, and removes that waiter itself.
-            if waiter.has_given_up and waiter in self._waiters and self._waiters[0] is not waiter:
-                self._waiters.remove(waiter)
-            return waiter.is_granted
+        try:
+            with self._lock:
+                waiter.has_given_up = not waiter.is_granted
+                # The helper thread may be blocked on the first waiter's file, and removes that waiter itself.
+                if waiter.has_given_up and waiter in self._waiters and self._waiters[0] is not waiter:
+                    self._waiters.remove(waiter)
+                return waiter.is_granted
+        finally:
+            with suppress(RuntimeError):  # in Python 3.14, a signal's exception can leave `with` without releasing it
+                self._lock.release()
 
     def _serve(self) -> None:
         while True:
