@@ -503,9 +503,10 @@ def test_interrupted_before_the_block_of_a_with_statement(path: Path, monkeypatc
     with closing(FileLock(path)) as holder, closing(FileLock(path)) as waiter:
         assert holder.acquire(0)
         queue = file_lock._queue(path.stat())
-        with monkeypatch.context() as patch, pytest.raises(Interrupt):
-            patch.setattr(queue._changed, "notify_all", lambda: interrupt(queue))
+        monkeypatch.setattr(queue._changed, "notify_all", lambda: interrupt(queue))
+        with pytest.raises(Interrupt):
             waiter.acquire(30)
+        monkeypatch.undo()
         assert not run_in_thread(lambda: waiter.acquire(0.01)).result(timeout=30)
         holder.release()
         assert waiter.acquire(30)
