@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import os
 import sqlite3
 import tarfile
 from contextlib import closing
@@ -131,6 +132,7 @@ def test_copy_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (local / "up").symlink_to("..")
     disks = [Disk(tmp_path / f"web{n}", tmp_path / f"state{n}") for n in (1, 2)]
     sites = [disk.install("new", build="printf built > src/data/key", directories=["src/data"]) for disk in disks]
+    os.utime(sites[1] / "src/data/key", (0, 0))  # like the file of an earlier site
     with closing(sqlite3.connect(local / "queue")) as queue:
         queue.executescript("PRAGMA journal_mode = WAL; CREATE TABLE t AS SELECT 7")
         data, cluster = local_data.LocalData.find(site), Disks(*disks)
@@ -141,4 +143,6 @@ def test_copy_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         assert (copy / "key").read_text() == "local"
         with closing(sqlite3.connect(copy / "queue")) as queue:
             assert queue.execute("SELECT * FROM t").fetchall() == [(7,)]
-    assert read(disks[0].state / "conflicts") == {"before-copy-data/site/src/data/key": "built"}
+    displaced = {"before-copy-data/site/src/data/key": "built"}
+    assert [read(disk.state / "built") for disk in disks] == [displaced, {}]
+    assert [read(disk.state / "conflicts") for disk in disks] == [{}, displaced]

@@ -99,7 +99,9 @@ def receive(places: Places, source: Path) -> None:
         if differ(path, target):
             for suffix in (*SQLITE_SUFFIXES, ""):
                 if os.path.isfile(displaced := Path(f"{target}{suffix}")):
-                    store(displaced, places.conflicts / "before-copy-data", f"site/{name}{suffix}")
+                    # The site has not served yet, so only a file of an earlier site is worth a report.
+                    aside = places.built if places.is_newer_than_a_release(displaced) else places.conflicts
+                    store(displaced, aside / "before-copy-data", f"site/{name}{suffix}")
                     displaced.unlink()
         if not place(path, target):
             store(path, places.conflicts / "copy-data", f"site/{name}")

@@ -33,6 +33,7 @@ class Places:
         self.kept = self.state / "directories"
         self.rescued = self.state / "rescued"
         self.conflicts = self.state / "conflicts"
+        self.built = self.state / "built"
         self.current = self.release((site / "current").resolve().name)
 
     def release(self, id: str) -> InstalledRelease:
@@ -42,6 +43,11 @@ class Places:
         """Return the releases that may have run, except for the current one. The newest comes first."""
         found = (self.release(path.name) for path in _newest_first(self._releases) if path != self.current.path)
         return [release for release in found if release.may_have_run]
+
+    def is_newer_than_a_release(self, path: Path) -> bool:
+        return any(
+            each.stat().st_mtime_ns <= path.stat().st_mtime_ns for each in self._releases.glob("*/archive.tar.gz")
+        )
 
     def rescued_releases(self) -> list[Path]:
         return _newest_first(self.rescued)
