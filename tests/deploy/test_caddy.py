@@ -46,8 +46,8 @@ class Server(BaseHTTPRequestHandler):
         self.wfile.write(self.headers["Host"].encode())
 
 
-def write_files(directory: Path, server: str, *, has_peers: bool) -> int:
-    """Return the port for visitors."""
+def write_files(directory: Path, server: str, *, has_peers: bool) -> tuple[int, int]:
+    """Return the ports for visitors, with and without TLS."""
     public, plain, own, other = free_ports(4)
     identity = issue_for_https("web1", ("secret",), "localhost", "site.test")
     files = {name: name for name in IS_IMMUTABLE} | {
@@ -81,7 +81,7 @@ def write_files(directory: Path, server: str, *, has_peers: bool) -> int:
         for old, new in replacements.items():
             text = text.replace(old, new)
         (directory / name).write_text(text)
-    return public
+    return public, plain
 
 
 @pytest.fixture(params=["Debian's", "2.11"])
@@ -97,8 +97,11 @@ def get(request: pytest.FixtureRequest, program: str, tmp_path: Path) -> Iterato
     def get(path: str) -> tuple[int, str, str]:
         context = ssl.create_default_context(cafile=tmp_path / "litefs-authority.pem")
         with suppress(ConnectionError), closing(HTTPConnection("site.test")) as connection:
-            plain = socket.create_connection(("127.0.0.1", port))
-            connection.sock = context.wrap_socket(plain, server_hostname="site.test")
+            if path.startswith("http:"):
+                connection.sock = socket.create_connection(("127.0.0.1", plain_port))
+            else:
+                plain = socket.create_connection(("127.0.0.1", port))
+                connection.sock = context.wrap_socket(plain, server_hostname="site.test")
             connection.request("GET", path.replace(" ", "%20"))
             with connection.getresponse() as response:
                 return response.status, response.getheader("Cache-Control", ""), response.read().decode()
@@ -106,7 +109,7 @@ def get(request: pytest.FixtureRequest, program: str, tmp_path: Path) -> Iterato
 
     log, readiness = tmp_path / "log", 503 if request.param == "migrating" else 200
     with LocalServer(type("Server", (Server,), {"readiness": readiness})) as server, log.open("w") as output:
-        port = write_files(tmp_path, server.url, has_peers=request.param != "alone")
+        port, plain_port = write_files(tmp_path, server.url, has_peers=request.param != "alone")
         variables = {"PATH": os.environ["PATH"], "HOME": str(tmp_path)}
         with subprocess.Popen([program, "run"], cwd=tmp_path, env=variables, stderr=output) as process:
             try:
@@ -121,6 +124,7 @@ def get(request: pytest.FixtureRequest, program: str, tmp_path: Path) -> Iterato
 
 def test_host_and_static_files(get: Get) -> None:
     assert get("/") == (200, "", "site.test")
+    assert get("http://site.test/")[0] == 308
     for name, is_immutable in IS_IMMUTABLE.items():
         assert get(name[name.index("/") :]) == (200, "public, max-age=31536000, immutable" * is_immutable, name)
     for name in ("css/a.ba9876543210.css", "CACHE/css/output.ba9876543210.css", "css/*.0123456789ab.css"):
