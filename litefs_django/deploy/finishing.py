@@ -36,7 +36,10 @@ def finish(cluster: Cluster, console: Console, release: Release) -> None:
     problems = [*map(str, cluster.absent.values()), *flaws, *workers, *uploads]
     if problems or not cluster.status.get("healthy"):
         console.note("\n".join(filter(None, ["Not healthy:", cluster.problems, health.as_list(problems)])))
-        raise DeployError(f"Release {release.id} is deployed nevertheless. To check again, run litefs_deploy --status.")
+        raise DeployError(
+            f"Release {release.id} is deployed nevertheless. Use --status to check again, --logs to see errors, or "
+            "--rollback to go back."
+        )
     console.note("Healthy.")
 
 

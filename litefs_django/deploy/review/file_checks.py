@@ -100,6 +100,7 @@ def check_written(project: Project, storages: Mapping[str, Path]) -> Iterator[Fi
         seeds = [it for it in project.files.shipped.values() if it.name[0] != "." and any(map(it.is_relative_to, kept))]
         limit += f" A deploy does not update {listing(map(project.name, seeds))}." * bool(seeds)
         hint = "Store what must not be lost in the database or in object storage."
+        hint += " Only the site's own views can serve these files, and not under STATIC_URL."
         hint += " For Huey's queue, use litefs_django.huey.DatabaseHuey." * any(it.startswith("HUEY") for it in written)
         yield Finding(
             "W103", f'LITEFS_DEPLOY["DIRECTORIES"] keeps {listing(project.deploy.directories)}. {limit}', hint
