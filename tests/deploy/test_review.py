@@ -164,6 +164,19 @@ def test_uploads_that_are_added_later(checkout: Checkout) -> None:
     assert checkout.printed_on_machine(GET_UPLOADS) == "DatabaseStorage text 403 403 404 404"
 
 
+def test_directories_of_upload_functions(checkout: Checkout) -> None:
+    models = """
+        from django.db import models
+        class Profile(models.Model):
+            avatar = models.FileField(upload_to=lambda it, name: f"avatars/{it.pk}/{name}")
+            cover = models.FileField(upload_to=lambda it, name: f"user_{it.pk}/{name}")
+            scan = models.FileField(upload_to=lambda it, name: it.owner.name)
+    """
+    checkout.add({SETTINGS: MEDIA, "shop/models.py": models})
+    fields = "shop.Profile.avatar (avatars/), shop.Profile.cover, shop.Profile.scan"
+    assert f"read the uploads of {fields} under" in checkout.deploy(*FIRST, "--dry-run").stdout
+
+
 def test_domain_in_the_database(checkout: Checkout) -> None:
     checkout.add({SETTINGS: 'INSTALLED_APPS += ["django.contrib.sites"]\nSITE_ID = 1'})
     assert checkout.deploy(*FIRST).has_begun

@@ -56,6 +56,15 @@ def _upload_prefix(field: FileField) -> str:
     return f"{directory.rstrip('/')}/" if directory else ""
 
 
+def _likely_prefix(field: FileField) -> str:
+    """Like `_upload_prefix`, but also try a function. Its first directory counts if it looks like a fixed name."""
+    with suppress(Exception):  # the function may need a saved instance
+        if callable(field.upload_to):
+            found = re.match(r"(?![^/]*None)[A-Za-z_-]+/", str(field.upload_to(field.model(), "a.png")))
+            return found[0] if found else ""
+    return _upload_prefix(field)
+
+
 def field_directories() -> Iterator[Path]:
     """Yield the directory of each field whose files are on the disk."""
     for model in apps.get_models():
@@ -74,7 +83,7 @@ def check_uploads(root: Path, deploy: DeploySettings, file: str) -> Iterator[Fin
     fields = _upload_fields()
     if deploy.public_uploads is not False:  # the renditions of Wagtail are public
         fields = {label: field for label, field in fields.items() if not hasattr(field.model, "filter_spec")}
-    prefixes = {label: _upload_prefix(field) for label, field in fields.items()}
+    prefixes = {label: _likely_prefix(field) for label, field in fields.items()}
     if apps.is_installed("wagtail.documents"):
         yield from _check_documents("documents/".startswith(public), file)
     elif deploy.public_uploads is True:
