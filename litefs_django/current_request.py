@@ -40,6 +40,8 @@ class RequestState:
         self.is_open = True
         self.read_only_request = read_only_request
         self.skips_cache_writes = skips_cache_writes
+        # True if a former primary has got the request, and has not responded. It must not write again.
+        self.may_have_run = False
         # Aliases for which ATOMIC_REQUESTS has begun a transaction without the writer lock.
         self.begun_without_lock: set[str] = set()
         # The first error that prevents this node from processing the request, and why.
@@ -128,6 +130,11 @@ def raise_if_forwarding() -> None:
     state = get()
     if state is not None and state.stopped_by is not None:
         raise ForwardRequest(state.stopped_by)
+
+
+def may_have_run() -> bool:
+    state = get()
+    return state is not None and state.may_have_run
 
 
 def begin_read_only_view(alias: str) -> bool:

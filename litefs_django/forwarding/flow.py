@@ -125,7 +125,11 @@ class _Flow:
         """Run the view on this node. If the view needs the primary, forward the request, or run the view again."""
         while True:
             response, state = yield from _run_view(
-                self.request, self.wait, is_write=self.is_write, skips_cache_writes=self.skips_cache_writes
+                self.request,
+                self.wait,
+                is_write=self.is_write,
+                skips_cache_writes=self.skips_cache_writes,
+                may_have_run=self.forwarder.is_outcome_unknown,
             )
             self._remember_view(state)
             if response is not None:
@@ -193,7 +197,7 @@ class _Flow:
 
 
 def _run_view(
-    request: HttpRequest, wait: Wait, *, is_write: bool, skips_cache_writes: bool
+    request: HttpRequest, wait: Wait, *, is_write: bool, skips_cache_writes: bool, may_have_run: bool
 ) -> Steps[tuple[HttpResponseBase | None, RequestState]]:
     """Return the project's response, and what the request did to the databases.
 
@@ -202,6 +206,7 @@ def _run_view(
     """
     read_only_request = None if is_write else request
     with current_request.track_request(read_only_request, skips_cache_writes=skips_cache_writes) as state:
+        state.may_have_run = may_have_run
         try:
             response = yield from _run(request, wait, state)
         finally:

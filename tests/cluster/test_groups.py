@@ -167,6 +167,15 @@ def test_each_request_knows_its_own_commit(site: Site) -> None:
     assert [each.has_written for each in states] == [True, False, True]
 
 
+def test_a_request_that_may_have_run_writes_nothing(site: Site) -> None:
+    site.connect()
+    with current_request.track_request(None, skips_cache_writes=False) as state:
+        state.may_have_run = True
+        with pytest.raises(ForwardRequest):
+            authors.create(name="a")
+    assert site.names() == ""
+
+
 def test_litefs_stops_before_the_commit(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     before_first_call(monkeypatch, GroupConnection, "commit", site.supervisor.kill)
     assert site.run(create("a"), in_request([], create("b"))) == [OperationalError, ForwardRequest]

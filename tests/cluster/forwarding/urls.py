@@ -49,6 +49,7 @@ urlpatterns = [
     path("mail/", views.mail),
     path("session/", views.session),
     path("begun/<str:how>/", views.begun),
+    path("delayed/<str:how>/", views.delayed),
     path("counts/", views.counts),
     path("message/", views.message),
     path("thread/", views.bare_thread),

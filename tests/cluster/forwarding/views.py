@@ -498,6 +498,19 @@ def begun(request: HttpRequest, how: str) -> JsonResponse:
     return respond()
 
 
+def delayed(request: HttpRequest, how: str) -> JsonResponse:
+    """Write or read, then wait for a file."""
+    name = request.GET["name"]
+    if how == "write":
+        add(name)
+    with transaction.atomic():
+        list(Author.objects.all()[:1])
+    print(f"ran {name}", flush=True)
+    while not Path(request.GET["until"]).exists():
+        time.sleep(0.01)
+    return respond()
+
+
 def counts(request: HttpRequest) -> JsonResponse:
     """Count authors before and after waiting for a file, outside and inside atomic()."""
 

@@ -35,6 +35,8 @@ T = TypeVar("T")
 _create_cursor: Any = sqlite3.Connection.cursor
 _ISOLATION_LEVEL: Any = sqlite3.Connection.isolation_level
 
+_WRITES = (StatementKind.DML, StatementKind.WRITE)
+
 # Methods that change the connection itself.
 _CUSTOMIZING = (
     "create_aggregate",
@@ -99,6 +101,8 @@ class GuardedConnection(sqlite3.Connection):
                     self.read_lock.pause()
                 self.reads.begin_transaction()
             request = current_request.get() if self.setup.is_complete else None  # no request causes setup writes
+            if request is not None and request.may_have_run and kind in _WRITES and self.is_writable:
+                raise self.database_file.as_not_primary_error("The former primary may have run this request.")
             self.counters.are_zero = False
             try:
                 if self.counters.pending:

@@ -244,7 +244,7 @@ class DjangoCursor(SQLiteCursorWrapper, GuardedCursor):  # type: ignore[misc]
             return
         queue, began = connection.find_queue(), time.monotonic()
         with queue.writing() as has_company:
-            if has_company and is_portable(parameters):
+            if has_company and is_portable(parameters) and not current_request.may_have_run():
                 current_request.raise_if_forwarding()
                 if result := queue.run(Statement(sql, parameters), locks.timeout):
                     rowid = connection.counters.add(result.rowid, result.rowcount, result.total_changes)
