@@ -1,4 +1,4 @@
-"""Times deploys of a change in the code, with this version and with 5aab46b. They take turns, on three machines each.
+"""Times first and later deploys, with this version and with 5aab46b. They take turns, each on three fresh machines.
 
 Run it as root, after `tox run -e deploy --notest`: .tox/deploy/bin/python -m tests.benchmarks.deploys
 """
@@ -15,7 +15,8 @@ from tests.cluster.deploy.machines import Machines, debian_mirror, fill_with_whe
 from tests.cluster.deploy.project import DOMAIN, Project, start_pebble
 from tests.released import THIRD, unpack
 
-ROUNDS = 3
+ROUNDS = 2
+LATER_DEPLOYS = 2  # in each turn
 
 
 def new_project(stack: ExitStack) -> Project:
@@ -38,14 +39,20 @@ def seconds(project: Project, *arguments: str) -> float:
     return time.monotonic() - began
 
 
-def main() -> None:
+def turn(*, is_released: bool) -> tuple[float, float]:
+    """Return the seconds of a first and of a later deploy. No other machines use the cores meanwhile."""
     with ExitStack() as stack:
-        old, new = new_project(stack), new_project(stack)
-        old.variables = {"PYTHONPATH": str(unpack(THIRD, old.machines.directory / "released"))}
-        arguments = (DOMAIN, *(f"root@10.0.0.{number}" for number in (1, 2, 3)), "--no-copy-data")
-        first = [seconds(each, *arguments) for each in (old, new)]
-        rounds = [[seconds(each) for each in (old, new)] for _ in range(ROUNDS)]
-    for name, (before, now) in {"first": first, "later": [median(each) for each in zip(*rounds, strict=True)]}.items():
+        project = new_project(stack)
+        if is_released:
+            project.variables = {"PYTHONPATH": str(unpack(THIRD, project.machines.directory / "released"))}
+        first = seconds(project, DOMAIN, *(f"root@10.0.0.{number}" for number in (1, 2, 3)), "--no-copy-data")
+        return first, median(seconds(project) for _ in range(LATER_DEPLOYS))
+
+
+def main() -> None:
+    turns = [(turn(is_released=True), turn(is_released=False)) for _ in range(ROUNDS)]
+    for index, name in enumerate(("first", "later")):
+        before, now = (median(each[index] for each in side) for side in zip(*turns, strict=True))
         print(f"{name} deploy: {before:.1f} s with {THIRD}, {now:.1f} s now, ratio {now / before:.2f} (at most 1.1)")
 
 
