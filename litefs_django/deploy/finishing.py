@@ -36,9 +36,9 @@ def finish(cluster: Cluster, console: Console, release: Release) -> None:
     problems = [*map(str, cluster.absent.values()), *flaws, *workers, *uploads]
     if problems or not cluster.status.get("healthy"):
         console.note("\n".join(filter(None, ["Not healthy:", cluster.problems, health.as_list(problems)])))
+        way_back = " To go back, use --rollback." * any(each.facts.get("previous") for each in cluster.machines)
         raise DeployError(
-            f"Release {release.id} is deployed nevertheless. Use --status to check again, --logs to see errors, or "
-            "--rollback to go back."
+            f"Release {release.id} is deployed nevertheless. --logs shows errors, and --status checks again.{way_back}"
         )
     console.note("Healthy.")
 
