@@ -15,7 +15,7 @@ from django.conf import settings
 from django.core.cache.backends.filebased import FileBasedCache
 from django.core.cache.backends.locmem import LocMemCache
 from django.core.checks import CheckMessage, Warning
-from django.core.files.storage import FileSystemStorage, default_storage, storages
+from django.core.files.storage import FileSystemStorage, Storage, default_storage, storages
 from django.db.models import FileField
 from django.utils.module_loading import import_string
 
@@ -72,13 +72,9 @@ def upload_warnings() -> Iterator[CheckMessage]:
 
 
 def _local_caches() -> dict[str, str]:
-    return _with_backend(settings.CACHES, LocMemCache, FileBasedCache)
-
-
-def _with_backend(setting: dict[str, Any], *classes: type) -> dict[str, str]:
-    """Return the BACKEND of each alias in CACHES or STORAGES that is one of these classes, or extends one."""
-    found = {}
-    for alias, entry in setting.items():
+    """Return the BACKEND of each alias in CACHES that keeps its entries on one machine."""
+    found, classes = {}, (LocMemCache, FileBasedCache)
+    for alias, entry in settings.CACHES.items():
         with suppress(ImportError, KeyError):  # Django reports it
             if isinstance(backend := import_string(entry["BACKEND"]), type) and issubclass(backend, classes):
                 found[alias] = str(entry["BACKEND"])
@@ -107,6 +103,16 @@ def _session_problem() -> str:
     return ""
 
 
+def is_on_disk(alias: str) -> bool:
+    """Return True if this entry of STORAGES is a FileSystemStorage. Its BACKEND may be a function or a lazy object."""
+    with suppress(Exception):  # Django reports it
+        backend = import_string(settings.STORAGES[alias]["BACKEND"])
+        if isinstance(backend, type) and issubclass(backend, Storage):
+            return issubclass(backend, FileSystemStorage)  # creating another kind may open a connection
+        return isinstance(storages[alias], FileSystemStorage)
+    return False
+
+
 def local_storages() -> dict[str, Any]:
     """Return each storage in the local file system, by the setting or the model field that uses it."""
     fields = {
@@ -115,10 +121,10 @@ def local_storages() -> dict[str, Any]:
         for field in model._meta.get_fields()
         if isinstance(field, FileField)
     }
-    aliases = [alias for alias in _with_backend(settings.STORAGES, FileSystemStorage) if alias != "staticfiles"]
+    aliases = [alias for alias in settings.STORAGES if alias != "staticfiles" and is_on_disk(alias)]
     # Every project has a default storage, but not every project has uploads.
-    has_directory = settings.MEDIA_ROOT or settings.STORAGES.get("default", {}).get("OPTIONS", {}).get("location")
-    if "default" in aliases and not has_directory and default_storage not in fields.values():
+    default: Any = storages["default"] if "default" in aliases else None
+    if default is not None and not default.base_location and default_storage not in fields.values():
         aliases.remove("default")
     found = {f'STORAGES["{alias}"]': storages[alias] for alias in aliases}
     for name, storage in fields.items():

@@ -9,8 +9,10 @@ from pathlib import Path
 from typing import Any
 
 from django.conf import settings
+from django.core.files.storage import storages
 
 from litefs_django import conf
+from litefs_django.checks.caches_sessions_uploads import is_on_disk
 from litefs_django.checks.configuration import other_sqlite_files
 from litefs_django.deploy import layout
 from litefs_django.deploy.configuration import DeploySettings
@@ -48,13 +50,12 @@ def read_result(output: str) -> Any:
 
 def local_databases() -> dict[str, Path]:
     """Return the SQLite files of the settings with which this command runs, by alias."""
-    files = {alias: Path(database["NAME"]) for alias, database in other_sqlite_files().items()}
+    files = {alias: Path(database["NAME"]).absolute() for alias, database in other_sqlite_files().items()}
     return files | {alias: conf.plain_file_path(name) for alias, name in conf.database_files().items()}
 
 
 def local_uploads() -> Path | None:
     """Return the directory with the uploads of the settings with which this command runs."""
-    default: Mapping[str, Any] = settings.STORAGES.get("default", {})
-    is_on_disk = default.get("BACKEND", "").endswith("FileSystemStorage")
-    found = (is_on_disk and default.get("OPTIONS", {}).get("location")) or settings.MEDIA_ROOT
+    default: Any = storages["default"] if is_on_disk("default") else None
+    found = settings.MEDIA_ROOT if default is None else default.base_location
     return Path(found).absolute() if found else None

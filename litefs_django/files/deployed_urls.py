@@ -32,7 +32,8 @@ def _is_rendition(name: str) -> bool:
     return bool(model.objects.filter(file=name).exists())
 
 
-def uploaded_file(request: HttpRequest, name: str) -> HttpResponseBase:
+def uploaded_file(request: HttpRequest, name: str = "") -> HttpResponseBase:
+    """For a page that it lacks, django CMS calls the next view of that path without arguments."""
     if not _is_public(name) and not getattr(getattr(request, "user", None), "is_superuser", False):
         raise PermissionDenied
     return (_serve_from_disk if isinstance(default_storage, FileSystemStorage) else serve)(request, name)

@@ -141,6 +141,14 @@ def test_uploads_that_are_added_later(checkout: Checkout) -> None:
     checkout.add({SETTINGS: MEDIA, "shop/models.py": MODELS})
     assert checkout.printed_on_machine(GET_UPLOADS) == "DatabaseStorage 403 403 403 403 403"
 
+    like_django_cms = """
+        from django.core.handlers.exception import convert_exception_to_response
+        from django.test import RequestFactory
+        from django.urls import resolve
+        print(convert_exception_to_response(resolve("/media/$").func)(RequestFactory().get("/media/")).status_code)
+    """
+    assert checkout.printed_on_machine(like_django_cms) == "403"
+
     # As 5aab46b wrote the file for a site without uploads.
     module = checkout.path / "litefs_settings.py"
     text = re.sub(r'.*"(PUBLIC_UPLOADS|DIRECTORIES|INCLUDE)".*\n|(?s:# Uploads are.*?\n\n)', "", module.read_text())
@@ -150,7 +158,7 @@ def test_uploads_that_are_added_later(checkout: Checkout) -> None:
     checkout.pretend_deployed(by_old_code=True)
     result = checkout.deploy("--dry-run")
     assert (result.refusal, result.warnings & {"E101", "W102"}) == ("", {"E101", "W102"})
-    assert '.extend(["shop/static", "shop/templates/built.css"])' in result.stdout
+    assert '.extend(["shop/static", "shop/templates"])' in result.stdout
     assert "shop/static/built.css" in result.file("files of the project")
 
     checkout.pretend_deployed()
@@ -162,6 +170,37 @@ def test_uploads_that_are_added_later(checkout: Checkout) -> None:
     assert result.has_begun, result.refusal
     assert "Only superusers can read the uploads of shop.Invoice.pdf (invoices/)" in result.stdout
     assert checkout.printed_on_machine(GET_UPLOADS) == "DatabaseStorage text 403 403 404 404"
+
+
+def test_a_lazy_storage_outside_of_the_project(checkout: Checkout) -> None:
+    """Like django-storage-url, with dj-database-url."""
+    settings = """
+        from django.core.files.storage import FileSystemStorage
+        from django.utils.functional import SimpleLazyObject
+        Storage = lambda: SimpleLazyObject(lambda: FileSystemStorage("/data/media"))
+        STORAGES = {"default": {"BACKEND": "shop.settings.Storage"}}
+        STORAGES["staticfiles"] = {"BACKEND": "django.contrib.staticfiles.storage.StaticFilesStorage"}
+        DATABASE_URL, DATABASES["default"]["NAME"] = "sqlite:///db.sqlite3", "db.sqlite3"
+    """
+    checkout.add({SETTINGS: settings, "shop/models.py": MODELS})
+    result = checkout.deploy(*FIRST)
+    assert result.errors == {"E124"}, result.refusal
+    checkout.follow(result)
+    assert checkout.printed_on_machine(GET_UPLOADS).startswith("DatabaseStorage ")
+
+
+def test_a_build_and_a_package_that_opens_uploads(checkout: Checkout) -> None:
+    views = "from django.conf import settings\ndef upload(request): open(settings.MEDIA_ROOT + '/a', 'w')"
+    checkout.add({SETTINGS: f'{MEDIA}\nINSTALLED_APPS += ["editor"]', "../packages/editor/views.py": views})
+    checkout.add({".gitignore": "dist/", "shop/static/a.css": ""})
+    checkout.add({f"shop/static/dist/{name}": "" for name in ("js/main-a1.js", ".vite/manifest.json")})
+    path = f"{checkout.path.parent}/packages:{ROOT}"
+    result = checkout.deploy(*FIRST, PYTHONPATH=path)
+    assert result.errors == {"E111", "E122"}
+    assert "by path: editor/views.py:2." in result.refusal
+    checkout.follow(result)
+    result = checkout.deploy("--dry-run", PYTHONPATH=path)
+    assert "shop/static/dist/.vite/manifest.json" in result.file("files of the project")
 
 
 def test_directories_of_upload_functions(checkout: Checkout) -> None:

@@ -29,12 +29,13 @@ from litefs_django.deploy.review.findings import Finding, listing
 _SMTP = "django.core.mail.backends.smtp.EmailBackend"
 _STATIC_TAG = re.compile(r"""(?:\{%\s*static\s+|\{\{\s*static\()["']/?([^"'{}?#]+\.\w+)["']\s*(?:%\}|\)|as\b)""")
 _COMMENT = re.compile(r"\{#.*?#\}|(?s:<!--.*?-->|\{%\s*comment.*?endcomment\s*%\})")
+_MEDIA_ROOT = r"\bsettings\.MEDIA_ROOT\b"
 _NOT_SERVING = re.compile(r"(^|/)(tests?|migrations|docs|conftest)\b|(^|/)test_|settings")
 
 
 def stores_uploads() -> bool:
     """Return True if the default storage is in the database."""
-    with suppress(ImportError, KeyError):
+    with suppress(AttributeError, ImportError, KeyError):  # BACKEND may be a function
         classes = import_string(settings.STORAGES["default"]["BACKEND"]).__mro__
         return any(each.__module__ == "litefs_django.files.storage" for each in classes)
     return False
@@ -113,9 +114,10 @@ def _check_documents(are_public: bool, file: str) -> Iterator[Finding]:
 def _check_paths(root: Path, deploy: DeploySettings, file: str) -> Iterator[Finding]:
     """Find code that looks for uploads on the disk."""
     owners = "|".join([r"\w*storage", *(field.name for field in _upload_fields().values())])
-    pattern = re.compile(rf"\b({owners})\.path\b|\bsettings\.MEDIA_ROOT\b")
+    pattern = re.compile(rf"\b({owners})\.path\b|{_MEDIA_ROOT}")
     sources = (path for path in root.rglob("*.py") if not _NOT_SERVING.search(path.relative_to(root).as_posix()))
-    if places := [f"{os.path.relpath(path)}:{line}" for path in sources for line in _lines_with(pattern, path)]:
+    places = [f"{os.path.relpath(path)}:{line}" for path in sources for line in _lines_with(pattern, path)]
+    if places := [*places, *_packages_with_paths(root)]:
         is_inside = root in Path(settings.MEDIA_ROOT).absolute().parents and settings.MEDIA_ROOT
         directory = json.dumps(os.path.relpath(settings.MEDIA_ROOT) if is_inside else "media")
         lines = [
@@ -144,6 +146,14 @@ def _check_paths(root: Path, deploy: DeploySettings, file: str) -> Iterator[Find
         elif settings.STATIC_URL and settings.STATIC_URL != "/" and url.startswith(settings.STATIC_URL):
             message = "MEDIA_URL is below STATIC_URL, where the machines serve only static files."
             yield Finding("E121", message, f"Add to {file}:", ['MEDIA_URL = "/media/"'])
+
+
+def _packages_with_paths(root: Path) -> Iterator[str]:
+    """Yield the views of other apps that use MEDIA_ROOT. Their other code often has it only as a default."""
+    for app in apps.get_app_configs():
+        path = Path(app.path, "views.py")
+        if path.is_file() and root not in path.parents and not app.name.startswith("litefs_django"):
+            yield from (f"{app.name}/views.py:{line}" for line in _lines_with(re.compile(_MEDIA_ROOT), path))
 
 
 def _view_of(path: str) -> object:

@@ -44,7 +44,6 @@ def describe(root: str, file: str, env_file: str, static_root: str | None) -> di
     inside = {place: path for place, path in storages.items() if _is_in_release(path, copy)}
     findings = [
         *_check_databases(copy, deploy.directories, file),
-        *(_as_foreign_storage(place, path) for place, path in storages.items() if place not in inside),
         *app_checks.check_uploads(copy, deploy, file),
         *app_checks.check_mail(deploy, file),
     ]
@@ -52,6 +51,11 @@ def describe(root: str, file: str, env_file: str, static_root: str | None) -> di
         "site": _site_fields(litefs, copy) | {"not_uploads": _not_uploads([*storages.values(), *deploy.directories])},
         "nodes": {node.name: node.is_witness for node in litefs.cluster.nodes},
         "storages": {place: os.path.relpath(path, copy) for place, path in inside.items()},
+        "foreign_storages": {
+            place: str(path).replace(str(Path.home()), "~", 1)
+            for place, path in storages.items()
+            if place not in inside
+        },
         "missing_assets": app_checks.missing_assets(copy, static_root or ""),
         "modules": sorted({name.partition(".")[0] for name in (*settings.INSTALLED_APPS, *settings.MIDDLEWARE)}),
         "findings": [asdict(each) for each in findings],
@@ -86,13 +90,6 @@ def _not_uploads(directories: Iterable[Path | str]) -> list[str]:
 def _is_in_release(path: Path, copy: Path) -> bool:
     """Return True also for a path beside the deployed directory, but not for one in the site's home."""
     return path.is_relative_to(copy.parent) and not path.is_relative_to(Path.home())
-
-
-def _as_foreign_storage(place: str, path: Path) -> Finding:
-    name = str(path).replace(str(Path.home()), "~", 1)
-    message = f"{place} stores uploads in {name}, which litefs_deploy does not create, share or back up."
-    hint = "Use another storage, or a disk that all machines share and that the user litefs-site can write to."
-    return Finding("E124", message, hint)
 
 
 def _check_databases(copy: Path, kept: Iterable[str], file: str) -> Iterator[Finding]:

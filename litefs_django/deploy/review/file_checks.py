@@ -60,7 +60,10 @@ def _needed_files(project: Project) -> Iterator[tuple[Path, Path]]:
     left_out = project.files.left_out
     for directory in (*project.static_directories, *project.template_directories):
         found = list(left_out(directory))
-        yield from ((path, path if len(found) < 4 else Path(os.path.commonpath(found))) for path in found)
+        for path in found:
+            # A build's directory also has hidden files, such as Vite's manifest, and other names after the next build.
+            ignored = [it for it in path.parents if it.is_relative_to(directory) and project.files.is_ignored(it)]
+            yield path, ignored[-1] if ignored else path if len(found) < 4 else Path(os.path.commonpath(found))
     for directory in project.locale_directories:
         yield from ((path, directory / "**/*.mo") for path in left_out(directory) if path.suffix == ".mo")
     for directory in project.app_directories:
@@ -119,21 +122,37 @@ def _as_lost_storage(project: Project, place: str, path: Path) -> Finding:
     if place != 'STORAGES["default"]':
         hint = f"Use object storage or litefs_django.files.storage.DatabaseStorage, or {on_disk}.{limit}"
         return Finding("E101", message, f"{hint} For the disk, add to {project.file}:", [keeping])
-    lines = ['STORAGES["default"] = {"BACKEND": "litefs_django.files.storage.DatabaseStorage"}']
-    if "STORAGES" not in values:
-        lines.insert(
-            0, 'STORAGES = {"staticfiles": {"BACKEND": "django.contrib.staticfiles.storage.StaticFilesStorage"}}'
-        )
-    if "litefs_django.files" not in values["INSTALLED_APPS"]:
-        lines.append('INSTALLED_APPS = [*INSTALLED_APPS, "litefs_django.files"]')
-    if "SITE_URLCONF" not in values:
-        lines.append('SITE_URLCONF, ROOT_URLCONF = ROOT_URLCONF, "litefs_django.files.deployed_urls"')
+    lines = list(_using_the_database(project))
     if not can_keep:
         message += " Existing uploads need a copy in a directory of their own, and --manage litefs_files import."
     elif path != project.path(values.get("MEDIA_ROOT") or ""):  # the deploy imports existing uploads from there
         lines.append(f"MEDIA_ROOT = os.path.abspath({json.dumps(project.name(path))})")
     hint = f'Store them in the database, or {on_disk} with "DIRECTORIES". For the database, add to {project.file}:'
     return Finding("E101", message, hint, lines)
+
+
+def check_foreign_storages(project: Project, storages: Mapping[str, str]) -> Iterator[Finding]:
+    """`storages` has the directories outside of the release."""
+    for place, name in storages.items():
+        message = f"{place} stores uploads in {name}, which litefs_deploy does not create, share or back up."
+        hint = "Use another storage, or a disk that all machines share and that the user litefs-site can write to."
+        if place == 'STORAGES["default"]':
+            hint += f" For the database, add to {project.file}:"
+            yield Finding("E124", message, hint, list(_using_the_database(project)))
+        else:
+            yield Finding("E124", message, hint)
+
+
+def _using_the_database(project: Project) -> Iterator[str]:
+    """Yield the lines that make the database the default storage."""
+    values = project.loaded.values
+    if "STORAGES" not in values:
+        yield 'STORAGES = {"staticfiles": {"BACKEND": "django.contrib.staticfiles.storage.StaticFilesStorage"}}'
+    yield 'STORAGES["default"] = {"BACKEND": "litefs_django.files.storage.DatabaseStorage"}'
+    if "litefs_django.files" not in values["INSTALLED_APPS"]:
+        yield 'INSTALLED_APPS = [*INSTALLED_APPS, "litefs_django.files"]'
+    if "SITE_URLCONF" not in values:
+        yield 'SITE_URLCONF, ROOT_URLCONF = ROOT_URLCONF, "litefs_django.files.deployed_urls"'
 
 
 def check_assets(project: Project, missing: Mapping[str, str]) -> Iterator[Finding]:

@@ -64,6 +64,7 @@ class ReleaseReview:
         storages = {place: Path(os.path.normpath(project.root / it)) for place, it in found.get("storages", {}).items()}
         self.findings += file_checks.check_left_out(project)
         self.findings += file_checks.check_written(project, storages)
+        self.findings += file_checks.check_foreign_storages(project, found.get("foreign_storages", {}))
         self.findings += file_checks.check_assets(project, found.get("missing_assets", {}))
         if requirements is not None:
             self._check_requirements(requirements, found.get("modules", ()), refusals)
