@@ -131,6 +131,18 @@ def test_development_settings_stop_only_the_first_deploy(checkout: Checkout) -> 
     assert result.warnings & found == found - {"E120"}
 
 
+def test_a_debugging_app_needs_one_refusal(checkout: Checkout) -> None:
+    checkout.add({SETTINGS: 'INSTALLED_APPS += ["silk"]', "silk/__init__.py": ""})
+    result = checkout.deploy(*FIRST)
+    assert result.errors == {"E120"}
+    lines = "\n".join(re.findall(r"^\t    (.*)", result.refusal, re.MULTILINE))
+    text = (checkout.path / SETTINGS).read_text().replace("DEBUG = True", lines)
+    (checkout.path / SETTINGS).write_text(
+        text.replace('INSTALLED_APPS += ["silk"]', 'if DEBUG: INSTALLED_APPS += ["silk"]')
+    )
+    assert checkout.deploy(*FIRST).has_begun
+
+
 def test_only_settings_for_development(checkout: Checkout) -> None:
     checkout.add({"shop/development.py": "from .settings import *"})
     assert checkout.deploy(*FIRST, "--settings=shop.development").errors == {"E115"}

@@ -21,6 +21,7 @@ _LOCAL_URL = re.compile(r"https?://(localhost|127(\.\d+){3}|0\.0\.0\.0|\[::1\])(
 _ONLY_ALLOWS = re.compile("ORIGIN|CORS|CSP|CONTENT_SECURITY|ALLOWED|INTERNAL_IPS")
 _WITH_ASSETS = re.compile("^(STATICFILES_DIRS|TEMPLATES|LOCALE_PATHS)$|WEBPACK|VITE")
 _DEBUGGING_APPS = {"debug_toolbar", "django_browser_reload", "django_watchfiles", "livereload", "silk"}
+_DEBUG_ONLY_LOCALLY = ("import os", 'DEBUG = "LITEFS_SECRET" not in os.environ')
 _WORKERS = {
     "huey.contrib.djhuey": "python manage.py run_huey",
     "django_tasks_db": "python manage.py litefs_worker",
@@ -143,7 +144,7 @@ class SettingsChecks:
             message = f"DEBUG is true while the site's settings load, and these lines use it: {listing(places)}."
             read = self._unset("DEBUG|ENV|MODE|PROD")
             hint = f"Turn it off with a variable in {self._env_file}{read}, or replace the line that sets it with:"
-            yield Finding("E116", message, hint, ["import os", 'DEBUG = "LITEFS_SECRET" not in os.environ'])
+            yield Finding("E116", message, hint, _DEBUG_ONLY_LOCALLY)
 
     def _check_replaced(self) -> Iterator[Finding]:
         """Find values of the site's own module that the machines' settings replace, and copies of them."""
@@ -206,7 +207,10 @@ class SettingsChecks:
         installed = {each.partition(".apps.")[0] for each in values.get("INSTALLED_APPS", ())}
         if debugging := installed & _DEBUGGING_APPS:
             message = f"INSTALLED_APPS: the machines would run tools for development: {listing(debugging)}."
-            yield Finding("E120", message, 'Install them, their middleware and their URLs only under "if DEBUG:".')
+            hint = 'Install them, their middleware and their URLs only under "if DEBUG:".'
+            if self._shipped.base.get("DEBUG"):
+                hint += " DEBUG is true while the site's settings load, so also replace the line that sets it with:"
+            yield Finding("E120", message, hint, _DEBUG_ONLY_LOCALLY if self._shipped.base.get("DEBUG") else ())
         workers = [command for name, command in _WORKERS.items() if name in installed or values.get(name)]
         if workers and not self._project.deploy.workers:
             line = f'LITEFS_DEPLOY["WORKERS"] = {json.dumps(workers)}'
