@@ -71,3 +71,8 @@ def test_a_failing_build(tmp_path: Path) -> None:
     errors = install(tmp_path, "./lib")
     assert "no compiler" in errors
     assert 'LITEFS_DEPLOY["PACKAGES"] = [' in errors
+
+
+def test_a_missing_package_for_a_build(tmp_path: Path) -> None:
+    create(tmp_path / "site/lib", {"pyproject.toml": '[build-system]\nrequires = ["unknown"]'})
+    assert "PIP_EXTRA_INDEX_URL" in install(tmp_path, "./lib")
