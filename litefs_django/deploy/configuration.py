@@ -84,8 +84,11 @@ _KEYS: dict[str, tuple[Callable[[object], bool], str]] = {
     ),
     "CHECK_PATH": (_matches(r"/[!-~]*"), "the path of a page, like '/'"),
     "PUBLIC_UPLOADS": (
-        lambda value: isinstance(value, bool) or _list_of(_matches(r"((?!\.\.?/)[^/*\0]+/)+"))(value),
-        "a list of directories below MEDIA_ROOT that end with a slash, like ['avatars/'], or True for all",
+        lambda value: (
+            isinstance(value, bool) or _list_of(_matches(r"(?=.)((?!\.\.?/)[^/*\0]+/)*([^/*\0]+\.\w+)?"))(value)
+        ),
+        "a list of files below MEDIA_ROOT, or of directories that end with a slash, like ['avatars/', 'default.png'], "
+        "or True for all",
     ),
     "DIRECTORIES": (_list_of(_is_relative_path), "a list of directories, relative to manage.py, like ['data']"),
     "INCLUDE": (_list_of(_is_relative_path), "a list of paths, relative to manage.py, like ['static/dist', '**/*.mo']"),

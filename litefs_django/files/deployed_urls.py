@@ -21,7 +21,9 @@ _prefix = urlsplit(settings.MEDIA_URL).path.lstrip("/") or "media/"
 
 def _is_public(name: str) -> bool:
     named = settings.LITEFS_DEPLOY.get("PUBLIC_UPLOADS", False)  # type: ignore[misc]
-    return named if isinstance(named, bool) else name.startswith(tuple(named)) or _is_rendition(name)
+    if isinstance(named, bool):
+        return named
+    return name in named or name.startswith(tuple(each for each in named if each.endswith("/"))) or _is_rendition(name)
 
 
 def _is_rendition(name: str) -> bool:

@@ -180,7 +180,7 @@ def test_uploads_that_are_added_later(checkout: Checkout) -> None:
     checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = ["public/"]'})
     result = checkout.deploy()
     assert result.has_begun, result.refusal
-    assert "Only superusers can read the uploads of shop.Invoice.pdf (invoices/)" in result.stdout
+    assert "only superusers can read these uploads: shop.Invoice.pdf (invoices/)" in result.stdout
     assert checkout.printed_on_machine(GET_UPLOADS) == "DatabaseStorage text 403 403 404 404"
 
 
@@ -221,11 +221,19 @@ def test_directories_of_upload_functions(checkout: Checkout) -> None:
         class Profile(models.Model):
             avatar = models.FileField(upload_to=lambda it, name: f"avatars/{it.pk}/{name}")
             cover = models.FileField(upload_to=lambda it, name: f"user_{it.pk}/{name}")
-            scan = models.FileField(upload_to=lambda it, name: it.owner.name)
+            scan = models.FileField(upload_to=lambda it, name: it.owner.name, default="none.png")
     """
     checkout.add({SETTINGS: MEDIA, "shop/models.py": models})
-    fields = "shop.Profile.avatar (avatars/), shop.Profile.cover, shop.Profile.scan"
-    assert f"read the uploads of {fields} under" in checkout.deploy(*FIRST, "--dry-run").stdout
+    names = "none.png (a field's default), shop.Profile.avatar (avatars/), shop.Profile.cover, shop.Profile.scan"
+    assert f"read these uploads: {names}. " in checkout.deploy(*FIRST).stdout
+
+    checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = ["avatars/", "none.png"]'})
+    assert "read these uploads: shop.Profile.cover, shop.Profile.scan. " in checkout.deploy().stdout
+    code = """
+        from litefs_django.files.deployed_urls import _is_public
+        print(_is_public("none.png"), _is_public("none.png.bak"))
+    """
+    assert checkout.printed_on_machine(code) == "True False"
 
 
 def test_domain_in_the_database(checkout: Checkout) -> None:

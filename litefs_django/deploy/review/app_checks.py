@@ -91,14 +91,18 @@ def check_uploads(root: Path, deploy: DeploySettings, file: str) -> Iterator[Fin
         hint = f'If some are private, list the public directories in "PUBLIC_UPLOADS" in {file}, like ["avatars/"].'
         yield Finding("W109", "Everyone who has the URL of an uploaded file can read it.", hint)
     hidden = {label: prefix for label, prefix in prefixes.items() if not prefix.startswith(public)}
+    defaults = (field.default for field in fields.values() if field.default and isinstance(field.default, str))
+    hidden |= {f"{name} (a field's default)": "" for name in defaults if not name.startswith(public)}
     if hidden or (settings.MEDIA_ROOT and not public and not _upload_fields()):
         names = listing(f"{label} ({prefix})" if prefix else label for label, prefix in hidden.items())
-        uploads = f"the uploads of {names}" if names else "uploads"
-        message = f"Only superusers can read {uploads} under MEDIA_URL. The site's own views can serve them."
+        uploads = f"these uploads: {names}" if names else "uploads"
+        message = f"Under MEDIA_URL, only superusers can read {uploads}. The site's own views can serve them."
         if deploy.public_uploads is not False and apps.is_installed("wagtail.images"):
             message += " Pages show Wagtail's resized images, which are public."
         line = f'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = {json.dumps([*public, "DIRECTORY/"])}  # or True, for all'
-        yield Finding("W110", message, f"To make a directory of uploads or thumbnails public, add to {file}:", [line])
+        yield Finding(
+            "W110", message, f"To make a file or a directory of uploads or thumbnails public, add to {file}:", [line]
+        )
 
 
 def _check_documents(are_public: bool, file: str) -> Iterator[Finding]:
