@@ -3,19 +3,24 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from django.core.signals import got_request_exception
+from django.test import Client
 
 from litefs_django.deploy.layout import MAX_WAIT
 from litefs_django.deploy.on_machine import application
 
-pytestmark = pytest.mark.parametrize(("age", "runs"), [(MAX_WAIT - 10, True), (MAX_WAIT + 10, False)])
+AGES = pytest.mark.parametrize(("age", "runs"), [(MAX_WAIT - 10, True), (MAX_WAIT + 10, False)])
 
 
 @pytest.fixture(autouse=True)
-def _keep_the_handlers(monkeypatch: pytest.MonkeyPatch) -> None:
+def _keep_the_handlers(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(logging.getLogger("django.request"), "handlers", [])
+    yield
+    got_request_exception.disconnect(application._log_failing_error_page)
 
 
 def wsgi_site(environ: dict[str, Any], start_response: Any) -> list[bytes]:
@@ -26,12 +31,14 @@ async def asgi_site(scope: dict[str, Any], receive: Any, send: Any) -> None:
     await send({"body": scope["client"][0].encode()})
 
 
+@AGES
 def test_wsgi_request_that_has_waited(age: int, runs: bool) -> None:
     environ = {"HTTP_X_REQUEST_START": str(int(time.time()) - age), "HTTP_X_FORWARDED_FOR": "192.0.2.1"}
     (body,) = application.wsgi(f"{__name__}.wsgi_site")(environ, lambda *arguments: None)
     assert body.startswith(b"192.0.2.1" if runs else b"Nothing was saved")
 
 
+@AGES
 def test_asgi_request_that_has_waited(age: int, runs: bool) -> None:
     sent = []
 
@@ -41,3 +48,14 @@ def test_asgi_request_that_has_waited(age: int, runs: bool) -> None:
     headers = [(b"x-request-start", b"%d" % (time.time() - age)), (b"x-forwarded-for", b"192.0.2.1")]
     asyncio.run(application.asgi(f"{__name__}.asgi_site")({"type": "http", "headers": headers}, None, send))
     assert sent[-1]["body"].startswith(b"192.0.2.1" if runs else b"Nothing was saved")
+
+
+def test_an_error_page_that_fails(settings: Any, caplog: pytest.LogCaptureFixture) -> None:
+    loader = ("django.template.loaders.locmem.Loader", {"404.html": "{% broken %}"})
+    settings.TEMPLATES = [
+        {"BACKEND": "django.template.backends.django.DjangoTemplates", "OPTIONS": {"loaders": [loader]}}
+    ]
+    settings.MIDDLEWARE = []
+    application.wsgi(f"{__name__}.wsgi_site")
+    assert Client(raise_request_exception=False).get("/missing/").status_code == 500
+    assert "Invalid block tag on line 1: 'broken'" in caplog.text

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from django.core.exceptions import BadRequest, PermissionDenied, SuspiciousOperation
+from django.core.signals import got_request_exception
 from django.core.wsgi import get_wsgi_application
+from django.http import Http404
 from django.urls import get_resolver
 from django.utils.module_loading import import_string
 
@@ -59,7 +63,17 @@ def _prepare(site: Callable[..., Any]) -> Callable[..., Any]:
         handler = logging.StreamHandler()
         handler.setLevel(logging.ERROR)
         logging.getLogger("django.request").addHandler(handler)
+    got_request_exception.connect(_log_failing_error_page)
     return site
+
+
+def _log_failing_error_page(**kwargs: object) -> None:
+    """If a page like 404.html cannot be rendered, Django logs the status 500 without the exception."""
+    error = cause = sys.exception()
+    while cause is not None and not isinstance(cause, Http404 | PermissionDenied | BadRequest | SuspiciousOperation):
+        cause = cause.__context__
+    if cause is not None:
+        logging.getLogger("django.request").error("Error while handling %s", type(cause).__name__, exc_info=error)
 
 
 def _prints_errors(logger: logging.Logger) -> bool:
