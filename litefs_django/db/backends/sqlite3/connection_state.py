@@ -76,7 +76,7 @@ class Setup:
 
 
 class Counters:
-    """Corrects last_insert_rowid(), changes() and total_changes(), if SQLite has not counted what the site has run.
+    """Keeps last_insert_rowid(), changes() and total_changes() correct after a group, and on a reused connection.
 
     `pending` has the first two until `apply`, which must precede the next statement. `offset` is added to the third.
     """

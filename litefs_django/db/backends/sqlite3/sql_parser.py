@@ -41,7 +41,7 @@ class StatementKind(Enum):
 # White space, comments, empty statements and byte order marks, which SQLite ignores before and between words.
 _SKIPPED = r"(?:[\s;\ufeff]|--[^\n]*+|/\*.*?(?:\*/|\Z))*+"
 _NOTHING = re.compile(_SKIPPED, re.DOTALL)
-# What Python's sqlite3 skips before it looks for the first word (statement.c: lstrip_sql).
+# The text that Python's sqlite3 skips before the first word (statement.c: lstrip_sql).
 _BLANKS = re.compile(r"(?:\s|--[^\n]*+|/\*.*?\*/)*+", re.DOTALL | re.ASCII)
 _FIRST_WORDS = re.compile(f"{_SKIPPED}([A-Za-z]+)(?:{_SKIPPED}([A-Za-z]+))?", re.DOTALL)
 _ATTACH_PARAMETER = re.compile(r"ATTACH\s+(?:DATABASE\s+)?[?:@$]\w*\s+(?:AS\s+)?\S+\s*;?\s*\Z", re.IGNORECASE)
