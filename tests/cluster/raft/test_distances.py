@@ -119,7 +119,8 @@ def test_priorities(make_cluster: MakeCluster) -> None:
         ask(usual.run_path, "promote", timeout=30, node=usual.name, automatic=True, migrates=True)
         wait_for_roles(cluster, [usual], [preferred])
         assert reasons(usual)[usual.name] == "stands_in"
-        assert not ask(usual.run_path, "status", timeout=30)["hands_over_in"]
+        wait_until(lambda: not ask(usual.run_path, "status", timeout=30)["hands_over_in"], "no node is due", timeout=9)
+        assert cluster.primary is usual
         assert not failed_since(cluster, began)
         print(cluster.finish())
 

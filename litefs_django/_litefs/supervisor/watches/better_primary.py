@@ -60,7 +60,11 @@ class BetterPrimaryWatch(SwitchoverWatch):
         name = status.layout.best_primaries(due)[0]
         has_priority = status.layout.priority(name) > status.layout.priority(self._config.name)
         reason = f"{name} has a higher PRIORITY" if has_priority else f"writes are faster with {name}"
-        if self._may_hand_over() and not self._switch_over(reason, lambda: [name]):
+        if not self._may_hand_over():
+            return
+        if self._switch_over(reason, lambda: [name]):
+            self.waits = self._preference.waits((), time.monotonic())  # the role can return before the next check
+        else:
             self._preference.count_loss(name, time.monotonic())
 
     def _may_hand_over(self) -> bool:
