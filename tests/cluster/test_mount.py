@@ -1,14 +1,13 @@
 from __future__ import annotations
 
 import sqlite3
-import subprocess
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from litefs_django._litefs.errors import MountError
-from litefs_django._litefs.system.mount_table import abort_command, litefs_devices
+from litefs_django._litefs.system.mount_table import abort, litefs_devices
 from litefs_django._litefs.system.threads import run_in_thread
 from tests.cluster.nodes import DATABASE, StaticCluster
 from tests.machine import mount_points, wait_until
@@ -55,7 +54,7 @@ def test_abort(static_cluster: StaticCluster) -> None:
     hanging = run_in_thread(replica.detector.lag)
     with pytest.raises(TimeoutError):
         hanging.result(0.5)
-    subprocess.run(abort_command(replica.mount), check=False)  # it may report that the mount is busy
+    abort(replica.mount)
     with pytest.raises(MountError, match="LiteFS does not respond"):
         hanging.result(10)
     assert str(replica.mount) not in mount_points()

@@ -7,6 +7,8 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+from litefs_django._litefs.system import system_calls
+
 MOUNTINFO = "/proc/self/mountinfo"
 
 
@@ -25,9 +27,18 @@ def unmount_command(path: Path) -> tuple[str, ...]:
     return ("fusermount3", "-u", "-z", "--", str(path))
 
 
-def abort_command(path: Path) -> tuple[str, ...]:
-    """Return the command that ends all access to the mount with an error, even if LiteFS hangs. Only for root."""
-    return ("umount", "--force", "--lazy", "--", str(path))
+def abort(path: Path) -> None:
+    """End all access to the mount with an error, even if LiteFS hangs. Raise OSError.
+
+    This starts no process, which would hang while it closes the files of the mount that it has inherited.
+    """
+    try:
+        system_calls.unmount_by_force(path)
+    except PermissionError:
+        # The user who has mounted it owns this file.
+        for mount_point, device in _litefs_mounts():
+            if mount_point == os.fsencode(path):
+                Path(f"/sys/fs/fuse/connections/{os.minor(device)}/abort").write_text("1")
 
 
 def file_system_of(path: Path) -> tuple[Path, str]:

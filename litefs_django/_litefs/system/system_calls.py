@@ -11,6 +11,7 @@ from pathlib import Path
 _MFD_CLOEXEC = 1
 _AT_FDCWD = -100
 _RENAME_EXCHANGE = 2
+_MNT_FORCE_AND_DETACH = 1 | 2
 # These numbers are the same on all architectures.
 _PIDFD_SEND_SIGNAL = 424
 _PIDFD_OPEN = 434
@@ -28,6 +29,12 @@ def exchange_files(one: Path, other: Path) -> None:
     if not hasattr(libc, "renameat2"):
         raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
     _checked(libc.renameat2(_AT_FDCWD, os.fsencode(one), _AT_FDCWD, os.fsencode(other), _RENAME_EXCHANGE))
+
+
+def unmount_by_force(path: Path) -> None:
+    """Do what `umount --force --lazy` does. Raise OSError."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    _checked(libc.umount2(os.fsencode(path), _MNT_FORCE_AND_DETACH))
 
 
 def open_process(pid: int) -> int:

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from litefs_django._litefs.supervisor.processes import litefs_process
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.processes.mount_watch import MountReport
 
@@ -23,25 +24,20 @@ class StuckProcess:
 
 
 def test_aborts_the_mount(monkeypatch: pytest.MonkeyPatch, logged: list[str]) -> None:
-    started: list[tuple[str, ...]] = []
-
-    def start(name: str, command: tuple[str, ...], **options: Any) -> object:
-        started.append(command)
-        return object()
-
-    children: Any = SimpleNamespace(start=start)
+    aborted: list[Path] = []
+    monkeypatch.setattr(litefs_process, "abort", aborted.append)
     config: Any = SimpleNamespace(mount_path=Path("/litefs"))
     unused: Any = None
-    litefs = LiteFSProcess(config, children, unused, unused, unused, unused)
+    litefs = LiteFSProcess(config, unused, unused, unused, unused, unused)
     monkeypatch.setattr(litefs, "_node_file", SimpleNamespace(mark_mount_down=lambda: None))
     monkeypatch.setattr(litefs, "_litefs", StuckProcess())
     monkeypatch.setattr(litefs, "_mount_watch", SimpleNamespace(report=MountReport()))
     litefs.ensure_running()
-    assert not started
+    assert not aborted
     litefs.kill()
     for _ in range(2):
         litefs.ensure_running()
-    assert started == [("umount", "--force", "--lazy", "--", "/litefs")]
+    assert aborted == [Path("/litefs")]
     assert len(logged) == 1
 
 

@@ -17,8 +17,9 @@ from litefs_django._litefs.supervisor.processes.lease_process import LeaseProces
 from litefs_django._litefs.supervisor.processes.mount_watch import MountReport, MountWatch
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.system import system_calls, unix_socket
-from litefs_django._litefs.system.mount_table import abort_command, is_mounted, unmount_command
+from litefs_django._litefs.system.mount_table import abort, is_mounted, unmount_command
 from litefs_django._litefs.system.node_file import NodeFileWriter
+from litefs_django._litefs.system.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
 
@@ -58,7 +59,7 @@ class LiteFSProcess:
         self._pidfd = -1  # unlike a pid, it is never reused by another process
         self._was_killed = False
         self._suspended_until = 0.0
-        self._aborting: ChildProcess | None = None
+        self._was_aborted = False
         self._unmounting: ChildProcess | None = None
         self._next_unmount = 0.0
         self._mount_watch: MountWatch | None = None
@@ -240,7 +241,7 @@ class LiteFSProcess:
         if self.lease is not None:
             self.lease.release_lease()
         litefs, self._litefs = self._litefs, None
-        self._aborting = None
+        self._was_aborted = False
         pidfd, self._pidfd = self._pidfd, -1
         if pidfd >= 0:
             os.close(pidfd)
@@ -256,11 +257,13 @@ class LiteFSProcess:
         """Abort the mount if SIGKILL does not end LiteFS: it can wait for a page that it has to write itself."""
         if self._was_killed:
             litefs.stop(0)
-        if litefs.is_gone and self._aborting is None:
+        if litefs.is_gone and not self._was_aborted:
             logger.error("LiteFS does not exit after SIGKILL, aborting its mount on %s", self._config.mount_path)
-            command = abort_command(self._config.mount_path)
-            with suppress(OSError):  # umount is missing, or no more processes can be started: try again
-                self._aborting = self._children.start("umount", command, parent_death_signal=signal.SIGKILL)
+            try:
+                run_in_thread(lambda: abort(self._config.mount_path)).result(_GRACE)
+            except OSError as error:
+                logger.error("cannot abort the mount: %r. If LiteFS does not exit, restart the machine", error)
+            self._was_aborted = True
 
     def _unmount(self) -> bool:
         """Start to unmount if necessary. Return True once nothing is mounted."""
