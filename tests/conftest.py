@@ -9,7 +9,6 @@ import uuid
 from collections.abc import Callable, Generator, Iterator
 from contextlib import suppress
 from pathlib import Path
-from subprocess import CalledProcessError
 from typing import Any
 
 import hypothesis
@@ -18,11 +17,17 @@ from django.conf import settings
 
 from litefs_django import conf
 from litefs_django._litefs.errors import BinaryError
-from tests.cluster.consul import consul
-from tests.configuring import OURS
-from tests.fork_server import ForkServer
-from tests.machine import SESSION_VARIABLE, fuse_problem, killing_litefs_every, leftover_processes, litefs, mount_points
-from tests.requirements import require
+from tests.support.fork_server import ForkServer
+from tests.support.machine import (
+    SESSION_VARIABLE,
+    aborting_mounts_every,
+    fuse_problem,
+    leftover_processes,
+    litefs,
+    mount_points,
+)
+from tests.support.requirements import require
+from tests.unit.configuring import OURS
 
 # Tests of other projects do not use LiteFS.
 conf.is_test_run = lambda: False
@@ -32,32 +37,23 @@ hypothesis.settings.register_profile("seeded", derandomize=True, database=None, 
 hypothesis.settings.load_profile("seeded")
 
 
-# Tests of the supervisor, the lease process, the backup process, LiteFS and the test tools, which do not use Django.
-_ONLY_ON_NEWEST_DJANGO = (
-    *("config", "databases", "election", "install", "peers", "raft", "replication", "start", "supervisor"),
-    *("synchronous", "system", "test_verdicts.py"),
-    *(f"backup/test_{name}.py" for name in ("bucket", "damage", "moments", "random_events", "retention", "takeover")),
-    *(f"cluster/{name}" for name in ("raft", "test_harness.py", "test_lease.py", "test_relay.py")),
-    # These use Django, but what they test depends little on its version.
-    *("cluster/backup", "cluster/run", "diagnosis", "test_docs.py", "test_litefs_install.py", "test_releases.py"),
-    *(f"cluster/test_{name}.py" for name in ("check_command", "damage_check", "export", "import", "status")),
-    *(f"cluster/test_{name}.py" for name in ("backend_failures", "kill_points", "large_transactions")),
-    *(f"forwarding/test_{name}.py" for name in ("clients", "envelope", "signing")),
-    "cluster/forwarding/test_security.py",
-)
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--only-django", action="store_true", help="Leave out tests of parts that do not use Django.")
-
-
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    is_left_out = any(collection_path == Path(__file__).parent / each for each in _ONLY_ON_NEWEST_DJANGO)
-    return True if is_left_out and config.getoption("only_django") else None
+pytest_plugins = ["tests.support.fixtures"]
 
 
 def _uses_litefs(item: pytest.Item) -> bool:
-    return any(mark.name in ("cluster", "consul") for mark in item.iter_markers())
+    return not item.nodeid.startswith("tests/unit/")
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
+    """Tests that share a cluster follow each other. The others keep their order."""
+
+    def shared_cluster(item: pytest.Function) -> tuple[list[str], str]:
+        fixtures = [each[-1] for each in item._fixtureinfo.name2fixturedefs.values()]
+        sharing = [f"{each.func.__module__}.{each.argname}" for each in fixtures if "shared_cluster" in each.argnames]
+        return sharing, str(item.callspec.params.get("server")) if sharing and hasattr(item, "callspec") else ""
+
+    items.sort(key=shared_cluster)
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
@@ -72,7 +68,9 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     if not _uses_litefs(item):
         return (yield)
     marker = item.get_closest_marker("timeout")
-    with killing_litefs_every(float(marker.args[0] if marker else item.config.getini("timeout")) + 10):
+    timeout = marker.args[0] if marker else item.config.getoption("timeout") or item.config.getini("timeout")
+    directories: pytest.TempPathFactory = item.config._tmp_path_factory  # type: ignore[attr-defined]
+    with aborting_mounts_every(float(timeout) + 10, directories.getbasetemp()):
         return (yield)
 
 
@@ -89,14 +87,9 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
     What cannot be built is the failure of the tests that need it: pytest.exit in a worker of xdist tells nobody why.
     """
-    marks = {mark.name for item in session.items for mark in item.iter_markers()}
-    if session.config.option.collectonly or fuse_problem():
-        return
-    with suppress(BinaryError, CalledProcessError, FileNotFoundError):
-        if marks & {"cluster", "consul"}:
+    if any(map(_uses_litefs, session.items)) and not session.config.option.collectonly and not fuse_problem():
+        with suppress(BinaryError):
             litefs()
-        if "consul" in marks:
-            consul()
 
 
 @pytest.fixture(scope="session", autouse=True)

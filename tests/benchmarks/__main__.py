@@ -6,66 +6,26 @@ import argparse
 import json
 import os
 import sys
+from importlib import import_module
 
 import django
 
+NAMES = (
+    "backup caches commits distances failover forwarding full_load idle large losses metrics pages queues reads relay "
+    "replicas sizes strangers synchronous uploads writers"
+)
+
 
 def main() -> None:
-    os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.settings")
+    os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.unit.settings")
     django.setup()
-    from tests.benchmarks import (
-        backup,
-        caches,
-        commits,
-        distances,
-        failover,
-        forwarding,
-        full_load,
-        idle,
-        large,
-        losses,
-        metrics,
-        pages,
-        queues,
-        reads,
-        relay,
-        replicas,
-        sides,
-        sizes,
-        strangers,
-        synchronous,
-        uploads,
-        writers,
-    )
+    from tests.benchmarks import sides
 
-    benchmarks = {
-        "backup": backup,
-        "caches": caches,
-        "commits": commits,
-        "distances": distances,
-        "failover": failover,
-        "forwarding": forwarding,
-        "full_load": full_load,
-        "idle": idle,
-        "large": large,
-        "losses": losses,
-        "metrics": metrics,
-        "pages": pages,
-        "queues": queues,
-        "reads": reads,
-        "relay": relay,
-        "replicas": replicas,
-        "sizes": sizes,
-        "strangers": strangers,
-        "synchronous": synchronous,
-        "uploads": uploads,
-        "writers": writers,
-    }
     parser = argparse.ArgumentParser(prog="python -m tests.benchmarks", description=__doc__)
-    parser.add_argument("name", choices=benchmarks, metavar="NAME", help="one of %(choices)s")
+    parser.add_argument("name", choices=NAMES.split(), metavar="NAME", help="one of %(choices)s")
     parser.add_argument("--json", action="store_true", help="print one JSON object in place of the table")
     options = parser.parse_args()
-    benchmark = benchmarks[options.name]
+    benchmark = import_module(f"tests.benchmarks.{options.name}")
     figures = benchmark.run()
     if options.json:
         json.dump({"benchmark": options.name, **sides.machine(), "figures": figures}, sys.stdout, indent=2)

@@ -33,13 +33,13 @@ import psutil
 from litefs_django._litefs.backup.status_file import read
 from litefs_django._litefs.backup.store import BackupStore, database_url
 from tests.benchmarks.sizes import fill
-from tests.cluster.backup.litestream import litestream
-from tests.cluster.backup.object_storage import ObjectStorage, credentials
-from tests.cluster.connections import create_tables
-from tests.cluster.models import Author
-from tests.cluster.run.connections import connection_to
-from tests.cluster.run.nodes import DATABASE, SupervisedNode, static_nodes
-from tests.machine import fuse_problem, litefs
+from tests.support.cluster import Cluster
+from tests.support.connections import create_tables, open_connection
+from tests.support.machine import fuse_problem
+from tests.support.node import DATABASE, Node
+from tests.support.project.models import Author
+from tests.system.programs.backup.litestream import litestream
+from tests.system.programs.backup.object_storage import ObjectStorage, credentials
 
 SECONDS = float(os.environ.get("LITEFS_BENCH_SECONDS", "30"))
 TRANSACTIONS = int(os.environ.get("LITEFS_BENCH_TRANSACTIONS", "100000"))
@@ -88,19 +88,12 @@ def _figure(figure: str, ours: float, peer: str = "", beside: float = 0.0, targe
 
 
 @contextmanager
-def _running(directory: Path, url: str | None) -> Iterator[SupervisedNode]:
+def _running(directory: Path, url: str | None) -> Iterator[Node]:
     """Run one node with this backup."""
-    (node,) = static_nodes(1, directory, litefs(), **({"BACKUP": url} if url else {}))
-    directory.mkdir(exist_ok=True)
-    with node:
-        node.start_and_wait()
-        yield node
-        node.stop()
-
-
-def _backup_process(node: SupervisedNode) -> psutil.Process:
-    (found,) = (child for child in node.children() if "litefs_django._litefs.backup" in child.cmdline())
-    return found
+    backup: dict[str, Any] = {"BACKUP": url} if url else {}
+    with Cluster(directory, 1, election="static", tables=False, **backup) as cluster:
+        yield cluster.primary
+        cluster.primary.stop()
 
 
 def _peak(process: psutil.Process) -> float:
@@ -109,8 +102,8 @@ def _peak(process: psutil.Process) -> float:
     return int(kilobytes) / 1000
 
 
-def _wait_until_stored(node: SupervisedNode) -> None:
-    position = node.detector.position(DATABASE)
+def _wait_until_stored(node: Node) -> None:
+    position = node.position()
     assert position is not None
 
     def is_stored() -> bool:
@@ -123,10 +116,10 @@ def _wait_until_stored(node: SupervisedNode) -> None:
 def _writes(directory: Path, url: str) -> Iterator[dict[str, Any]]:
     """Writers that write as fast as they can, in turn with and without BACKUP."""
     with _running(directory, url) as node:
-        with closing(connection_to(node)) as connection:
+        with closing(open_connection(node)) as connection:
             create_tables(connection)
         _wait_until_stored(node)
-        process = _backup_process(node)
+        process = node.processes("backup")[0]
         sides: dict[bool, list[list[float]]] = {True: [], False: []}
         for number in range(ROUNDS):
             for has_backup in (True, False) if number % 2 else (False, True):
@@ -142,13 +135,13 @@ def _writes(directory: Path, url: str) -> Iterator[dict[str, Any]]:
         yield _figure("p50 of a write, ms", median(ours), WITHOUT, median(without), "<= 1.03")
 
 
-def _write_for_a_while(node: SupervisedNode) -> list[float]:
+def _write_for_a_while(node: Node) -> list[float]:
     """Return the latencies in ms of the writes of all writers, each in a fork of this process."""
     context = multiprocessing.get_context("fork")
     ready = context.Barrier(WRITERS)
 
     def write(sender: Connection) -> None:
-        with closing(connection_to(node)) as connection:
+        with closing(open_connection(node)) as connection:
             authors = Author.objects.using(connection.alias)
             authors.first()
             ready.wait(60)
@@ -177,7 +170,7 @@ def _write_for_a_while(node: SupervisedNode) -> list[float]:
 
 def _delays(directory: Path, url: str) -> Iterator[dict[str, Any]]:
     """The time from a commit until a file in the storage contains it."""
-    with _running(directory, url) as node, closing(connection_to(node)) as connection:
+    with _running(directory, url) as node, closing(open_connection(node)) as connection:
         create_tables(connection)
         _wait_until_stored(node)
         commits: list[tuple[int, float]] = []
@@ -185,7 +178,7 @@ def _delays(directory: Path, url: str) -> Iterator[dict[str, Any]]:
             end = time.monotonic() + 3 * SECONDS
             while time.monotonic() < end:
                 Author.objects.using(connection.alias).create(name=str(time.monotonic_ns()))
-                committed, position = time.monotonic(), node.detector.position(DATABASE)
+                committed, position = time.monotonic(), node.position()
                 assert position is not None
                 commits.append((position.txid, committed))
                 time.sleep(random.uniform(0, 2 / RATE))
@@ -235,7 +228,7 @@ def _restores(directory: Path, url: str) -> Iterator[dict[str, Any]]:
             _wait_until_stored(node)
             _write_rows(files)
             _wait_until_stored(node)
-            ours, theirs = _peak(_backup_process(node)), _peak(replicating)
+            ours, theirs = _peak(node.processes("backup")[0]), _peak(replicating)
         finally:
             replicating.terminate()  # it stores the last transactions
             replicating.wait()
@@ -312,4 +305,4 @@ def _large(directory: Path, url: str) -> Iterator[dict[str, Any]]:
             while time.monotonic() < end:
                 database.execute("INSERT INTO large (content) VALUES (hex(randomblob(500)))")
         _wait_until_stored(node)
-        yield _figure(f"memory, MB, {LARGE_GB:g} GB", _peak(_backup_process(node)), target="<= 100 MB")
+        yield _figure(f"memory, MB, {LARGE_GB:g} GB", _peak(node.processes("backup")[0]), target="<= 100 MB")

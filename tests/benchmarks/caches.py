@@ -15,34 +15,33 @@ from __future__ import annotations
 import json
 import os
 import sys
-import tempfile
 import threading
 import time
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
-from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
 
 from tests.benchmarks.redis_server import redis_problem, running_redis
-from tests.cluster.run.applications import web_server
-from tests.cluster.run.nodes import SupervisedNode, primary_of, raft_nodes, wait_equal
-from tests.machine import free_ports, fuse_problem, litefs
+from tests.benchmarks.sides import new_cluster
+from tests.support.cluster import Cluster
 
 CHANGES = int(os.environ.get("LITEFS_BENCH_CHANGES", "5000"))
 WRITERS = 4
 ON_A_PAGE = 10  # as in caches_urls.py
-# The cache (caches_settings.py), and whether its keys contain a version.
+# The cache, and whether its keys contain a version.
 CASES = [("redis", False), ("redis", True), ("database", False), ("database", True), ("default", True)]
 
 
 def run() -> list[dict[str, Any]]:
     """One row for each case."""
-    if problem := fuse_problem() or redis_problem():
+    if problem := redis_problem():
         raise SystemExit(problem)
-    with _running() as nodes:
-        return [_measure(nodes, cache, has_version=has_version) for cache, has_version in CASES]
+    with new_cluster(server="gunicorn") as cluster, running_redis(cluster.directory, "--save", "") as redis:
+        for node in cluster.nodes:
+            node.django |= _settings(redis)
+        cluster.start()
+        cluster.primary.succeed("migrate", "--run-syncdb")
+        return [_measure(cluster, cache, has_version=has_version) for cache, has_version in CASES]
 
 
 def table(figures: list[dict[str, Any]]) -> list[list[str]]:
@@ -53,34 +52,26 @@ def table(figures: list[dict[str, Any]]) -> list[list[str]]:
     return lines
 
 
-@contextmanager
-def _running() -> Iterator[dict[str, SupervisedNode]]:
-    """Run Redis and three nodes. Yield the nodes by the URL of their site."""
-    ports = free_ports(3)
-    with ExitStack() as stack:
-        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="litefs-bench-")))
-        redis = stack.enter_context(running_redis(directory, "--save", ""))
-        nodes = raft_nodes(3, directory, litefs())
-        for node, port in zip(nodes, ports, strict=True):
-            node.litefs["NODES"][node.name]["URL"] = f"http://127.0.0.1:{port}"
-        for node, port in zip(nodes, ports, strict=True):
-            node.environment["DJANGO_SETTINGS_MODULE"] = "tests.benchmarks.caches_settings"
-            node.environment["LITEFS_BENCH_REDIS"] = redis
-            stack.enter_context(node).start(application=web_server("gunicorn", f"127.0.0.1:{port}"))
-        primary = primary_of(nodes)
-        for arguments in (["migrate", "--run-syncdb"], ["createcachetable"]):
-            done = primary.run_command(*arguments)
-            assert not done.returncode, done.stdout
-        wait_equal(nodes)
-        nodes.sort(key=lambda node: node is not primary)
-        yield {node.litefs["NODES"][node.name]["URL"]: node for node in nodes}
+def _settings(redis: str) -> dict[str, Any]:
+    backends = "django.core.cache.backends"
+    options = {"MAX_ENTRIES": 1_000_000}  # entries must not disappear before they are checked
+    return {
+        "MORE_APPS": ["tests.benchmarks"],
+        "MIDDLEWARE": ["litefs_django.middleware.LiteFSMiddleware"],
+        "ROOT_URLCONF": "tests.benchmarks.caches_urls",
+        "CACHES": {
+            "default": {"BACKEND": f"{backends}.locmem.LocMemCache", "OPTIONS": options},
+            "database": {"BACKEND": f"{backends}.db.DatabaseCache", "LOCATION": "cache_table", "OPTIONS": options},
+            "redis": {"BACKEND": f"{backends}.redis.RedisCache", "LOCATION": redis},
+        },
+    }
 
 
-def _measure(nodes: dict[str, SupervisedNode], cache: str, *, has_version: bool) -> dict[str, Any]:
+def _measure(cluster: Cluster, cache: str, *, has_version: bool) -> dict[str, Any]:
     began = time.monotonic()
-    first = next(iter(nodes))  # the primary
+    first, urls = cluster.primary.url, [node.url for node in cluster.nodes]
     pks = _request(f"{first}/create/?count={CHANGES // 2}")["pks"]
-    wait_equal(list(nodes.values()))
+    cluster.wait_equal()
     case = f"{cache}/{has_version:d}"
     current, pages = pks[0], 0
     stopping = threading.Event()
@@ -97,15 +88,15 @@ def _measure(nodes: dict[str, SupervisedNode], cache: str, *, has_version: bool)
             pages += 1
 
     with ThreadPoolExecutor() as readers, ThreadPoolExecutor(WRITERS) as writers:
-        reading = [readers.submit(read, url) for url in nodes]
+        reading = [readers.submit(read, url) for url in urls]
         try:
             list(writers.map(change, [pk for pk in pks[::ON_A_PAGE] for _ in range(2)]))
         finally:
             stopping.set()
         for reader in reading:
             reader.result()
-    wait_equal(list(nodes.values()))
-    compared = [_request(f"{url}/compare/{case}/{pks[0]}/") for url in nodes]
+    cluster.wait_equal()
+    compared = [_request(f"{url}/compare/{case}/{pks[0]}/") for url in urls]
     assert any(node["right"] for node in compared), "no entry was left to compare"
     print(f"{case}: {time.monotonic() - began:.0f} s", file=sys.stderr)
     return {

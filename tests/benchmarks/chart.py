@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 import sys
-from pathlib import Path
 from typing import Any
 
 import matplotlib as mpl
 from matplotlib import pyplot
 
-IMAGES = Path(__file__).parents[2] / "docs/images"
+from tests.support.machine import ROOT
+
+IMAGES = ROOT / "docs/images"
 SIDES = {"three nodes": "#44b78b", "LiteFS alone": "#c9f0dd", "PostgreSQL": "#336791"}
 PANELS = {"connections": "connections", "megabytes": "size of the database (MB)", "databases": "databases"}
 

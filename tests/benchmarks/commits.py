@@ -26,11 +26,14 @@ from pathlib import Path
 from statistics import median, quantiles
 from typing import Any
 
+from tests.benchmarks.commits_site import repeat
 from tests.benchmarks.postgresql import postgresql
-from tests.cluster.run.applications import web_server
-from tests.cluster.run.nodes import SupervisedNode, primary_of, raft_nodes, static_nodes
-from tests.machine import SECRET, free_ports, fuse_problem, litefs, wait_until
+from tests.benchmarks.sides import add_urls, new_cluster
 from tests.released import THIRD, unpack
+from tests.support.applications import web_server
+from tests.support.cluster import Cluster
+from tests.support.machine import ROOT, free_ports, wait_until
+from tests.support.node import Node
 
 SECONDS = float(os.environ.get("LITEFS_BENCH_SECONDS", "3"))
 ROUNDS = int(os.environ.get("LITEFS_BENCH_ROUNDS", "3"))
@@ -39,23 +42,31 @@ CLIENTS = 32
 
 OURS, UNGROUPED, ALONE, POSTGRESQL, PLAIN = "three nodes", "without groups", "one node", "PostgreSQL", "plain file"
 FIXED = "LiteFS alone"
-ROOT = Path(__file__).parents[2]
 SITE = "tests.benchmarks.commits_site"
 
 
 class Side:
-    """Two processes that write, with this environment. They import litefs_django from the directory `code`."""
+    """Two processes that write. They import litefs_django from the directory `code`.
 
-    def __init__(self, stack: ExitStack, node: SupervisedNode, code: Path = ROOT, /, **environment: str) -> None:
-        self._environment = node.environment | {"LITEFS_TEST_LITEFS": node.litefs_json(), **environment}
-        self._environment["PYTHONPATH"], self._code = f"{code}:{ROOT}", code
+    `database` changes keys of the default database. With an ENGINE, the site does not use LiteFS.
+    """
+
+    def __init__(self, stack: ExitStack, node: Node, code: Path = ROOT, /, **database: Any) -> None:
+        middleware = [] if "ENGINE" in database else ["litefs_django.middleware.LiteFSMiddleware"]
+        litefs = node.litefs | {"ENABLED": "ENGINE" not in database}
+        node.django = {"ALLOWED_HOSTS": ["127.0.0.1"], "ROOT_URLCONF": SITE, "MIDDLEWARE": middleware, "LITEFS": litefs}
+        self._code, path = code, {"PYTHONPATH": f"{code}:{ROOT}"}
+        self._environment = node.variables(**database) | path
+        if "postgresql" in database.get("ENGINE", ""):
+            # Without a pool, each request would open a connection.
+            database["OPTIONS"] = {"pool": {"min_size": CLIENTS}}
+        self._servers_environment = node.variables(**database) | path
         command = [sys.executable, "-c", f"from {SITE} import serve_orders; serve_orders()"]
         options: dict[str, Any] = {"env": self._environment, "stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         self._writers = [
             stack.enter_context(subprocess.Popen(command, cwd=code, text=True, **options)) for _ in range(2)
         ]
         self._port = 0
-        self.for_servers: dict[str, str] = {}  # further variables
 
     def prepare(self) -> None:
         subprocess.run(
@@ -74,7 +85,7 @@ class Side:
         command = web_server(server, f"127.0.0.1:{self._port}", workers=2, threads=CLIENTS // 2)
         command += ["--workers=2"] if server == "uvicorn" else []
         with subprocess.Popen(
-            command, cwd=self._code, env=self._environment | self.for_servers, stderr=subprocess.DEVNULL
+            command, cwd=self._code, env=self._servers_environment, stderr=subprocess.DEVNULL
         ) as process:
             try:
                 wait_until(self._answers, "the server answers")
@@ -89,8 +100,6 @@ class Side:
         return False
 
     def _post(self, work: str, seconds: float) -> Any:
-        from tests.benchmarks.commits_site import repeat
-
         client = threading.local()
 
         def post() -> None:
@@ -120,50 +129,35 @@ class Side:
 
 
 def run() -> list[dict[str, Any]]:
-    if problem := fuse_problem():
-        raise SystemExit(problem)
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="litefs-bench-")))
         if (server := stack.enter_context(postgresql(standbys=2))) is None:
             raise SystemExit("PostgreSQL is missing. Install Debian's package postgresql.")
-        primary, alone = (primary_of(start_nodes(stack, directory / str(count), count)) for count in (3, 1))
-        fixed = primary_of(start_nodes(stack, directory / "fixed", 3, elects=False))
-        os.environ.update(LITEFS_TEST_LITEFS="{}", LITEFS_TEST_DATABASE="")  # to import the site
+        primary, alone = (start_cluster(stack, count).primary for count in (3, 1))
+        fixed = start_cluster(stack, 3, election="static").primary
         file = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(directory / "plain.sqlite3")}
         file_options = {"init_command": "PRAGMA journal_mode = WAL", "transaction_mode": "IMMEDIATE", "timeout": 20}
-        pooled = server | {"OPTIONS": {"pool": {"min_size": CLIENTS}}}
         released = unpack(THIRD, directory / "released")
         sides = {
             OURS: Side(stack, primary),
-            UNGROUPED: Side(stack, primary, LITEFS_TEST_OPTIONS='{"group_commit": false}'),
+            UNGROUPED: Side(stack, primary, OPTIONS={"group_commit": False}),
             THIRD: Side(stack, primary, released),
-            f"{THIRD} {UNGROUPED}": Side(stack, primary, released, LITEFS_TEST_OPTIONS='{"group_commit": false}'),
+            f"{THIRD} {UNGROUPED}": Side(stack, primary, released, OPTIONS={"group_commit": False}),
             ALONE: Side(stack, alone),
             FIXED: Side(stack, fixed),
-            POSTGRESQL: Side(stack, primary, LITEFS_BENCH_DATABASE=json.dumps(server)),
-            PLAIN: Side(stack, primary, LITEFS_BENCH_DATABASE=json.dumps(file | {"OPTIONS": file_options})),
+            POSTGRESQL: Side(stack, primary, **server),
+            PLAIN: Side(stack, primary, **file, OPTIONS=file_options),
         }
         for name in (OURS, ALONE, FIXED, POSTGRESQL, PLAIN):
             sides[name].prepare()
-        # Without a pool, each request would open a connection to PostgreSQL.
-        sides[POSTGRESQL].for_servers["LITEFS_BENCH_DATABASE"] = json.dumps(pooled)
         return [row for load in LOADS for row in _measure(sides, load)]
 
 
-def start_nodes(
-    stack: ExitStack, directory: Path, count: int, *, elects: bool = True, **settings: Any
-) -> list[SupervisedNode]:
-    directory.mkdir()
-    create = raft_nodes if elects else static_nodes
-    nodes = [stack.enter_context(node) for node in create(count, directory, litefs(), SECRET=SECRET, **settings)]
-    for node, port in zip(nodes, free_ports(count), strict=True):
-        node.litefs["NODES"][node.name]["URL"] = f"http://127.0.0.1:{port}"
-    for node in nodes:
-        node.environment["DJANGO_SETTINGS_MODULE"] = SITE
-        node.start()
-    primary = primary_of(nodes)
-    primary.wait_for(lambda: count == 1 or not elects or primary.has_standby(), "there is a standby")
-    return nodes
+def start_cluster(stack: ExitStack, count: int, **options: Any) -> Cluster:
+    cluster = stack.enter_context(new_cluster(count, tables=False, **options))
+    add_urls(cluster)
+    cluster.start()
+    return cluster
 
 
 def _measure(sides: dict[str, Side], load: str) -> Iterator[dict[str, Any]]:

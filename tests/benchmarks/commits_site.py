@@ -1,9 +1,8 @@
-"""Settings, views and writers of the benchmark `commits`. LITEFS_BENCH_DATABASE replaces the database on LiteFS."""
+"""Views and writers of the benchmark `commits`."""
 
 from __future__ import annotations
 
 import json
-import os
 import random
 import sys
 import threading
@@ -19,17 +18,7 @@ from django.db.models import F
 from django.http import HttpRequest, HttpResponse
 from django.urls import path
 
-from tests.cluster.project_settings import DATABASES, DEFAULT_AUTO_FIELD, INSTALLED_APPS, LITEFS, SECRET_KEY, USE_TZ
-
 BOOKS = 1000
-
-ALLOWED_HOSTS = ["127.0.0.1"]
-ROOT_URLCONF = __name__
-MIDDLEWARE = ["litefs_django.middleware.LiteFSMiddleware"]
-if other := os.environ.get("LITEFS_BENCH_DATABASE"):
-    DATABASES["default"] = json.loads(other)
-    MIDDLEWARE = []
-    LITEFS["ENABLED"] = False
 
 
 def create() -> None:
@@ -97,6 +86,3 @@ def serve_orders() -> None:
                 result = repeat(WORK[work], threads, seconds, lambda: connection.close())
         connection.close()
         print(json.dumps(result), flush=True)
-
-
-__all__ = ["DATABASES", "DEFAULT_AUTO_FIELD", "INSTALLED_APPS", "LITEFS", "SECRET_KEY", "USE_TZ"]

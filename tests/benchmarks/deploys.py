@@ -11,9 +11,9 @@ from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
 
-from tests.cluster.deploy.machines import Machines, debian_mirror, fill_with_wheels, image
-from tests.cluster.deploy.project import DOMAIN, Project, start_pebble
 from tests.released import THIRD, unpack
+from tests.system.deploy.machines import Machines, debian_mirror, fill_with_wheels, image
+from tests.system.deploy.project import DOMAIN, Project, start_pebble
 
 ROUNDS = 2
 LATER_DEPLOYS = 2  # in each turn

@@ -26,13 +26,15 @@ from typing import Any
 import psutil
 
 from litefs_django._litefs.diagnosis.results import RoleReason
-from tests.cluster.raft.cluster import RaftCluster
-from tests.cluster.raft.network import network_problem
-from tests.cluster.raft.test_large import WRITE
-from tests.cluster.raft.writers import PORT, Outcome, now, request
-from tests.cluster.run.applications import web_server
-from tests.cluster.run.nodes import DATABASE, SupervisedNode
-from tests.machine import fuse_problem, litefs, wait_until
+from tests.faults.actions import without_power, write_megabytes
+from tests.faults.rounds import LEASE_TTL
+from tests.support.applications import web_server
+from tests.support.cluster import Cluster
+from tests.support.machine import fuse_problem, wait_until
+from tests.support.network import network_problem
+from tests.support.node import Node
+from tests.support.traffic import Traffic
+from tests.support.visitor import Outcome, Visitor, now
 
 ROUNDS = int(os.environ.get("LITEFS_BENCH_ROUNDS", "9"))
 MINUTES = float(os.environ.get("LITEFS_BENCH_MINUTES", "60"))
@@ -40,30 +42,25 @@ MEGABYTES = int(os.environ.get("LITEFS_BENCH_MEGABYTES", "1000"))
 LAYOUTS = os.environ.get("LITEFS_BENCH_LAYOUTS", "AAC,ABC,AABBC").split(",")
 IDLE = 2.5  # seconds before each write, after which servers have closed their connections
 TLS_PORT = 8443
-FORM = {"Content-Type": "application/x-www-form-urlencoded"}
 
 # What was measured, its value, the unit, and the name and value of the reference.
 Figure = tuple[str, float, str, str, float]
 
 
-class TlsCluster(RaftCluster):
+def _start_with_tls(cluster: Cluster) -> None:
     """Nodes forward requests to a second server on each node, with TLS."""
-
-    def start(self) -> None:
-        self._certificate = self.nodes[0].directory.parent / "certificate.pem"
-        names = ",".join(f"IP:{self.network.address(host)}" for host in self.network.hosts)
-        options = f"req -x509 -newkey rsa:2048 -nodes -subj /CN=nodes -addext subjectAltName={names}".split()
-        files = ["-keyout", f"{self._certificate}.key", "-out", str(self._certificate)]
-        subprocess.run(["openssl", *options, *files], check=True, capture_output=True)
-        for host, node in enumerate(self.nodes, 1):
-            node.litefs["NODES"][node.name]["URL"] = f"https://{self.network.address(host)}:{TLS_PORT}"
-            node.environment["SSL_CERT_FILE"] = str(self._certificate)
-        super().start()
-
-    def application(self, node: SupervisedNode) -> list[str]:
-        server = web_server("gunicorn", f"{self.network.address(self.host(node))}:{TLS_PORT}")
-        server += [f"--certfile={self._certificate}", f"--keyfile={self._certificate}.key"]
-        return ["sh", "-c", f"{shlex.join(server)} & exec {shlex.join(super().application(node))}"]
+    certificate = cluster.directory / "certificate.pem"
+    names = ",".join(f"IP:{node.address}" for node in cluster.nodes)
+    options = f"req -x509 -newkey rsa:2048 -nodes -subj /CN=nodes -addext subjectAltName={names}".split()
+    files = ["-keyout", f"{certificate}.key", "-out", str(certificate)]
+    subprocess.run(["openssl", *options, *files], check=True, capture_output=True)
+    for node in cluster.nodes:
+        node.member["URL"] = f"https://{node.address}:{TLS_PORT}"
+        node.environment["SSL_CERT_FILE"] = str(certificate)
+    for node in cluster.nodes:
+        server = web_server("gunicorn", f"{node.address}:{TLS_PORT}")
+        server += [f"--certfile={certificate}", f"--keyfile={certificate}.key"]
+        node.start(application=["sh", "-c", f"{shlex.join(server)} & exec {shlex.join(node.application())}"])
 
 
 def run() -> list[dict[str, Any]]:
@@ -83,57 +80,60 @@ def table(figures: list[dict[str, Any]]) -> list[list[str]]:
 
 
 @contextmanager
-def _cluster(regions: str, kind: type[RaftCluster] = RaftCluster, **options: Any) -> Iterator[RaftCluster]:
-    """Yield a cluster that has not started."""
+def _cluster(regions: str, server: str = "gunicorn", **options: Any) -> Iterator[Cluster]:
+    """Yield a cluster whose nodes have not started."""
     with tempfile.TemporaryDirectory(prefix="litefs-bench-") as directory:
-        yield kind(len(regions), Path(directory), litefs(), regions=regions, FORWARDING_TIMEOUT=20, **options)
+        cluster = Cluster(Path(directory), len(regions), network=True, server=server, **options)
+        try:
+            cluster.start_services()
+            cluster.network.spread(regions)
+            yield cluster
+        finally:
+            cluster.clean_up()
 
 
-def _settle(cluster: RaftCluster) -> None:
-    """Wait until all nodes vote, and the primary and its standbys are the best ones."""
+def _settle(cluster: Cluster) -> None:
+    """Start the nodes. Wait until all vote, and the primary and its standbys are the best ones."""
 
     def is_settled() -> bool:
-        primary = cluster.mounted_primary()
-        status = primary.run_command("litefs_status").stdout if primary else ""
-        are_voting = all(node.node_file.is_voting() for node in cluster.nodes)
+        status = cluster.primary.run_command("litefs_status").stdout
         has_standbys = "STANDBY" in status and "standbys" not in status
-        return are_voting and has_standbys and RoleReason.STANDS_IN.value not in status
+        return has_standbys and RoleReason.STANDS_IN.value not in status
 
-    wait_until(is_settled, "the roles are settled", timeout=400, context=cluster.output)
+    cluster.start()
+    cluster.wait_voting()
+    cluster.wait_for(is_settled, "the roles are settled", timeout=400)
 
 
-def _round_trip(cluster: RaftCluster, one: SupervisedNode, other: SupervisedNode) -> float:
+def _round_trip(cluster: Cluster, one: Node, other: Node) -> float:
     """Return the seconds that a TCP handshake takes."""
     cluster.network.enter(cluster.host(one))
     times = []
     for _ in range(3):
         began = now()
-        socket.create_connection((cluster.network.address(cluster.host(other)), PORT)).close()
+        socket.create_connection((other.address, other.port)).close()
         times.append(now() - began)
     return min(times)
 
 
-def _visit(cluster: RaftCluster, node: SupervisedNode) -> tuple[float, float]:
+def _visit(node: Node) -> tuple[float, float]:
     """Return the seconds for a write, and for the page that shows it."""
     time.sleep(IDLE)
-    began = now()
-    written = request(cluster.connect(node.name), "POST", "/write/", "name=visit", FORM)
-    middle, cookies = now(), "; ".join(cookie.partition(";")[0] for cookie in written.cookies)
-    page = request(cluster.connect(node.name), "GET", "/read/?visitor=a&hold=0", None, {"Cookie": cookies})
-    assert (written.status, page.status) == (200, 200), (written, page)
-    assert node.name.encode() in page.body
-    return middle - began, now() - middle
+    visitor = Visitor()
+    written, page = visitor.tag(node), visitor.read(node)
+    assert (written.status, page.status, page.by) == (200, 200, node.name), (written, page)
+    return written.ended - written.began, page.ended - page.began
 
 
 def writes() -> Iterator[Figure]:
-    sides = [(layout, layout, RaftCluster, False) for layout in LAYOUTS]
-    sides += [("AAC, TLS", "AAC", TlsCluster, False), ("AAC, ASGI", "AAC", RaftCluster, True)]
-    for name, layout, kind, asgi in sides:
-        with _cluster(layout, kind, asgi=asgi) as cluster, cluster:
+    for name in (*LAYOUTS, "AAC, TLS", "AAC, ASGI"):
+        layout, _, variant = name.partition(", ")
+        with _cluster(layout, "uvicorn" if variant == "ASGI" else "gunicorn") as cluster:
+            if variant == "TLS":
+                _start_with_tls(cluster)
             _settle(cluster)
-            cluster.finish()
             primary, far = cluster.primary, cluster.nodes[-1]
-            turns = [(_visit(cluster, primary), _visit(cluster, far)) for _ in range(5)]
+            turns = [(_visit(primary), _visit(far)) for _ in range(5)]
             (here, page_here), (there, page_there) = (
                 [1000 * median(turn[side][step] for turn in turns) for step in range(2)] for side in range(2)
             )
@@ -147,17 +147,17 @@ def failovers() -> Iterator[Figure]:
     """The primary loses power. Measures the time until another node acknowledges a write."""
     for layout in LAYOUTS:
         times = []
-        with _cluster(layout) as cluster, cluster:
+        with _cluster(layout) as cluster, cluster, Traffic(cluster.nodes, pause=0.05):
             trip = 1000 * _round_trip(cluster, cluster.nodes[0], cluster.nodes[-1])
             for number in range(ROUNDS):
-                cluster.primary.wait_for(lambda: all(it.node_file.is_voting() for it in cluster.nodes), "all vote")
+                cluster.wait_voting()
                 _wait_for_standbys(cluster)
-                times.append(_fail_over(cluster, cluster.ttl / 2 * (number + 0.5) / ROUNDS))
+                times.append(_fail_over(cluster, LEASE_TTL / 2 * (number + 0.5) / ROUNDS))
         for name, value in (("median", median(times)), ("longest", max(times))):
-            yield f"{layout}: failover beyond LEASE_TTL, {name}", 1000 * (value - cluster.ttl), "ms", "A to C", trip
+            yield f"{layout}: failover beyond LEASE_TTL, {name}", 1000 * (value - LEASE_TTL), "ms", "A to C", trip
 
 
-def _wait_for_standbys(cluster: RaftCluster) -> None:
+def _wait_for_standbys(cluster: Cluster) -> None:
     def are_near() -> bool:
         names = cluster.primary.standby_names()
         return len(names) == (len(cluster.nodes) - 1) // 2 and cluster.nodes[-1].name not in names
@@ -165,24 +165,21 @@ def _wait_for_standbys(cluster: RaftCluster) -> None:
     wait_until(are_near, "the standbys are the near nodes", context=cluster.output)
 
 
-def _fail_over(cluster: RaftCluster, since_renewal: float) -> float:
+def _fail_over(cluster: Cluster, since_renewal: float) -> float:
     """The moments cover the time between two renewals evenly."""
     primary, replicas = cluster.primary, cluster.replicas
     deadline = primary.lease_status()["local_lease"]["deadline"]
     wait_until(lambda: primary.lease_status()["local_lease"]["deadline"] > deadline, "the lease is renewed")
     time.sleep(since_renewal)
-    failed = cluster.fails_now()
-    cluster.network.isolate(cluster.host(primary))
-    cluster.kill(primary, "all")
-    # The usual writers still wait for a response of the old primary.
-    while not (successor := next((node for node in replicas if node.is_primary()), None)):
-        time.sleep(0.01)
-    assert request(cluster.connect(successor.name), "POST", "/write/", "name=first", FORM).status == 200
-    first = now()
-    cluster.network.heal()
-    cluster.restart(primary)
-    cluster.is_repaired()
-    return first - failed
+    failed = now()
+    with without_power(cluster, primary):
+        # The usual writers still wait for a response of the old primary.
+        while not (successor := next((node for node in replicas if node.is_primary()), None)):
+            time.sleep(0.01)
+        first = Visitor().tag(successor)
+    assert first.status == 200, first
+    cluster.start()
+    return first.ended - failed
 
 
 def loss() -> Iterator[Figure]:
@@ -193,20 +190,19 @@ def loss() -> Iterator[Figure]:
 
 
 def _with_loss(layout: str) -> list[Figure]:
-    def counters(cluster: RaftCluster) -> tuple[int, int, int]:
+    def counters(cluster: Cluster) -> tuple[int, int, int]:
         status = cluster.primary.lease_status()
         changes = sum(len(node.found("receives each write")) for node in cluster.nodes)
         return status["state"]["grants"], status["term"], changes
 
-    with _cluster(layout) as cluster, cluster:
+    with _cluster(layout) as cluster:
         _settle(cluster)
-        for writer in cluster.writers.values():
-            writer.pause = 3.0
-        before, began = counters(cluster), now()
-        cluster.network.spread(layout, jitter=0.25, loss=0.01)
-        time.sleep(60 * MINUTES)
-        after, tried = counters(cluster), [write for write in cluster.all_writes() if write.began > began]
-        cluster.finish()
+        with Traffic(cluster.nodes, pause=3.0) as traffic, traffic.disturbed() as began:
+            before = counters(cluster)
+            cluster.network.spread(layout, jitter=0.25, loss=0.01)
+            time.sleep(60 * MINUTES)
+            after, tried = counters(cluster), traffic.writes(began)
+        traffic.check(cluster)
     names = "changes of the primary", "elections of Raft", "changes of a standby"
     failed = sum(write.outcome is not Outcome.ACKNOWLEDGED for write in tried)
     return [
@@ -220,27 +216,24 @@ def _with_loss(layout: str) -> list[Figure]:
 
 def copy() -> Iterator[Figure]:
     """The node in C gets a new disk. The data is random, so that it cannot be compressed."""
-    with _cluster("AAC", ttl=10.0) as cluster, cluster:
+    with _cluster("AAC", LEASE_TTL=10) as cluster, cluster, Traffic(cluster.nodes[:2], pause=0.05) as traffic:
         _settle(cluster)
         primary, far = cluster.primary, cluster.nodes[-1]
-        cluster.writers.pop(far.name).stop()
         far.stop()
         shutil.rmtree(far.data)
         for _ in range(MEGABYTES // 50):
-            assert not primary.run_command("shell", "-c", WRITE.format(50)).returncode
+            write_megabytes(primary, 50)
         plain = _stream(cluster, primary, far)
-        usual = _write_times(cluster, primary, now() - 10, now())
-        position = primary.detector.position(DATABASE)
-        assert position is not None
+        usual = _write_times(traffic, primary, now() - 10, now())
         copies = len(primary.found('writing snapshot "'))
-        cluster.start_nodes([far])
+        far.start()
         primary.wait_for_line('writing snapshot "', count=copies + 1)
         began = now()
         far.wait_for_line("snapshot received", timeout=900)
         received = now()
         far.wait_for(lambda: far.follows(primary), "it has the database", timeout=900)
         ended = now()
-        during = _write_times(cluster, primary, began, ended)
+        during = _write_times(traffic, primary, began, ended)
     yield "copy to C, received", MEGABYTES / (received - began), "MB/s", "TCP", plain
     yield "copy to C, applied", MEGABYTES / (ended - began), "MB/s", "TCP", plain
     for name, share in (("median", 0.5), ("p99", 0.99)):
@@ -248,14 +241,14 @@ def copy() -> Iterator[Figure]:
         yield f"a write during the copy, {name}", with_copy, "ms", "during the TCP stream", with_stream
 
 
-def _write_times(cluster: RaftCluster, node: SupervisedNode, began: float, ended: float) -> Sequence[float]:
-    return sorted(it.ended - it.began for it in cluster.writers[node.name].writes if began < it.began < ended)
+def _write_times(traffic: Traffic, node: Node, began: float, ended: float) -> Sequence[float]:
+    return sorted(it.ended - it.began for it in traffic.writes(began) if it.asked == node.name and it.began < ended)
 
 
-def _stream(cluster: RaftCluster, sender: SupervisedNode, receiver: SupervisedNode) -> float:
+def _stream(cluster: Cluster, sender: Node, receiver: Node) -> float:
     """Return the megabytes per second of one TCP connection."""
     cluster.network.enter(cluster.host(receiver))
-    with socket.create_server((cluster.network.address(cluster.host(receiver)), 0)) as listener:
+    with socket.create_server((receiver.address, 0)) as listener:
         cluster.network.enter(cluster.host(sender))
         with socket.create_connection(listener.getsockname()) as sending, listener.accept()[0] as receiving:
             began, left, buffer = now(), MEGABYTES * 10**6, bytearray(1 << 20)
@@ -270,35 +263,28 @@ def sizes() -> Iterator[Figure]:
     """Five nodes can be the primary. Ten more only read, and join later. CPU and traffic are of an idle site."""
     found = {}
     with _cluster("AAAAA" + "C" * 10) as cluster:
-        voters, everyone = cluster.nodes[:5], cluster.nodes[0].litefs["NODES"]
+        voters = cluster.nodes[:5]
         for node in cluster.nodes[5:]:
-            everyone[node.name]["PRIORITY"] = 0
-        cluster.starting = voters
+            node.member["PRIORITY"] = 0
         cluster.use_members(voters)
-        with cluster:
-            while cluster.writers:
-                cluster.writers.popitem()[1].stop()
-            for node in voters:
+        cluster.start(nodes=voters)
+        cluster.use_members(cluster.nodes)
+        for count, node in enumerate(cluster.nodes, 1):
+            if node in voters:
                 node.stop()
-                node.litefs["NODES"] = everyone
-                cluster.restart(node)
-                node.wait_for_line("This node votes.")
-            for count, node in enumerate(cluster.nodes[4:], 5):
-                if node not in voters:
-                    cluster.start_nodes([node])
-                node.wait_for_line("Booting worker")
-                if not count % 5:
-                    found[count] = _measure_size(cluster, cluster.nodes[:count])
+            node.start_and_wait()
+            if node in voters:
+                cluster.wait_voting()
+            if not count % 5:
+                found[count] = _measure_size(cluster.primary, cluster.nodes[:count])
     for count in (10, 15):
         for name, (value, unit) in found[count].items():
             yield f"{count} nodes: {name}", value, unit, "5 nodes", found[5][name][0]
 
 
-def _measure_size(cluster: RaftCluster, nodes: Sequence[SupervisedNode]) -> dict[str, tuple[float, str]]:
-    primary = wait_until(cluster.mounted_primary, "there is a primary")
-    assert primary is not None
-    write = median(_visit(cluster, primary)[0] for _ in range(5))
-    lease = [process for node in nodes for process in node.lease_processes()]
+def _measure_size(primary: Node, nodes: Sequence[Node]) -> dict[str, tuple[float, str]]:
+    write = median(_visit(primary)[0] for _ in range(5))
+    lease = [process for node in nodes for process in node.processes("lease")]
     cpu, sent = _cpu(lease), sum(map(_sent, nodes))
     time.sleep(10)
     cpu, sent = _cpu(lease) - cpu, sum(map(_sent, nodes)) - sent
@@ -313,7 +299,7 @@ def _cpu(processes: Sequence[psutil.Process]) -> float:
     return sum(sum(process.cpu_times()[:2]) for process in processes)
 
 
-def _sent(node: SupervisedNode) -> int:
+def _sent(node: Node) -> int:
     """Return the bytes that this node's host has sent."""
     lines = Path(f"/proc/{node.pid}/net/dev").read_text().splitlines()
     return next(int(line.partition(":")[2].split()[8]) for line in lines if line.strip().startswith("node:"))

@@ -13,19 +13,15 @@ import http.client
 import json
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from statistics import median, quantiles
 from typing import Any
 
-import psutil
-
-from tests.cluster.forwarding.site import SERVERS, Site, SiteNode
-from tests.cluster.nodes import StaticCluster
-from tests.machine import fuse_problem, litefs
+from tests.benchmarks.sides import running
+from tests.support.cluster import Cluster
+from tests.support.node import Node
 
 PAIRS = 5000
 BODY = 1 << 30
@@ -43,24 +39,12 @@ FORM = {"Content-Type": "application/x-www-form-urlencoded"}
 
 def run() -> list[dict[str, Any]]:
     """One row for each figure that has a target."""
-    if problem := fuse_problem():
-        raise SystemExit(problem)
     figures: list[dict[str, Any]] = []
-    for server in SERVERS:
-        with tempfile.TemporaryDirectory(prefix="litefs-bench-") as directory:
-            path = Path(directory)
-            with StaticCluster(3, path, litefs()) as cluster, _site(cluster, server, path) as site:
-                figures += _posts(server, site)
-                figures += _bodies(server, site)
-                figures += _local(server, site.replica)
+    # CONN_MAX_AGE is what the documentation says for each.
+    for server, age in (("gunicorn", None), ("uvicorn", 0)):
+        with running(bare=True, server=server, django={"PAGES": "all", "DATABASE": {"CONN_MAX_AGE": age}}) as site:
+            figures += [*_posts(server, site), *_bodies(server, site), *_local(server, site.replica)]
     return figures
-
-
-def _site(cluster: StaticCluster, server: str, directory: Path) -> Site:
-    site = Site(cluster, server, directory)
-    # As the documentation says for each.
-    site.configure({"CONN_MAX_AGE": None if server == "gunicorn" else 0})
-    return site
 
 
 def table(figures: list[dict[str, Any]]) -> list[list[str]]:
@@ -82,7 +66,7 @@ def _row(server: str, figure: str, direct: float, through: float, value: float, 
     }
 
 
-def _posts(server: str, site: Site) -> Iterator[dict[str, Any]]:
+def _posts(server: str, site: Cluster) -> Iterator[dict[str, Any]]:
     direct, through, at_once = _Client(site.primary), _Client(site.replica), _Client(site.replica)
     for number in range(-200, PAIRS):
         clients = [direct, through, at_once]
@@ -99,7 +83,7 @@ def _posts(server: str, site: Site) -> Iterator[dict[str, Any]]:
 
 
 class _Client:
-    def __init__(self, node: SiteNode) -> None:
+    def __init__(self, node: Node) -> None:
         self.times: list[float] = []
         self._connection = http.client.HTTPConnection("127.0.0.1", node.port)
 
@@ -113,7 +97,7 @@ class _Client:
         assert response.status == 200, body
 
 
-def _bodies(server: str, site: Site) -> Iterator[dict[str, Any]]:
+def _bodies(server: str, site: Cluster) -> Iterator[dict[str, Any]]:
     for way, transfer in (("up", _up), ("down", _down)):
         transfer(site.replica, BODY >> 4)
         rates: dict[str, list[float]] = {"direct": [], "through": []}
@@ -132,13 +116,13 @@ def _bodies(server: str, site: Site) -> Iterator[dict[str, Any]]:
         )
 
 
-def _rate(node: SiteNode, transfer: Callable[[SiteNode, int], None]) -> float:
+def _rate(node: Node, transfer: Callable[[Node, int], None]) -> float:
     began = time.perf_counter()
     transfer(node, BODY)
     return BODY / (1 << 20) / (time.perf_counter() - began)
 
 
-def _up(node: SiteNode, length: int) -> None:
+def _up(node: Node, length: int) -> None:
     connection = http.client.HTTPConnection("127.0.0.1", node.port)
     chunk = bytes(CHUNK)
     headers = {"Content-Length": str(length)}
@@ -149,7 +133,7 @@ def _up(node: SiteNode, length: int) -> None:
     connection.close()
 
 
-def _down(node: SiteNode, length: int) -> None:
+def _down(node: Node, length: int) -> None:
     connection = http.client.HTTPConnection("127.0.0.1", node.port)
     connection.request("POST", f"/big/?megabytes={length >> 20}&length=1", b"")
     response = connection.getresponse()
@@ -160,16 +144,14 @@ def _down(node: SiteNode, length: int) -> None:
     connection.close()
 
 
-def _memory(node: SiteNode) -> int:
-    assert node.process is not None
-    process = psutil.Process(node.process.pid)
-    return sum(each.memory_info().rss for each in (process, *process.children(recursive=True)))
+def _memory(node: Node) -> int:
+    return sum(process.memory_info().rss for process in node.processes("application"))
 
 
 class _Watched:
     """The most memory that the node has during a block."""
 
-    def __init__(self, node: SiteNode) -> None:
+    def __init__(self, node: Node) -> None:
         self.most = 0
         self._node = node
         self._end = threading.Event()
@@ -226,8 +208,8 @@ print(json.dumps([statistics.median(column) for column in zip(*times)]))
 """
 
 
-def _local(server: str, node: SiteNode) -> Iterator[dict[str, Any]]:
+def _local(server: str, node: Node) -> Iterator[dict[str, Any]]:
     command = [sys.executable, "-c", LOCAL, server]
-    output = subprocess.run(command, env=node.environment(), capture_output=True, text=True, check=True).stdout
+    output = subprocess.run(command, env=node.variables(), capture_output=True, text=True, check=True).stdout
     bare, ours = json.loads(output)
     yield _row(server, "local GET, us", bare, ours, ours - bare, f"<= {MAXIMUM_LOCAL}")

@@ -6,26 +6,22 @@ on the primary and on a replica.
 
 from __future__ import annotations
 
-import os
 import tempfile
 import threading
 import time
-from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from statistics import median, quantiles
 from typing import Any
 
-import psutil
-
 from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.diagnosis.backup_report import backup_reports
 from litefs_django._litefs.peers.control import ask
 from litefs_django._litefs.replication.pending_transactions import litefs_events
 from tests.benchmarks import commits
-from tests.cluster.run.nodes import DATABASE, SupervisedNode, primary_of, wait_equal
-from tests.machine import fuse_problem
+from tests.support.cluster import Cluster
+from tests.support.node import DATABASE, Node
 
 TURNS = 5  # of commits.SECONDS
 
@@ -33,30 +29,26 @@ table = commits.table
 
 
 def run() -> list[dict[str, Any]]:
-    if problem := fuse_problem():
-        raise SystemExit(problem)
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="litefs-bench-")))
-        (directory / "backup").mkdir()
-        nodes = commits.start_nodes(stack, directory / "nodes", 3, BACKUP=(directory / "backup").as_uri())
-        os.environ.update(LITEFS_TEST_LITEFS="{}", LITEFS_TEST_DATABASE="")  # to import the site
-        side = commits.Side(stack, primary_of(nodes))
+        cluster = commits.start_cluster(stack, 3, BACKUP=directory.as_uri())
+        side = commits.Side(stack, cluster.primary)
         side.prepare()
-        return [_measure(side, nodes, load) for load in ("1x1", "2x32")]
+        return [_measure(side, cluster, load) for load in ("1x1", "2x32")]
 
 
-def _measure(side: commits.Side, nodes: Sequence[SupervisedNode], load: str) -> dict[str, Any]:
-    primary, events, behind = primary_of(nodes), {node: _follow(node) for node in nodes}, []
+def _measure(side: commits.Side, cluster: Cluster, load: str) -> dict[str, Any]:
+    primary, events, behind = cluster.primary, {node: _follow(node) for node in cluster.nodes}, []
     settings = parse_settings(primary.litefs, {"default": DATABASE})
     with ThreadPoolExecutor(1) as pool:
         writing = pool.submit(lambda: [side.write("create", load)[0] for _ in range(TURNS)])
         while not writing.done():
             time.sleep(0.5)
             behind += [it.behind for it in backup_reports(settings, ask(primary.run_path, "status", timeout=30))]
-    wait_equal(nodes)
+    cluster.wait_equal()
     sent = dict(events.pop(primary))
     delays = [1000 * (at - sent[txid]) for found in events.values() for txid, at in dict(found).items() if txid in sent]
-    memory = sum(process.memory_info().rss for process in (psutil.Process(primary.pid), *primary.children()))
+    memory = sum(process.memory_info().rss for process in primary.processes("all"))
     return {
         "load": load,
         "per second": median(writing.result()),
@@ -67,7 +59,7 @@ def _measure(side: commits.Side, nodes: Sequence[SupervisedNode], load: str) -> 
     }
 
 
-def _follow(node: SupervisedNode) -> dict[str, float]:
+def _follow(node: Node) -> dict[str, float]:
     """Return the time of each TXID on this node. A thread adds them until LiteFS ends."""
     times = {}
 

@@ -7,18 +7,13 @@ has. LITEFS_BENCH_SECONDS says how long the CPU time is counted.
 from __future__ import annotations
 
 import os
-import tempfile
 import time
 from collections.abc import Sequence
-from contextlib import ExitStack
-from pathlib import Path
 from typing import Any
 
 import psutil
 
-from tests.cluster.consul import ConsulAgent, consul
-from tests.cluster.run.nodes import SupervisedNode, elected_nodes, raft_nodes
-from tests.machine import fuse_problem, litefs
+from tests.benchmarks.sides import running
 
 SECONDS = float(os.environ.get("LITEFS_BENCH_SECONDS", "60"))
 MAXIMUM_MIB = 80.0
@@ -27,8 +22,6 @@ MAXIMUM_CPU = 6.0
 
 def run() -> list[dict[str, Any]]:
     """Three idle nodes of each kind; the figures are of the one that takes most."""
-    if problem := fuse_problem():
-        raise SystemExit(problem)
     return [_raft(), _consul()]
 
 
@@ -43,33 +36,16 @@ def table(figures: list[dict[str, Any]]) -> list[list[str]]:
 
 
 def _raft() -> dict[str, Any]:
-    with ExitStack() as stack:
-        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="litefs-bench-")))
-        nodes = [stack.enter_context(node) for node in raft_nodes(3, directory, litefs())]
-        _start(nodes)
-        groups = [[psutil.Process(node.pid), *node.lease_processes()] for node in nodes]
+    with running(tables=False) as cluster:
+        groups = [[psutil.Process(node.pid), *node.processes("lease")] for node in cluster.nodes]
         targets = {"mib": MAXIMUM_MIB, "cpu": MAXIMUM_CPU}
         return {"side": "supervisor and lease process", **_most(groups), "targets": targets}
 
 
 def _consul() -> dict[str, Any]:
-    with ExitStack() as stack:
-        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="litefs-bench-")))
-        agent = ConsulAgent(directory / "consul", consul())
-        stack.callback(agent.clean_up)
-        agent.start()
-        lease = {"LEADER_ELECTION": "consul", "CONSUL": {"URL": agent.url, "KEY": "litefs"}}
-        nodes = [stack.enter_context(node) for node in elected_nodes(3, directory, litefs(), lease)]
-        _start(nodes)
-        groups = [[psutil.Process(node.pid), psutil.Process(agent.pid)] for node in nodes]
+    with running(election="consul", tables=False) as cluster:
+        groups = [[psutil.Process(node.pid), psutil.Process(cluster.consul.pid)] for node in cluster.nodes]
         return {"side": "supervisor and a Consul server", **_most(groups), "targets": {}}
-
-
-def _start(nodes: Sequence[SupervisedNode]) -> None:
-    for node in nodes:
-        node.start()
-    for node in nodes:
-        node.wait_for_line("app | ")
 
 
 def _most(groups: Sequence[Sequence[psutil.Process]]) -> dict[str, float]:

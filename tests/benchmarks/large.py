@@ -10,23 +10,20 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import tempfile
-from pathlib import Path
 from typing import Any
 
 import psutil
 
-from tests.benchmarks.sides import OURS, STOCK
-from tests.cluster.connections import python
-from tests.cluster.nodes import DATABASE, LiteFSNode, StaticCluster
-from tests.machine import fuse_problem, litefs
+from tests.benchmarks.sides import OURS, STOCK, running
+from tests.support.connections import python
+from tests.support.node import Node
 
 SIZES = [int(size) for size in os.environ.get("LITEFS_BENCH_MB", "100,1000").split(",")]
 
 PREPARE = r"""
 import json, re, time
 from django.db import IntegrityError, connection, models, transaction
-from tests.cluster.models import Tag
+from tests.support.project.models import Tag
 
 def insert(megabytes):
     with connection.cursor() as cursor:
@@ -92,8 +89,6 @@ KINDS = {
 
 def run() -> list[dict[str, Any]]:
     """Return the figures of each transaction, None if it is not replicated."""
-    if problem := fuse_problem():
-        raise SystemExit(problem)
     return [
         {"transaction": kind, "size": size, **{side: _measure(kind, size, side) for side in (STOCK, OURS)}}
         for size in SIZES
@@ -117,24 +112,20 @@ def table(figures: list[dict[str, Any]]) -> list[list[str]]:
 
 def _measure(kind: str, size: int, side: str) -> dict[str, float] | None:
     code, before = KINDS[kind]
-    with (
-        tempfile.TemporaryDirectory(prefix="litefs-bench-") as directory,
-        StaticCluster(1, Path(directory), litefs()) as cluster,
-    ):
+    with running(1, bare=True) as cluster:
         node = cluster.primary
         _run(node, OURS, CREATE + before, size)  # creates the database in WAL mode
         process = psutil.Process(node.pid)
         position, used = node.position(), sum(process.cpu_times()[:2])
         result = _run(node, side, code, size)
-        if node.pid is None or node.position() == position:
+        if not node.is_running or node.position() == position:
             return None
         figures: dict[str, float] = json.loads(result.stdout)
         return figures | {"cpu": figures["cpu"] + sum(process.cpu_times()[:2]) - used}
 
 
-def _run(node: LiteFSNode, side: str, code: str, size: int) -> subprocess.CompletedProcess[str]:
-    is_ours = side == OURS
-    options = python(node, f"{PREPARE}SIZE = {size}\n{code}", DATABASE if is_ours else str(node.database()))
-    if not is_ours:
-        options["env"]["LITEFS_TEST_ENGINE"] = "django.db.backends.sqlite3"
+def _run(node: Node, side: str, code: str, size: int) -> subprocess.CompletedProcess[str]:
+    options = python(node, f"{PREPARE}SIZE = {size}\n{code}")
+    if side == STOCK:
+        options["env"] = node.variables(ENGINE="django.db.backends.sqlite3", NAME=str(node.database()))
     return subprocess.run(**options, stdout=subprocess.PIPE, check=False)

@@ -24,50 +24,38 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from tests.cluster.raft.cluster import RaftCluster, tags
-from tests.cluster.raft.history import longest_pause
-from tests.cluster.raft.network import network_problem
-from tests.cluster.raft.writers import Outcome
-from tests.cluster.run.nodes import SupervisedNode, wait_equal
-from tests.machine import fuse_problem, litefs, wait_until
+from tests.support.cluster import Cluster
+from tests.support.history import longest_pause
+from tests.support.machine import fuse_problem
+from tests.support.network import network_problem
+from tests.support.node import Node
+from tests.support.traffic import Traffic
+from tests.support.visitor import Outcome, now
 
 KILLS = int(os.environ.get("LITEFS_BENCH_KILLS", "200"))
 CUTS = int(os.environ.get("LITEFS_BENCH_CUTS", "50"))
 TWO_DATABASES = int(os.environ.get("LITEFS_BENCH_TWO_DATABASES", "50"))
 LEASE_TTL = 2.0
-SECOND = "second"  # name and alias of the other database (losses_settings.py)
-
-
-class TwoDatabases(RaftCluster):
-    """A cluster whose clients write each row to two databases."""
-
-    def __init__(self, *arguments: Any, **options: Any) -> None:
-        super().__init__(*arguments, **options)
-        for node in self.nodes:
-            node.environment["DJANGO_SETTINGS_MODULE"] = "tests.benchmarks.losses_settings"
-
-    def _is_migrated(self) -> bool:
-        primary = self.mounted_primary()
-        migrate = ["migrate", "--run-syncdb", "-v0", f"--database={SECOND}"]
-        return super()._is_migrated() and primary is not None and not primary.run_command(*migrate).returncode
+SECOND = "second.sqlite3"
+BOTH = {"SECOND_DATABASE": True, "ROOT_URLCONF": "tests.benchmarks.losses_urls"}  # each row goes to two databases
 
 
 @contextmanager
-def kill(cluster: RaftCluster, node: SupervisedNode) -> Iterator[None]:
-    cluster.kill(node, "all")
+def kill(cluster: Cluster, node: Node) -> Iterator[None]:
+    node.kill_remaining()
     yield
-    cluster.restart(node)
+    node.start()
 
 
 @contextmanager
-def cut_off(cluster: RaftCluster, node: SupervisedNode) -> Iterator[None]:
+def cut_off(cluster: Cluster, node: Node) -> Iterator[None]:
     cluster.network.isolate(cluster.host(node))
     yield
     cluster.network.heal()
 
 
-def pause(cluster: RaftCluster, node: SupervisedNode) -> AbstractContextManager[None]:
-    return cluster.stopped(node, "all")
+def pause(cluster: Cluster, node: Node) -> AbstractContextManager[None]:
+    return node.paused("all")
 
 
 @dataclass(frozen=True)
@@ -75,9 +63,9 @@ class Case:
     """A fault of the primary's host, and how often it happens."""
 
     name: str
-    fault: Callable[[RaftCluster, SupervisedNode], AbstractContextManager[None]]
+    fault: Callable[[Cluster, Node], AbstractContextManager[None]]
     rounds: int
-    cluster: type[RaftCluster] = RaftCluster
+    django: dict[str, Any] | None = None
     is_synchronous: bool = True
 
 
@@ -86,7 +74,7 @@ CASES = [
     Case("killed", kill, KILLS),
     Case("cut off", cut_off, CUTS),
     Case("paused", pause, CUTS),
-    Case("killed, two databases", kill, TWO_DATABASES, TwoDatabases),
+    Case("killed, two databases", kill, TWO_DATABASES, BOTH),
 ]
 
 
@@ -108,22 +96,28 @@ def table(figures: list[dict[str, Any]]) -> list[list[str]]:
 
 def _measure(case: Case) -> dict[str, Any]:
     began = time.monotonic()
+    settings: dict[str, Any] = {
+        "LEASE_TTL": LEASE_TTL,
+        "FORWARDING_TIMEOUT": 5,
+        "SYNCHRONOUS_MODE": case.is_synchronous,
+    }
     with (
         tempfile.TemporaryDirectory(prefix="litefs-bench-") as directory,
-        case.cluster(3, Path(directory), litefs(), ttl=LEASE_TTL, SYNCHRONOUS_MODE=case.is_synchronous) as cluster,
+        Cluster(Path(directory), network=True, server="gunicorn", django=case.django, **settings) as cluster,
     ):
-        pauses = [_round(cluster, case) for _ in range(case.rounds)]
-        summary = cluster.finish(may_lose=True)
-        lost = {write.name for write in cluster.lost}
-        if case.cluster is TwoDatabases:
-            wait_equal(cluster.nodes, SECOND)
-            lost |= {write.name for write in cluster.acknowledged()}.difference(tags(cluster.nodes[0], SECOND))
-        print(f"{case.name}: {time.monotonic() - began:.0f} s, {summary}", file=sys.stderr)
+        with Traffic(cluster.nodes, pause=0.05) as traffic, traffic.disturbed(may_lose=True):
+            pauses = [_round(cluster, traffic, case) for _ in range(case.rounds)]
+        traffic.check(cluster)
+        lost = {write.name for write in traffic.lost}
+        if case.django is BOTH:
+            cluster.wait_equal(SECOND)
+            lost |= {write.name for write in traffic.acknowledged()}.difference(cluster.nodes[0].tags(SECOND))
+        print(f"{case.name}: {time.monotonic() - began:.0f} s, {len(lost)} lost", file=sys.stderr)
         return {
             "fault": case.name,
             "rounds": case.rounds,
-            "acknowledged": len(cluster.acknowledged()),
-            "unknown": sum(write.outcome is Outcome.UNKNOWN for write in cluster.all_writes()),
+            "acknowledged": len(traffic.acknowledged()),
+            "unknown": sum(write.outcome is Outcome.UNKNOWN for write in traffic.visits),
             "lost": len(lost),
             "target": 0 if case.is_synchronous else None,
             "pause_p50_s": median(pauses),
@@ -131,30 +125,10 @@ def _measure(case: Case) -> dict[str, Any]:
         }
 
 
-def _round(cluster: RaftCluster, case: Case) -> float:
+def _round(cluster: Cluster, traffic: Traffic, case: Case) -> float:
     """Cause the fault once another node can take over. Return the longest time without an acknowledged write."""
-
-    def explain() -> str:
-        return "\n".join(f"{node.name}: {line}" for node in cluster.nodes for line in node.found("lease | ")[-20:])
-
-    def is_ready() -> bool:
-        new = cluster.mounted_primary()
-        return (
-            new is not None
-            and all(node is new or node.follows(new) for node in cluster.nodes)
-            and all(node.found("This node votes.") for node in cluster.nodes)
-            and new.has_standby()
-        )
-
-    cluster.nodes[0].wait_for(is_ready, "all nodes are connected")
-    primary = cluster.mounted_primary()
-    assert primary is not None, explain()
-    failed = cluster.fails_now()
-
-    def has_new_primary() -> bool:
-        last = (write for writer in cluster.writers.values() for write in writer.writes[-1:])
-        return any(write.began > failed and write.by not in ("", primary.name) for write in last)
-
+    cluster.wait_voting()
+    primary, failed = cluster.wait_settled(), now()
     with case.fault(cluster, primary):
-        wait_until(has_new_primary, "another node is the primary", context=explain)
-    return longest_pause(write for write in cluster.acknowledged() if write.ended > failed - 1)
+        cluster.wait_for(lambda: {it.by for it in traffic.acknowledged(failed)} - {primary.name}, "a new primary")
+    return longest_pause(write for write in traffic.acknowledged() if write.ended > failed - 1)

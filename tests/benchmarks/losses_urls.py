@@ -5,15 +5,15 @@ from __future__ import annotations
 from django.http import HttpRequest, JsonResponse
 from django.urls import path
 
-from tests.cluster.models import Tag
-from tests.cluster.raft import views
+from tests.support.project import visits as views
+from tests.support.project.models import Tag
 
 
 def write(request: HttpRequest) -> JsonResponse:
     """Create a tag in both databases."""
-    Tag.objects.using("second").create(name=request.POST["name"])
-    response: JsonResponse = views.write(request)
+    Tag.objects.using("second").create(name=request.GET["name"])
+    response: JsonResponse = views.tag(request)
     return response
 
 
-urlpatterns = [path("write/", write)]
+urlpatterns = [path("tag/", write)]

@@ -11,11 +11,9 @@ import subprocess
 import sys
 import tempfile
 from importlib.util import find_spec
-from pathlib import Path
 from typing import Any
 
 from tests.benchmarks.sides import cluster
-from tests.cluster.forwarding.site import Site
 
 MAXIMUM = 1.02
 
@@ -23,15 +21,13 @@ MAXIMUM = 1.02
 def run() -> list[dict[str, Any]]:
     """One row for each page. Times are of one page, in ms."""
     with (
-        cluster() as nodes,
-        tempfile.TemporaryDirectory(prefix="litefs-bench-") as directory,
+        cluster(has_all_tables=True) as nodes,
         # The default RUN_PATH is on a tmpfs, too.
         tempfile.TemporaryDirectory(prefix="litefs-bench-", dir="/dev/shm") as metrics,
     ):
-        site = Site(nodes, "gunicorn", Path(directory))
-        site.configure({"CONN_MAX_AGE": None, "DJANGO_PROMETHEUS": find_spec("django_prometheus") is not None})
-        site.prepare()
-        environment = {**site.primary.environment(), "PROMETHEUS_MULTIPROC_DIR": metrics}
+        apps = ["django_prometheus"] if find_spec("django_prometheus") else []
+        nodes.primary.django = {"PAGES": "all", "MORE_APPS": apps}
+        environment = nodes.primary.variables(CONN_MAX_AGE=None) | {"PROMETHEUS_MULTIPROC_DIR": metrics}
         command = [sys.executable, "-m", "tests.benchmarks.metrics_process"]
         process = subprocess.run(command, env=environment, stdout=subprocess.PIPE, check=True)
         figures: list[dict[str, Any]] = json.loads(process.stdout)

@@ -22,10 +22,9 @@ from typing import Any
 from litefs_django import conf
 from tests.benchmarks.postgresql import postgresql
 from tests.benchmarks.sides import cluster
-from tests.cluster.nodes import LiteFSNode
 from tests.released import THIRD, unpack
+from tests.support.machine import ROOT
 
-ROOT = Path(__file__).parents[2]
 STARTS = 5  # of each process, because some are 5% slower than others until they end
 ROUNDS = 30  # for each start, on a quiet site and again after a write
 BATCH = 4  # pages
@@ -88,8 +87,8 @@ def _sites() -> Iterator[dict[str, dict[str, Any]]]:
         plain = {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{directory}/db.sqlite3"}
         sites: dict[str, dict[str, Any]] = {
             PLAIN: {"database": plain, "litefs": {"ENABLED": False}},
-            PRIMARY: {"database": on_litefs, "litefs": _settings(nodes.primary)},
-            REPLICA: {"database": on_litefs, "litefs": _settings(nodes.replicas[0])},
+            PRIMARY: {"database": on_litefs, "litefs": nodes.primary.litefs},
+            REPLICA: {"database": on_litefs, "litefs": nodes.replica.litefs},
         }
         if server is not None:
             sites[POSTGRESQL] = {"database": server, "litefs": {"ENABLED": False}}
@@ -99,12 +98,6 @@ def _sites() -> Iterator[dict[str, dict[str, Any]]]:
                 subprocess.run(fill, env=_environment(site), cwd=ROOT, check=True)
         nodes.wait_equal("board.sqlite3")
         yield sites | {RELEASED: sites[PRIMARY] | {"code": str(unpack(THIRD, Path(directory, "released")))}}
-
-
-def _settings(node: LiteFSNode) -> dict[str, Any]:
-    """Return LITEFS with the settings that the middleware requires."""
-    members = {name: {**member, "URL": f"http://{name}.invalid"} for name, member in node.litefs["NODES"].items()}
-    return {**node.litefs, "NODES": members, "SECRET": "a secret of the benchmark, 32 bytes long"}
 
 
 def _environment(site: dict[str, Any], **database: Any) -> dict[str, str]:

@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from tests.machine import free_ports
+from tests.support.machine import free_ports
 
 _PROGRAMS = Path("/usr/lib/postgresql")
 

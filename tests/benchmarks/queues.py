@@ -15,14 +15,12 @@ import os
 import shlex
 import subprocess
 import sys
-import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from itertools import cycle
-from pathlib import Path
 from typing import Any
 
 import psutil
@@ -30,13 +28,13 @@ import psutil
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.peers.control import ask
 from tests.benchmarks.redis_server import redis_problem, running_redis
-from tests.cluster.raft.cluster import query
-from tests.cluster.run.applications import web_server
-from tests.cluster.run.nodes import SupervisedNode, primary_of, raft_nodes
-from tests.machine import free_ports, fuse_problem, litefs, wait_until
+from tests.benchmarks.sides import new_cluster
+from tests.support.cluster import Cluster
+from tests.support.machine import wait_until
+from tests.support.node import Node
 
 TASKS = int(os.environ.get("LITEFS_BENCH_TASKS", "200"))
-PATIENCE = 75  # seconds without a finished task after which the others count as lost: more than those in settings.py
+PATIENCE = 75  # seconds without a finished task after which the others count as lost: more than those in SETTINGS
 SITE = "tests.benchmarks.queues_site"
 MANAGE = [sys.executable, "-m", "django"]
 WORKERS = {
@@ -47,12 +45,28 @@ WORKERS = {
     "Celery": [sys.executable, "-m", "celery", "-A", SITE, "worker", "--concurrency", "2"],
     "APScheduler": [*MANAGE, "scheduler"],
 }
+# The settings of each queue as in docs/howto/tasks.rst, with shorter times.
+SETTINGS: dict[str, dict[str, Any]] = {
+    "django-tasks-db": {
+        "MORE_APPS": [SITE, "django_tasks_db"],
+        "TASKS": {"default": {"BACKEND": "django_tasks_db.DatabaseBackend"}},
+    },
+    "django-q2": {"MORE_APPS": [SITE, "django_q"], "Q_CLUSTER": {"orm": "default", "timeout": 45, "retry": 60}},
+    "Huey": {"MORE_APPS": [SITE, "huey.contrib.djhuey"], "HUEY": {"huey_class": "litefs_django.huey.DatabaseHuey"}},
+    "Celery": {
+        "MORE_APPS": [SITE],
+        "CELERY_TASK_ACKS_LATE": True,
+        "CELERY_TASK_REJECT_ON_WORKER_LOST": True,
+        "CELERY_BROKER_TRANSPORT_OPTIONS": {"visibility_timeout": 60},
+    },
+    "APScheduler": {"MORE_APPS": [SITE, "django_apscheduler"]},
+}
 QUEUES = [name for name in os.environ.get("LITEFS_BENCH_QUEUES", "").split("/") if name] or list(WORKERS)
 
 
 def run() -> list[dict[str, Any]]:
     """One line for each queue and event."""
-    if problem := fuse_problem() or redis_problem():
+    if problem := redis_problem():
         raise SystemExit(problem)
     return [row for queue in QUEUES for row in _measure(queue)]
 
@@ -63,50 +77,39 @@ def table(figures: list[dict[str, Any]]) -> list[list[str]]:
 
 
 def _measure(queue: str) -> Iterator[dict[str, Any]]:
-    with _running(queue) as nodes:
+    with _running(queue) as cluster:
         for event, cause in [("planned changes", _change_primary), ("machine lost", _lose_primary)]:
-            row = {"queue": queue, "event": event, **_count_tasks(nodes, event, cause)}
+            row = {"queue": queue, "event": event, **_count_tasks(cluster, event, cause)}
             print(row, file=sys.stderr, flush=True)
             yield row
 
 
 @contextmanager
-def _running(queue: str) -> Iterator[list[SupervisedNode]]:
+def _running(queue: str) -> Iterator[Cluster]:
     """Run the site on three nodes, with Redis beside them."""
-    with ExitStack() as stack:
-        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="litefs-bench-")))
-        redis = stack.enter_context(running_redis(directory, "--appendonly", "yes"))
-        ports = free_ports(3)
-        nodes = [stack.enter_context(node) for node in raft_nodes(3, directory, litefs())]
-        for node, port in zip(nodes, ports, strict=True):
-            nodes[0].litefs["NODES"][node.name]["URL"] = f"http://127.0.0.1:{port}"
-            node.environment |= {
-                "DJANGO_SETTINGS_MODULE": f"{SITE}.settings",
-                "LITEFS_BENCH_QUEUE": queue,
-                "LITEFS_BENCH_REDIS": redis,
-            }
-        for node, port in zip(nodes, ports, strict=True):
-            server = web_server("gunicorn", f"127.0.0.1:{port}")
-            node.start("--migrate", "--on-primary", shlex.join(WORKERS[queue]), application=server)
-        for node in nodes:
-            node.wait_for_line("Listening at")
-        primary_of(nodes).wait_for_line("primary-1 | ")
-        yield nodes
+    with (
+        new_cluster(server="gunicorn", django=SETTINGS[queue.removesuffix(", defaults")]) as cluster,
+        running_redis(cluster.directory, "--appendonly", "yes") as redis,
+    ):
+        for node in cluster.nodes:
+            node.django |= {"ROOT_URLCONF": f"{SITE}.urls", "CELERY_BROKER_URL": redis}
+            node.environment["LITEFS_BENCH_QUEUE"] = queue
+        cluster.start("--migrate", "--on-primary", shlex.join(WORKERS[queue]))
+        _request(cluster.primary, "first")
+        cluster.wait_for(lambda: _runs(cluster.primary, "first").get("first"), "the worker runs tasks")
+        yield cluster
 
 
-def _count_tasks(
-    nodes: Sequence[SupervisedNode], event: str, cause: Callable[[Sequence[SupervisedNode]], None]
-) -> dict[str, int]:
+def _count_tasks(cluster: Cluster, event: str, cause: Callable[[Cluster], None]) -> dict[str, int]:
     """Send the requests, cause the event after half of them, and count how often each task has run."""
-    primary = primary_of(nodes)
-    replicas = [node for node in nodes if node is not primary]
+    replicas = cluster.replicas
     with ThreadPoolExecutor(4) as pool:
         requests = [
             pool.submit(_request, node, f"{event} {number}")
             for number, node in zip(range(TASKS), cycle(replicas), strict=False)
         ]
         wait_until(lambda: sum(request.done() for request in requests) >= TASKS // 2, "half of the requests are done")
-        cause(nodes)
+        cause(cluster)
     runs, changed = _runs(replicas[0], event), time.monotonic()
     while not all(runs.values()) and time.monotonic() < changed + PATIENCE:
         time.sleep(1)
@@ -117,45 +120,42 @@ def _count_tasks(
     return {"saved": len(runs), "once": counts[1], "twice": counts[2], "never": counts[0]}
 
 
-def _request(node: SupervisedNode, name: str) -> None:
+def _request(node: Node, name: str) -> None:
     """Save a row and its task. If the primary is lost meanwhile, neither may exist."""
-    connection = http.client.HTTPConnection(node.litefs["NODES"][node.name]["URL"].removeprefix("http://"), timeout=60)
     with suppress(OSError, http.client.HTTPException):
-        connection.request("POST", "/", name)
-        connection.getresponse().read()
-    connection.close()
+        node.fetch("POST", "/", name.encode())
 
 
-def _runs(node: SupervisedNode, event: str) -> dict[str, int]:
+def _runs(node: Node, event: str) -> dict[str, int]:
     """Return how often the task of each saved row has run."""
-    names = [name for (name,) in query(node, f"SELECT name FROM auth_group WHERE name LIKE '{event}%'")]
+    names = [name for (name,) in node.query(f"SELECT name FROM auth_group WHERE name LIKE '{event}%'")]
     done = Counter(name.partition(":")[0] for name in names if ":" in name)
     return {name: done[name] for name in names if ":" not in name}
 
 
-def _wait_for_task(nodes: Sequence[SupervisedNode]) -> None:
+def _wait_for_task(cluster: Cluster) -> None:
     """Wait until the next task begins."""
 
     def count() -> int:
-        return sum(len(node.found("task begins")) for node in nodes)
+        return sum(len(node.found("task begins")) for node in cluster.nodes)
 
     before = count()
-    wait_until(lambda: count() > before, "a task begins", context=lambda: "\n".join(node.output() for node in nodes))
+    cluster.wait_for(lambda: count() > before, "a task begins")
 
 
-def _change_primary(nodes: Sequence[SupervisedNode]) -> None:
+def _change_primary(cluster: Cluster) -> None:
     for _ in range(3):
-        _wait_for_task(nodes)
-        primary = primary_of(nodes)
-        name = next(node.name for node in nodes if node is not primary)
+        _wait_for_task(cluster)
+        primary = cluster.primary
+        name = cluster.others(primary)[0].name
         with suppress(SupervisorError):  # a node did not answer in time on a busy machine
             ask(primary.run_path, "promote", timeout=30, node=name)
 
 
-def _lose_primary(nodes: Sequence[SupervisedNode]) -> None:
-    primary = primary_of(nodes)
-    processes = [psutil.Process(primary.pid), *primary.children()]  # finding them takes longer than a task
-    _wait_for_task(nodes)
+def _lose_primary(cluster: Cluster) -> None:
+    primary = cluster.primary
+    processes = primary.processes("all")  # finding them takes longer than a task
+    _wait_for_task(cluster)
     for process in processes:
         with suppress(psutil.NoSuchProcess):
             process.kill()

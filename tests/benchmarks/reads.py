@@ -15,8 +15,9 @@ from typing import Any
 from django.db.backends.sqlite3.base import DatabaseWrapper
 
 from tests.benchmarks.sides import OURS, STOCK, cluster, connect
-from tests.cluster.models import Author, Book
-from tests.cluster.nodes import LiteFSNode, StaticCluster
+from tests.support.cluster import Cluster
+from tests.support.node import Node
+from tests.support.project.models import Author, Book
 
 AUTHORS = 100
 BOOKS = 2_000
@@ -84,7 +85,7 @@ def table(figures: list[dict[str, Any]]) -> list[list[str]]:
     return lines
 
 
-def _compare(node: LiteFSNode, read: Callable[[DatabaseWrapper, int], None], size: int, rounds: int) -> dict[str, Any]:
+def _compare(node: Node, read: Callable[[DatabaseWrapper, int], None], size: int, rounds: int) -> dict[str, Any]:
     ours, stock = (connect(node, side, alias) for side, alias in ((OURS, "ours"), (STOCK, "stock")))
     times: dict[DatabaseWrapper, list[float]] = {ours: [], stock: []}
     for connection in times:
@@ -110,7 +111,7 @@ def _compare(node: LiteFSNode, read: Callable[[DatabaseWrapper, int], None], siz
     }
 
 
-def _fill(nodes: StaticCluster) -> None:
+def _fill(nodes: Cluster) -> None:
     connection = connect(nodes.primary, OURS, "setup")
     authors = Author.objects.using("setup").bulk_create(Author(name=f"author {number}") for number in range(AUTHORS))
     Book.objects.using("setup").bulk_create(

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.machine import free_ports
+from tests.support.machine import free_ports
 
 
 def redis_problem() -> str:

@@ -11,8 +11,8 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from statistics import median
 from typing import Any
 
-from tests.machine import free_ports
-from tests.relays import RelayProcess
+from tests.support.machine import free_ports
+from tests.support.relays import RelayProcess
 
 MEGABYTES = 500
 ROUNDS = 5

@@ -26,9 +26,8 @@ from typing import Any
 
 from litefs_django._litefs.replication.pending_transactions import litefs_events
 from litefs_django._litefs.system.node_file import NodeFile
-from tests.machine import fuse_problem, litefs
+from tests.support.machine import ROOT, fuse_problem, litefs
 
-ROOT = Path(__file__).parents[2]
 SECONDS = 20
 RATE = 10  # writes per second
 MAXIMUM_P99 = {1: 25.0, 4: 25.0, 16: 60.0}  # ms, by connections

@@ -7,7 +7,7 @@ import platform
 import sqlite3
 import tempfile
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -19,16 +19,17 @@ from django.db.utils import ConnectionHandler
 
 from litefs_django._litefs.install import binary
 from litefs_django._litefs.system.node_file import NOT_WAITING
-from tests.cluster.connections import create_tables, open_connection
-from tests.cluster.nodes import LiteFSNode, StaticCluster
-from tests.cluster.supervisor import Supervisor
-from tests.machine import fuse_problem, litefs
+from tests.support.cluster import Cluster
+from tests.support.connections import create_tables, open_connection
+from tests.support.machine import SECRET, fuse_problem
+from tests.support.node import Node
+from tests.support.supervisor import Supervisor
 
 OURS = "litefs_django"
 STOCK = "Django's sqlite3"
 
 
-def connect(node: LiteFSNode, side: str, alias: str, **options: Any) -> DatabaseWrapper:
+def connect(node: Node, side: str, alias: str, **options: Any) -> DatabaseWrapper:
     """A connection of one side to the node's database, known to the ORM by `alias` in this thread; not open yet."""
     if side == OURS:
         connection: DatabaseWrapper = open_connection(node, alias=alias, **options)
@@ -42,17 +43,47 @@ def connect(node: LiteFSNode, side: str, alias: str, **options: Any) -> Database
 
 
 @contextmanager
-def cluster() -> Iterator[StaticCluster]:
-    """Run a primary and a replica with the tables of `tests.cluster.models`. Raise SystemExit without FUSE."""
+def new_cluster(count: int = 3, **options: Any) -> Iterator[Cluster]:
+    """Yield a `Cluster` in a temporary directory, without starting it. Raise SystemExit without FUSE."""
     if problem := fuse_problem():
         raise SystemExit(problem)
-    with ExitStack() as stack:
-        directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="litefs-bench-"))
-        nodes = stack.enter_context(StaticCluster(2, Path(directory), litefs()))
-        _, replica = (stack.enter_context(Supervisor(node)) for node in nodes.nodes)
+    with tempfile.TemporaryDirectory(prefix="litefs-bench-") as directory:
+        nodes = Cluster(Path(directory), count, **options)
+        try:
+            yield nodes
+        finally:
+            nodes.clean_up()
+
+
+@contextmanager
+def running(count: int = 3, **options: Any) -> Iterator[Cluster]:
+    """Like `new_cluster`, but the nodes run. gunicorn has two workers."""
+    with new_cluster(count, **options) as nodes:
+        for node in nodes.nodes:
+            node.server_options = ["--workers=2"] if node.server == "gunicorn" else []
+        nodes.start()
+        yield nodes
+
+
+def add_urls(nodes: Cluster) -> None:
+    """Add the settings that the middleware requires to nodes without a server."""
+    for node in nodes.nodes:
+        node.member["URL"], node.litefs["SECRET"] = node.url, SECRET
+
+
+@contextmanager
+def cluster(*, has_all_tables: bool = False) -> Iterator[Cluster]:
+    """Run a primary and a replica with the tables of `tests.support.project.models`."""
+    with (
+        running(2, bare=True, tables=has_all_tables) as nodes,
+        Supervisor(nodes.primary),
+        Supervisor(nodes.replica) as replica,
+    ):
+        add_urls(nodes)
         replica.node_file.set_waiting_since(NOT_WAITING)
-        with closing(open_connection(nodes.primary)) as connection:
-            create_tables(connection)
+        if not has_all_tables:
+            with closing(open_connection(nodes.primary)) as connection:
+                create_tables(connection)
         request_started.send(None)  # only servers keep SQLite's read lock
         yield nodes
 

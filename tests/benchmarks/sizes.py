@@ -10,26 +10,23 @@ import os
 import sqlite3
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing, suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
 import psutil
 
-from tests.cluster.run.nodes import DATABASE, SupervisedNode, primary_of, raft_nodes
-from tests.machine import fuse_problem, litefs
+from tests.benchmarks.sides import new_cluster
+from tests.support.node import Node
 
 SIZES = [float(size) for size in os.environ.get("LITEFS_BENCH_GB", "1,5").split(",")]
 TIMEOUT = 3600.0
 
 
 def run() -> list[dict[str, Any]]:
-    if problem := fuse_problem():
-        raise SystemExit(problem)
     return [_measure(size) for size in SIZES]
 
 
@@ -45,7 +42,7 @@ def table(figures: list[dict[str, Any]]) -> list[list[str]]:
 class _Peak(threading.Thread):
     """The most memory and disk space that a node uses."""
 
-    def __init__(self, nodes: Sequence[SupervisedNode]) -> None:
+    def __init__(self, nodes: Sequence[Node]) -> None:
         super().__init__(daemon=True)
         self.litefs = self.lease = self.disk = 0.0
         self._nodes = nodes
@@ -64,14 +61,10 @@ class _Peak(threading.Thread):
                 with suppress(OSError, psutil.Error, AssertionError):
                     self._look_at(node)
 
-    def _look_at(self, node: SupervisedNode) -> None:
+    def _look_at(self, node: Node) -> None:
         self.disk = max(self.disk, sum(file.stat().st_blocks * 512 for file in node.data.rglob("*")))
-        for process in psutil.Process(node.pid).children():
-            memory = process.memory_info().rss
-            if node._is_litefs(process):
-                self.litefs = max(self.litefs, memory)
-            elif "litefs_django._litefs.election" in process.cmdline():
-                self.lease = max(self.lease, memory)
+        self.litefs = max([self.litefs, *(process.memory_info().rss for process in node.processes("litefs"))])
+        self.lease = max([self.lease, *(process.memory_info().rss for process in node.processes("lease"))])
 
 
 def _measure(size: float) -> dict[str, Any]:
@@ -83,31 +76,27 @@ def _measure(size: float) -> dict[str, Any]:
         figures[what] = time.monotonic() - began
         print(f"{size:g} GB, {what}: {figures[what]:.1f}, {peak.figures()}", file=sys.stderr, flush=True)
 
-    with tempfile.TemporaryDirectory(prefix="litefs-bench-") as name, ExitStack() as stack:
-        directory = Path(name)
-        *nodes, new = (stack.enter_context(node) for node in raft_nodes(3, directory, litefs()))
+    with new_cluster() as cluster:
+        directory, new = cluster.directory, cluster.nodes[-1]
         source, copy = directory / "source.sqlite3", directory / "copy.sqlite3"
         fill(source, size)
-        peak = _Peak([*nodes, new])
+        peak = _Peak(cluster.nodes)
         peak.start()
-        for node in [*nodes, new]:
-            node.start("--migrate")
-        for node in [*nodes, new]:
-            node.wait_for_line("app | ")
+        cluster.start("--migrate")
         new.stop()
         subprocess.run(["rm", "-r", new.data], check=True)
-        primary = primary_of(nodes)
-        (replica,) = (node for node in nodes if node is not primary)
+        primary = cluster.primary
+        (replica,) = cluster.others(primary, new)
         measure("litefs_import, s", lambda: _command(primary, "litefs_import", "default", str(source), "--noinput"))
         source.unlink()
-        position = primary.detector.position(DATABASE)
+        position = primary.position()
 
-        def start(node: SupervisedNode) -> None:
+        def start(node: Node) -> None:
             node.start()
             node.wait_for_line("app | ", timeout=TIMEOUT)
 
         def has_arrived() -> bool:
-            return replica.detector.position(DATABASE) == position
+            return replica.position() == position
 
         measure("until a replica has it, s", lambda: replica.wait_for(has_arrived, "it arrives", timeout=TIMEOUT))
         measure("litefs_export, s", lambda: _command(replica, "litefs_export", "default", str(copy), "--noinput"))
@@ -131,7 +120,7 @@ def fill(path: Path, size: float) -> None:
             database.execute(f"INSERT INTO large (content) SELECT hex(randomblob(500)) FROM ({rows})")
 
 
-def _command(node: SupervisedNode, *arguments: str) -> None:
+def _command(node: Node, *arguments: str) -> None:
     process = node.popen([sys.executable, str(node.manage), *arguments])
     if process.wait(TIMEOUT):
         raise SystemExit(f"{arguments[0]} failed\n{node.output()}")

@@ -7,22 +7,19 @@ replica whose LiteFS was killed follows the primary again. LITEFS_BENCH_SECONDS 
 from __future__ import annotations
 
 import os
-import tempfile
 import time
-from contextlib import ExitStack, closing, nullcontext
-from pathlib import Path
+from contextlib import closing, nullcontext
 from statistics import median
 from typing import Any
 
-import psutil
 from django.db import OperationalError
 
-from tests.cluster.connections import create_tables
-from tests.cluster.models import Author
-from tests.cluster.run.connections import connection_to
-from tests.cluster.run.nodes import DATABASE, SupervisedNode, primary_of, raft_nodes
-from tests.machine import fuse_problem, litefs
-from tests.strangers import strangers
+from tests.benchmarks.sides import running
+from tests.support.cluster import Cluster
+from tests.support.connections import open_connection
+from tests.support.node import Node
+from tests.support.project.models import Author
+from tests.support.strangers import strangers
 
 SECONDS = float(os.environ.get("LITEFS_BENCH_SECONDS", "30"))
 TARGETS = {"lag_max_ms": 100.0, "failed": 0, "mib": 30.0}
@@ -30,23 +27,13 @@ TARGETS = {"lag_max_ms": 100.0, "failed": 0, "mib": 30.0}
 
 def run() -> list[dict[str, Any]]:
     """Return figures without such clients, and with four threads of them."""
-    if problem := fuse_problem():
-        raise SystemExit(problem)
-    with ExitStack() as stack:
-        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="litefs-bench-")))
-        nodes = [stack.enter_context(node) for node in raft_nodes(3, directory, litefs())]
-        for node in nodes:
-            node.start()
-        for node in nodes:
-            node.wait_for_line("app | ")
-        with closing(connection_to(primary_of(nodes))) as connection:
-            create_tables(connection)
-        member = nodes[0].litefs["NODES"][primary_of(nodes).name]
+    with running() as cluster:
+        member = cluster.primary.member
         flood = strangers((member["ADDRESS"], member["RELAY_PORT"]))
         figures = []
         for name, context in (("none", nullcontext([0])), ("4 threads", flood)):
             with context as counts:
-                figures.append({"strangers": name, **_measure(nodes), "targets": TARGETS})
+                figures.append({"strangers": name, **_measure(cluster), "targets": TARGETS})
             figures[-1]["connections"] = sum(counts)
         return figures
 
@@ -70,9 +57,8 @@ def table(figures: list[dict[str, Any]]) -> list[list[str]]:
     return lines
 
 
-def _measure(nodes: list[SupervisedNode]) -> dict[str, Any]:
-    primary = primary_of(nodes)
-    replicas = [node for node in nodes if node is not primary]
+def _measure(cluster: Cluster) -> dict[str, Any]:
+    nodes, primary, replicas = cluster.nodes, cluster.primary, cluster.replicas
     before = [_memory(node) for node in nodes]
     lags, failed = _write(primary, replicas, time.monotonic() + SECONDS)
     killed = replicas[0].litefs_process()
@@ -94,26 +80,26 @@ def _measure(nodes: list[SupervisedNode]) -> dict[str, Any]:
     }
 
 
-def _write(primary: SupervisedNode, replicas: list[SupervisedNode], until: float) -> tuple[list[float], int]:
+def _write(primary: Node, replicas: list[Node], until: float) -> tuple[list[float], int]:
     """Write rows one by one. Return the seconds until all replicas had each row, and the number of failures."""
     lags, failed = [], 0
-    with closing(connection_to(primary)) as connection:
+    with closing(open_connection(primary)) as connection:
         while time.monotonic() < until:
             try:
                 Author.objects.using(connection.alias).create(name=str(time.monotonic_ns()))
             except OperationalError:
                 failed += 1
                 continue
-            written, position = time.monotonic(), primary.detector.position(DATABASE)
+            written, position = time.monotonic(), primary.position()
             assert position is not None
             for replica in replicas:
-                while (found := replica.detector.position(DATABASE)) is None or found.txid < position.txid:
+                while (found := replica.position()) is None or found.txid < position.txid:
                     time.sleep(0.0005)
             lags.append(time.monotonic() - written)
             time.sleep(0.01)
     return lags, failed
 
 
-def _memory(node: SupervisedNode) -> int:
+def _memory(node: Node) -> int:
     """Return the memory of the node's lease process in bytes."""
-    return sum(psutil.Process(process.pid).memory_info().rss for process in node.lease_processes())
+    return sum(process.memory_info().rss for process in node.processes("lease"))

@@ -13,27 +13,19 @@ from __future__ import annotations
 import multiprocessing
 import os
 import sys
-import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from functools import partial
-from pathlib import Path
 from statistics import median
-from types import SimpleNamespace
 from typing import Any
 
 from django.core.signals import request_started
 from django.db import transaction
-from django.db.backends.sqlite3.base import DatabaseWrapper
 
-from litefs_django._litefs.config.parse import parse_settings
-from tests.benchmarks.sides import OURS, connect
+from tests.benchmarks.sides import OURS, connect, running
 from tests.benchmarks.writers import ALIAS, Crowd, Result, create, summarize, throughput_ratio, window
-from tests.cluster.connections import create_tables
-from tests.cluster.models import Author
-from tests.cluster.run.connections import connection_to
-from tests.cluster.run.nodes import DATABASE, SupervisedNode, primary_of, raft_nodes, wait_equal
-from tests.machine import fuse_problem, litefs
+from tests.support.node import Node
+from tests.support.project.models import Author
 
 ROUNDS = int(os.environ.get("LITEFS_BENCH_ROUNDS", "4"))
 WINDOW = 2.0
@@ -45,63 +37,36 @@ MINIMUM_THROUGHPUT_RATIO = 0.9
 Windows = list[list[Result]]
 
 
-class Side:
-    """A running cluster with or without the mode."""
-
-    def __init__(self, directory: Path, *, is_synchronous: bool) -> None:
-        # On a busy machine, the report takes longer than the default allows.
-        self.nodes = raft_nodes(3, directory, litefs(), SYNCHRONOUS_MODE=is_synchronous, MAX_REPLICATION_WAIT=120)
-
-    def start(self) -> None:
-        for node in self.nodes:
-            node.start()
-        for node in self.nodes:
-            node.wait_for_line("app | ")
-        self.primary = primary_of(self.nodes)
-        with closing(connection_to(self.primary)) as connection:
-            create_tables(connection)
-
-    def measure(self, crowd: Crowd) -> list[Result]:
-        """Let the crowd write for a window."""
-        self.primary.wait_for(self.primary.has_standby, "another node receives each write")
-        results = window(partial(_connect, self.primary), create, crowd, WINDOW)
-        if not self.primary.has_standby():
-            print("The primary wrote alone in a window, without waiting for another node.", file=sys.stderr)
-        return results
-
-    def standby(self) -> SupervisedNode:
-        """Return the replica that receives each write; any without the mode."""
-        lines = self.primary.found("receives each write")
-        replicas = [node for node in self.nodes if node is not self.primary]
-        return next((node for node in replicas if lines and f"| {node.name} " in lines[-1]), replicas[0])
+def _measure(primary: Node, crowd: Crowd) -> list[Result]:
+    """Let the crowd write for a window."""
+    primary.wait_for(primary.has_standby, "another node receives each write")
+    results = window(partial(connect, primary, OURS, ALIAS), create, crowd, WINDOW)
+    if not primary.has_standby():
+        print("The primary wrote alone in a window, without waiting for another node.", file=sys.stderr)
+    return results
 
 
 def run() -> list[dict[str, Any]]:
     """One row for each crowd, without and with the report."""
-    if problem := fuse_problem():
-        raise SystemExit(problem)
     request_started.send(None)  # only servers keep SQLite's read lock
     with ExitStack() as stack:
-        sides = []
-        for mode in (False, True):
-            directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="litefs-bench-"))
-            sides.append(side := Side(Path(directory), is_synchronous=mode))
-            for node in side.nodes:
-                stack.enter_context(node)
-            side.start()
+        # On a busy machine, the report takes longer than the default allows.
+        sides = [
+            stack.enter_context(running(SYNCHRONOUS_MODE=mode, MAX_REPLICATION_WAIT=120)) for mode in (False, True)
+        ]
         windows: dict[tuple[bool, Crowd], tuple[Windows, Windows]] = {
             (has_report, crowd): ([], []) for has_report in (False, True) for crowd in CROWDS
         }
         for _ in range(ROUNDS):
             for has_report in (False, True):
-                with _reading([side.standby() for side in sides]) if has_report else nullcontext():
+                with _reading([sides[0].replica, sides[1].standby]) if has_report else nullcontext():
                     for crowd in CROWDS:
                         for index in (0, 1, 1, 0):
-                            windows[has_report, crowd][index].append(sides[index].measure(crowd))
+                            windows[has_report, crowd][index].append(_measure(sides[index].primary, crowd))
                             if not has_report:
-                                wait_equal(sides[index].nodes)
+                                sides[index].wait_equal()
                 for side in sides:
-                    wait_equal(side.nodes)
+                    side.wait_equal()
     return [_compare(crowd, has_report, *pair) for (has_report, crowd), pair in windows.items()]
 
 
@@ -137,19 +102,14 @@ def _p50(results: list[Result]) -> float:
     return median(latency for writer in results for latency in writer.latencies)
 
 
-def _connect(node: SupervisedNode) -> DatabaseWrapper:
-    opened: Any = SimpleNamespace(name=node.name, settings=parse_settings(node.litefs, {"default": DATABASE}))
-    return connect(opened, OURS, ALIAS)
-
-
 @contextmanager
-def _reading(nodes: Sequence[SupervisedNode]) -> Iterator[None]:
+def _reading(nodes: Sequence[Node]) -> Iterator[None]:
     """Read in one transaction on each of these nodes."""
     context = multiprocessing.get_context("fork")
     ready, end = context.Barrier(len(nodes) + 1), context.Event()
 
-    def read(node: SupervisedNode) -> None:
-        with closing(_connect(node)), transaction.atomic(using=ALIAS):
+    def read(node: Node) -> None:
+        with closing(connect(node, OURS, ALIAS)), transaction.atomic(using=ALIAS):
             count = Author.objects.using(ALIAS).count()
             ready.wait(60)
             while not end.wait(0.1):

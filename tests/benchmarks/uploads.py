@@ -11,7 +11,6 @@ import os
 import shutil
 import sqlite3
 import subprocess
-import tempfile
 import threading
 import time
 import urllib.request
@@ -21,9 +20,9 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from tests.cluster.forwarding.site import Site
-from tests.cluster.nodes import StaticCluster
-from tests.machine import free_ports, fuse_problem, litefs, wait_until
+from tests.benchmarks.sides import running
+from tests.support.cluster import Cluster
+from tests.support.machine import free_ports, wait_until
 
 # Megabytes of a file, and the number of such files.
 SIZES = {0.1: 200, 1.0: 50, 10.0: 10, 100.0: 3, 1000.0: 1}
@@ -32,19 +31,12 @@ RATE = 10
 
 def run() -> list[dict[str, Any]]:
     """One row for each size of files."""
-    if problem := fuse_problem():
-        raise SystemExit(problem)
     if shutil.which("nginx") is None:
         raise SystemExit("nginx is missing. Install Debian's package nginx-light.")
-    with tempfile.TemporaryDirectory(prefix="litefs-bench-") as name:
-        directory = Path(name)
-        directory.chmod(0o755)  # for nginx's workers
-        with (
-            StaticCluster(3, directory, litefs()) as cluster,
-            Site(cluster, "gunicorn", directory) as site,
-            _nginx(directory) as nginx,
-        ):
-            return [_measure(site, nginx, directory / "plain.bin", *size) for size in SIZES.items()]
+    with running(bare=True, server="gunicorn", django={"PAGES": "all"}) as site:
+        site.directory.chmod(0o755)  # for nginx's workers
+        with _nginx(site.directory) as nginx:
+            return [_measure(site, nginx, site.directory / "plain.bin", *size) for size in SIZES.items()]
 
 
 def table(figures: list[dict[str, Any]]) -> list[list[str]]:
@@ -77,7 +69,7 @@ def _nginx(directory: Path) -> Iterator[str]:
             process.terminate()
 
 
-def _measure(site: Site, nginx: str, plain: Path, megabytes: float, count: int) -> dict[str, Any]:
+def _measure(site: Cluster, nginx: str, plain: Path, megabytes: float, count: int) -> dict[str, Any]:
     content = os.urandom(int(megabytes * 1e6))
     plain.write_bytes(content)
     urls: list[str] = []
@@ -118,12 +110,12 @@ def _seconds(function: Callable[..., object], *arguments: Any) -> float:
 
 
 @contextmanager
-def _writing(site: Site) -> Iterator[tuple[list[float], list[float]]]:
+def _writing(site: Cluster) -> Iterator[tuple[list[float], list[float]]]:
     """Write rows. Yield the seconds of each request, and those until a replica has the row."""
     rows: list[float] = []
     delays: list[float] = []
     has_ended = threading.Event()
-    database = site.replica.litefs_node.database()
+    database = site.replica.database()
 
     def write() -> None:
         with closing(sqlite3.connect(f"file:{database}?mode=ro", uri=True, timeout=60)) as replica:
@@ -146,6 +138,6 @@ def _writing(site: Site) -> Iterator[tuple[list[float], list[float]]]:
         thread.join()
 
 
-def _post(site: Site, name: str) -> None:
+def _post(site: Cluster, name: str) -> None:
     reply = site.primary.fetch("POST", "/post/", {"name": name})
     assert reply.status == 200, reply

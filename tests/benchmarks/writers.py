@@ -27,8 +27,8 @@ from django.db.backends.sqlite3.base import DatabaseWrapper
 from django.db.utils import OperationalError
 
 from tests.benchmarks.sides import OURS, STOCK, cluster, connect
-from tests.cluster.models import Author, Book
-from tests.cluster.nodes import StaticCluster
+from tests.support.cluster import Cluster
+from tests.support.project.models import Author, Book
 
 WINDOW = 4.0
 ROUNDS = 5
@@ -137,9 +137,7 @@ def _cells(side: dict[str, Any]) -> list[str]:
     return [*times, f"{side['writes_per_s']:.0f}", str(side["locked"]), f"{side['slowest_to_mean']:.2f}"]
 
 
-def _compare(
-    nodes: StaticCluster, write: Callable[[int], None], crowd: Crowd, peers: list[Side]
-) -> Iterator[dict[str, Any]]:
+def _compare(nodes: Cluster, write: Callable[[int], None], crowd: Crowd, peers: list[Side]) -> Iterator[dict[str, Any]]:
     sides = [Side(OURS), *peers]
     windows: list[list[list[Result]]] = [[] for _ in sides]
     for number in range(ROUNDS):

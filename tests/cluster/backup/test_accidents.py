@@ -3,31 +3,21 @@
 from __future__ import annotations
 
 import shutil
-import sqlite3
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from itertools import count
 from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.backup.catalog import Catalog
-from litefs_django._litefs.backup.litestream_format import SECOND
-from litefs_django._litefs.backup.plan import plan
-from litefs_django._litefs.backup.records import read_mark
-from litefs_django._litefs.backup.status_file import BackupStatus, read
 from litefs_django._litefs.backup.store import BackupStore
-from tests.backup.transactions import restored
-from tests.cluster.backup.stored import wait_until_stored
-from tests.cluster.run.applications import python
-from tests.cluster.run.nodes import DATABASE, SupervisedNode, primary_of, raft_nodes, static_nodes
-from tests.machine import wait_until
-
-pytestmark = pytest.mark.cluster
-
-MakeNodes = Callable[..., list[SupervisedNode]]
+from tests.support.applications import python
+from tests.support.backups import add_names, backup_status, restored_names, wait_until_stored
+from tests.support.cluster import Cluster
+from tests.support.fixtures import LONG_LEASE, MakeCluster
+from tests.support.machine import wait_until
+from tests.support.node import DATABASE, Node
 
 # The application's first line shows what a first request would find.
 FIRST_REQUEST = """
@@ -38,190 +28,135 @@ signal.pause()
 
 
 @pytest.fixture
-def make_nodes(tmp_path: Path, litefs_binary: Path) -> Iterator[MakeNodes]:
+def make_site(make_cluster: MakeCluster, tmp_path: Path) -> MakeCluster:
     """Each call returns another cluster with the same BACKUP, not started. Several nodes use Raft."""
     (tmp_path / "store").mkdir()
-    numbers = count()
-    with ExitStack() as stack:
+    directories = (tmp_path / f"cluster{number}" for number in count())
 
-        def make(size: int = 1) -> list[SupervisedNode]:
-            (directory := tmp_path / f"cluster{next(numbers)}").mkdir()
-            create = static_nodes if size == 1 else raft_nodes
-            nodes = create(size, directory, litefs_binary, BACKUP=f"file://{tmp_path}/store", DRAIN_TIME=0)
-            return [stack.enter_context(node) for node in nodes]
+    def make(size: int = 1) -> Cluster:
+        options = {"election": "static"} if size == 1 else {"LEASE_TTL": LONG_LEASE}
+        return make_cluster(size, next(directories), BACKUP=f"file://{tmp_path}/store", **options)
 
-        yield make
+    return make
 
 
-def write(nodes: Sequence[SupervisedNode], name: str) -> None:
-    with closing(sqlite3.connect(primary_of(nodes).mount / DATABASE, isolation_level=None)) as connection:
-        connection.execute("PRAGMA journal_mode = WAL")
-        connection.execute("CREATE TABLE IF NOT EXISTS t (name TEXT)")
-        connection.execute("INSERT INTO t VALUES (?)", [name])
-
-
-def store(nodes: Sequence[SupervisedNode], name: str) -> float:
+def store(primary: Node, name: str) -> float:
     """Write a row, and wait until the backup has it. Return a time at which it was the last one."""
-    write(nodes, name)
-    wait_until_stored(nodes)
+    add_names(primary, name)
+    wait_until_stored(primary)
     moment = int(time.time()) + 0.999
     wait_until(lambda: time.time() > moment + 0.1, "the second has ended")
     return moment
 
 
 def names(tmp_path: Path, at: float | None = None) -> list[str]:
-    restored(BackupStore(f"file://{tmp_path}/store/{DATABASE}"), tmp_path / "restored", at)
-    with closing(sqlite3.connect(tmp_path / "restored")) as connection:
-        return [name for (name,) in connection.execute("SELECT name FROM t")]
+    return restored_names(BackupStore(f"file://{tmp_path}/store/{DATABASE}"), at)
 
 
-def start_restoring(nodes: Sequence[SupervisedNode], *at: str) -> list[str]:
+def start_restoring(nodes: Sequence[Node], *at: str) -> list[str]:
     """Return what each application has found at its start."""
     for node in nodes:
-        node.start("--restore", *at, application=python(FIRST_REQUEST, str(node.mount / DATABASE)))
+        node.start("--restore", *at, application=python(FIRST_REQUEST, str(node.database())))
     return [node.wait_for_line("app | ").removeprefix("app | ") for node in nodes]
 
 
-def wait_until_refused(node: SupervisedNode) -> None:
-    node.wait_for(lambda: read(node.run_path).get(DATABASE, BackupStatus()).needs_decision, "the node refuses")
+def wait_until_refused(node: Node) -> None:
+    node.wait_for(lambda: backup_status(node).needs_decision, "the node refuses")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("size", [1, 3])
-@pytest.mark.ci_variants("3")
-def test_all_machines_are_lost(make_nodes: MakeNodes, tmp_path: Path, size: int) -> None:
-    (first,) = make_nodes()
+def test_all_machines_are_lost(make_site: MakeCluster, tmp_path: Path) -> None:
+    first, second, third = make_site().primary, make_site().primary, make_site(3)
     first.start_and_wait("--restore")
     assert first.found("so it starts empty")
-    early, late = store([first], "a"), store([first], "b")
+    early, late = store(first, "a"), store(first, "b")
     first.stop()
 
-    nodes = make_nodes(size)
-    assert start_restoring(nodes) == ["a b"] * size
-    store(nodes, "c")
-    assert (names(tmp_path), names(tmp_path, late)) == (["a", "b", "c"], ["a", "b"])
-    assert not read(wait_until_stored(nodes).run_path)[DATABASE].error
     moment = datetime.fromtimestamp(int(early), UTC).isoformat()
-    nodes[0].stop()
-    assert start_restoring(nodes[:1], moment) == ["a b c"]  # the cluster has data
-    if size == 1:
-        nodes[0].stop()
-        third = make_nodes()
-        assert start_restoring(third, moment) == ["a"]
-        store(third, "d")
-        assert (names(tmp_path), names(tmp_path, late)) == (["a", "d"], ["a", "b"])
+    assert start_restoring([second], moment) == ["a"]
+    store(second, "c")
+    second.stop()
+    assert start_restoring([second], moment) == ["a c"]  # the node has data
+    wait_until_stored(second)
+    second.stop()
+
+    assert start_restoring(third.nodes) == ["a c"] * 3
+    store(third.primary, "d")
+    assert (names(tmp_path), names(tmp_path, late)) == (["a", "c", "d"], ["a", "b"])
+    assert not backup_status(third.primary).error
+    replica = third.replica
+    replica.stop()
+    assert start_restoring([replica], moment) == ["a c d"]  # the cluster has data
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("problem", "message"),
-    [
-        ("moment", "moments that can be restored: --restore '"),
-        ("disk", "Is the disk mounted?"),
-        ("file", "damaged"),
-    ],
-)
-def test_site_does_not_start_empty(make_nodes: MakeNodes, tmp_path: Path, problem: str, message: str) -> None:
-    (first,), (second,) = make_nodes(), make_nodes()
+def test_site_does_not_start_empty(make_site: MakeCluster, tmp_path: Path) -> None:
+    def assert_fails(message: str, *at: str) -> None:
+        node = make_site().primary
+        node.start("--restore", *at)
+        assert node.wait() == 1
+        assert node.found(message)
+        assert not node.found("app | ")
+
+    first = make_site().primary
     first.start_and_wait()
-    store([first], "a")
+    store(first, "a")
     first.stop()
-    if problem == "disk":
-        (tmp_path / "store").rename(tmp_path / "away")
-    elif problem == "file":
-        for file in (tmp_path / "store").glob("*/ltx/9/*"):
-            file.write_bytes(file.read_bytes()[:-1])
-    second.start("--restore", *["2020-01-01 12:00"] * (problem == "moment"))
-    assert second.wait() == 1
-    assert second.found(message), second.output()
-    assert not second.found("app | ")
+    assert_fails("moments that can be restored: --restore '", "2020-01-01 12:00")
+    for file in (tmp_path / "store").glob("*/ltx/9/*"):
+        file.write_bytes(file.read_bytes()[:-1])
+    assert_fails("damaged")
+    (tmp_path / "store").rename(tmp_path / "away")
+    assert_fails("Is the disk mounted?")
 
 
-@pytest.mark.parametrize(
-    ("option", "litefs", "message"),
-    [
-        ([], {}, '--restore needs LITEFS["BACKUP"]'),
-        (["17:59"], {"BACKUP": "file:///x"}, "--restore '17:59' needs a date"),
-    ],
-)
-def test_invalid_option(
-    tmp_path: Path, litefs_binary: Path, option: list[str], litefs: dict[str, str], message: str
-) -> None:
-    (node,) = static_nodes(1, tmp_path, litefs_binary, **litefs)
-    assert message in node.run_command("litefs_run", "--restore", *option, "--", "true").stdout
+def test_invalid_option(make_site: MakeCluster) -> None:
+    node = make_site().primary
+    assert "--restore '17:59' needs a date" in node.run_command("litefs_run", "--restore", "17:59", "--", "true").stdout
+    del node.litefs["BACKUP"]
+    assert '--restore needs LITEFS["BACKUP"]' in node.run_command("litefs_run", "--restore", "--", "true").stdout
 
 
 @pytest.mark.slow
-def test_old_disk_image(make_nodes: MakeNodes, tmp_path: Path) -> None:
-    (node,) = make_nodes()
+def test_old_disk_image(make_site: MakeCluster, tmp_path: Path) -> None:
+    node = make_site().primary
     node.start_and_wait()
-    store([node], "a")
+    store(node, "a")
     node.stop()
     shutil.copytree(node.data, tmp_path / "image")
     node.start_and_wait()
-    moment = store([node], "b")
+    moment = store(node, "b")
     assert "already writes" in node.run_command("litefs_backups", "--take-over").stdout
     node.stop()
     shutil.rmtree(node.data)
     shutil.copytree(tmp_path / "image", node.data)
 
     node.start_and_wait()
-    for name in "cde":
-        write([node], name)
+    add_names(node, "c", "d", "e")
     wait_until_refused(node)
     status = node.run_command("litefs_status")
     assert (status.returncode, "litefs_backups --take-over" in " ".join(status.stdout.split())) == (1, True)
     assert "this node stores nothing" in " ".join(node.run_command("litefs_check").stdout.split())
     assert names(tmp_path) == ["a", "b"]
     assert "this node now writes" in node.run_command("litefs_backups", "--take-over").stdout
-    wait_until_stored([node])
+    wait_until_stored(node)
     assert (names(tmp_path), names(tmp_path, moment)) == (["a", "c", "d", "e"], ["a", "b"])
     assert "history 0 (left behind)" in node.run_command("litefs_backups").stdout
     assert "Healthy." in node.run_command("litefs_status").stdout
 
 
 @pytest.mark.slow
-def test_clone_of_an_idle_site(make_nodes: MakeNodes, tmp_path: Path) -> None:
+def test_clone_of_an_idle_site(make_site: MakeCluster, tmp_path: Path) -> None:
     """The clone has all transactions, and so has to notice that the site is running."""
-    (site,), (clone,) = make_nodes(), make_nodes()
+    site, clone = make_site().primary, make_site().primary
     site.start_and_wait()
-    store([site], "site")
+    store(site, "site")
     shutil.copytree(site.data, clone.data)
     clone.start_and_wait()
-    write([clone], "clone")
+    add_names(clone, "clone")
     clone.wait_for_line("waiting up to")
-    store([site], "more")
+    store(site, "more")
     wait_until_refused(clone)
     wait_until_refused(site)
     assert "Another primary" in site.run_command("litefs_status").stdout
     assert names(tmp_path) == ["site", "more"]
-
-
-@pytest.mark.slow
-def test_heir_continues_without_a_stored_transaction(make_nodes: MakeNodes, tmp_path: Path) -> None:
-    """The primary stores a transaction that reaches no replica, and dies. The next one needs no admin."""
-    nodes = make_nodes(3)
-    for node in nodes:
-        node.litefs |= {"SYNCHRONOUS_MODE": False, "LEASE_TTL": 10}
-        node.start()
-    store(nodes, "a")
-    primary, backup = primary_of(nodes), BackupStore(f"file://{tmp_path}/store/{DATABASE}")
-    others = [node for node in nodes if node is not primary]
-    wait_until(lambda: (mark := read_mark(backup)) and len(mark.nodes or ()) == 3, "the mark names all nodes")
-    with ExitStack() as stack:
-        for node in others:  # a reader keeps LiteFS from applying transactions
-            reader = stack.enter_context(closing(sqlite3.connect(node.mount / DATABASE, isolation_level=None)))
-            reader.execute("BEGIN")
-            reader.execute("SELECT * FROM t").fetchall()
-        write([primary], "received")
-        write([primary], "lost")
-        write([primary], "also lost")
-        wait_until_stored([primary])
-        moment = plan(Catalog(backup)).end.time / SECOND  # the primary may die before it confirms a later one
-        primary.kill_all()
-        for node in others:
-            node.litefs_process().kill()
-    store(others, "b")
-    assert len(Catalog(backup).histories) == 2
-    assert names(tmp_path, moment) == ["a", "received", "lost", "also lost"]
-    assert "also lost" not in names(tmp_path)

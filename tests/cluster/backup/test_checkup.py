@@ -1,8 +1,8 @@
-"""The findings of litefs_check about the storage, with real servers."""
+"""The findings of litefs_check about the storage, without an S3 server."""
 
 from __future__ import annotations
 
-import json
+import socket
 import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -16,66 +16,15 @@ from litefs_django._litefs.backup.records import Mark, write_mark
 from litefs_django._litefs.backup.store import BackupStore
 from litefs_django._litefs.diagnosis import backup_checkup
 from litefs_django._litefs.peers.certificates import issue
-from tests.cluster.backup.object_storage import ObjectStorage, credentials
-from tests.cluster.raft.clock import Clocks
-from tests.cluster.run.conftest import node, start_nodes
-from tests.cluster.run.nodes import DATABASE, SupervisedNode
-from tests.machine import SECRET, free_ports, unresponsive_url
-
-__all__ = ["node", "start_nodes"]
-
-pytestmark = pytest.mark.cluster
+from tests.support.backups import backup_finding
+from tests.support.fixtures import MakeCluster
+from tests.support.machine import SECRET, unresponsive_url
+from tests.support.node import DATABASE, Node
 
 
-@pytest.fixture(scope="module")
-def storage(_object_storage: ObjectStorage) -> ObjectStorage:
-    _object_storage.create_bucket("write-only", "s3:PutObject", "s3:*Multipart*", "s3:UploadPart")
-    return _object_storage
-
-
-def check(node: SupervisedNode, url: str, **environment: str) -> tuple[str, str, str]:
-    """Run litefs_check with this BACKUP. Return the level, message and hint of its finding."""
-    node.litefs["BACKUP"] = url
-    node.environment |= {**credentials(), **environment}
-    output = node.run_command("litefs_check", "--format", "json").stdout
-    (found,) = (each for each in json.loads(output)["findings"] if each["subject"] == "backup")
-    assert found["message"].startswith(f'LITEFS["BACKUP"]: {url}') or found["level"] == "ok"
-    return found["level"], found["message"], found["hint"]
-
-
-@pytest.mark.backup
-def test_valid_storage(node: SupervisedNode, storage: ObjectStorage) -> None:
-    url = storage.url("backup")
-    assert check(node, url) == ("ok", f"{url} can be read and written", "")
-
-
-@pytest.mark.backup
-@pytest.mark.parametrize(
-    ("bucket", "environment", "message", "hint"),
-    [
-        ("tests", credentials("nobody"), "cannot list files: the access key is unknown.", "AWS_ACCESS_KEY_ID"),
-        ("tests", credentials("admin", "wrong"), "cannot list files: the secret key is wrong.", "AWS_SECRET"),
-        ("missing", credentials(), "cannot list files: the bucket does not exist.", "Create it"),
-        ("tests", credentials("reader"), "cannot write files: access denied.", "s3:PutObject"),
-        ("write-only", credentials("reader"), "cannot delete files: access denied.", "s3:DeleteObject"),
-    ],
-)
-def test_refusals(
-    node: SupervisedNode, storage: ObjectStorage, bucket: str, environment: dict[str, str], message: str, hint: str
-) -> None:
-    level, found, fix = check(node, storage.url("x", bucket=bucket), **environment)
-    assert found.endswith(message)
-    assert level == ("warning" if "delete" in message else "error")
-    assert hint in fix
-
-
-@pytest.mark.backup
-@pytest.mark.parametrize("minutes", [-20, 20])
-def test_clock_that_is_off(node: SupervisedNode, storage: ObjectStorage, tmp_path: Path, minutes: int) -> None:
-    Clocks([node], tmp_path).move(node, 60 * minutes)
-    _, message, hint = check(node, storage.url("x"))
-    assert "clock differs from the storage's by more than 15 minutes" in message
-    assert "NTP" in hint
+@pytest.fixture
+def node(make_cluster: MakeCluster) -> Node:
+    return make_cluster(1, election="static").primary
 
 
 @contextmanager
@@ -99,45 +48,48 @@ def tls_server(directory: Path) -> Iterator[tuple[int, Path]]:
             thread.join()
 
 
-def test_certificate_of_a_proxy(node: SupervisedNode, tmp_path: Path) -> None:
+def test_certificate_of_a_proxy(node: Node, tmp_path: Path) -> None:
     with tls_server(tmp_path) as (port, authority):
         url = f"s3://site/x?endpoint=https://127.0.0.1:{port}&forcePathStyle=true"
-        _, message, hint = check(node, url)
+        _, message, hint = backup_finding(node, url)
         assert message.endswith("the authority of the server's certificate is unknown.")
         assert "SSL_CERT_FILE" in hint
-        _, message, _ = check(node, url, SSL_CERT_FILE=str(authority))
+        _, message, _ = backup_finding(node, url, SSL_CERT_FILE=str(authority))
         assert message.endswith("the server's certificate is not valid.")
 
 
 @pytest.mark.slow
-def test_no_server(node: SupervisedNode) -> None:
+def test_no_server(node: Node) -> None:
     url = "s3://site/x?endpoint=http://127.0.0.1:{}&forcePathStyle=true"
-    assert check(node, url.format(free_ports(1)[0]))[1].endswith("cannot list files: connection refused.")
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        _, message, _ = backup_finding(node, url.format(closed.getsockname()[1]))
+    assert message.endswith("cannot list files: connection refused.")
     with unresponsive_url() as address:
-        assert check(node, url.format(address.rpartition(":")[2]))[1].endswith(
+        assert backup_finding(node, url.format(address.rpartition(":")[2]))[1].endswith(
             f" did not respond within {backup_checkup._TIMEOUT:g} s."
         )
 
 
-def test_directories(node: SupervisedNode, tmp_path: Path) -> None:
+def test_directories(node: Node, tmp_path: Path) -> None:
     directory = tmp_path / "backup"
-    level, message, hint = check(node, f"file://{directory}")
+    level, message, hint = backup_finding(node, f"file://{directory}")
     assert (level, message.endswith("does not exist, so litefs_run will create it.")) == ("warning", True)
     assert "mount that disk" in hint
     (tmp_path / "file").touch()
-    assert check(node, f"file://{tmp_path}/file/backup")[0] == "error"
+    assert backup_finding(node, f"file://{tmp_path}/file/backup")[0] == "error"
     directory.mkdir()
-    assert check(node, f"file://{directory}")[0] == "ok"
+    assert backup_finding(node, f"file://{directory}")[0] == "ok"
     assert not list(directory.iterdir())
 
 
-def test_backup_of_another_cluster(node: SupervisedNode, tmp_path: Path) -> None:
+def test_backup_of_another_cluster(node: Node, tmp_path: Path) -> None:
     url = f"file://{tmp_path}/backup"
     write_mark(BackupStore(f"{url}/{DATABASE}"), Mark(node="web9", cluster="LFSC0000000000000009", token="token"))
-    assert check(node, url)[0] == "warning"
+    assert backup_finding(node, url)[0] == "warning"
     node.data.mkdir(parents=True)
     (node.data / "clusterid").write_text("LFSC0000000000000001\n")
-    level, message, hint = check(node, url)
+    level, message, hint = backup_finding(node, url)
     assert level == "error"
     assert "cluster LFSC0000000000000009 (web9), and this node belongs to LFSC0000000000000001." in message
     assert "another URL" in hint

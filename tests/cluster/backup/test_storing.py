@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import sqlite3
 import time
-from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from functools import partial
 from pathlib import Path
 
@@ -22,11 +19,11 @@ from litefs_django._litefs.backup.restore import prove
 from litefs_django._litefs.backup.snapshot import take_snapshot
 from litefs_django._litefs.backup.store import BackupStore
 from litefs_django._litefs.backup.takeover import Successor
-from tests.backup.transactions import restored
-from tests.cluster.nodes import DATABASE, LiteFSNode, StaticCluster
-from tests.cluster.plain import write
-
-pytestmark = pytest.mark.cluster
+from tests.support.backups import restored_names
+from tests.support.damage import execute
+from tests.support.fixtures import MakeCluster
+from tests.support.node import DATABASE, Node
+from tests.support.plain import write
 
 NUMBERS = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 3000) SELECT i FROM n"
 
@@ -36,7 +33,14 @@ def store(tmp_path: Path) -> BackupStore:
     return BackupStore(f"file://{tmp_path}/store")
 
 
-def backup_of(node: LiteFSNode, store: BackupStore) -> tuple[DatabaseBackup, Maintenance]:
+@pytest.fixture
+def node(start_cluster: MakeCluster) -> Node:
+    node = start_cluster(1, bare=True).primary
+    write(node, "CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT)")
+    return node
+
+
+def backup_of(node: Node, store: BackupStore) -> tuple[DatabaseBackup, Maintenance]:
     """Return the backup after this node has taken it over."""
     ltx = node.data / "dbs" / DATABASE / "ltx"
     take = partial(take_snapshot, f"http://127.0.0.1:{node.http_port}", DATABASE, ltx, node.data)
@@ -45,27 +49,13 @@ def backup_of(node: LiteFSNode, store: BackupStore) -> tuple[DatabaseBackup, Mai
     return backup, Maintenance(backup, 86400, take)
 
 
-def txid(node: LiteFSNode) -> int:
+def txid(node: Node) -> int:
     position = node.position()
     assert position is not None
     return position.txid
 
 
-def write_each(node: LiteFSNode, names: Iterable[str]) -> None:
-    for name in names:
-        write(node, f"INSERT INTO t (name) VALUES ('{name}')")
-
-
-def names(store: BackupStore, target: Path, at: float | None = None) -> list[str]:
-    restored(store, target, at)
-    with closing(sqlite3.connect(target)) as connection:
-        assert connection.execute("PRAGMA integrity_check").fetchone() == ("ok",)
-        return [name for (name,) in connection.execute("SELECT name FROM t ORDER BY id")]
-
-
-def test_any_moment(static_cluster: StaticCluster, store: BackupStore, tmp_path: Path) -> None:
-    node = static_cluster.primary
-    write(node, "CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT)")
+def test_any_moment(node: Node, store: BackupStore) -> None:
     backup, maintenance = backup_of(node, store)
     maintenance.run()
     moments = {}
@@ -79,35 +69,29 @@ def test_any_moment(static_cluster: StaticCluster, store: BackupStore, tmp_path:
     write(node, "DELETE FROM t")
     backup.finish(0)
     for number, moment in moments.items():
-        assert names(store, tmp_path / "restored", moment) == [str(each) for each in range(number + 1)]
-    assert names(store, tmp_path / "restored") == []
+        assert restored_names(store, moment) == [str(each) for each in range(number + 1)]
+    assert restored_names(store) == []
     assert prove(Catalog(store)) == txid(node)
 
 
-def test_snapshot_while_writing(static_cluster: StaticCluster, store: BackupStore, tmp_path: Path) -> None:
-    node = static_cluster.primary
-    write(node, "CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT)")
+def test_snapshot_while_writing(node: Node, store: BackupStore) -> None:
     # More than 8 MB, which are sent in parts.
     write(node, f"INSERT INTO t (name) SELECT hex(randomblob(2000)) FROM ({NUMBERS})")
     backup, maintenance = backup_of(node, store)
     with ThreadPoolExecutor() as pool:
-        writing = pool.submit(write_each, node, ["more"] * 100)
+        writing = pool.submit(execute, node.database(), *["INSERT INTO t (name) VALUES ('more')"] * 100)
         while not writing.done():
             backup.base = 0
             backup.store_new()
             maintenance.run()
     writing.result()
     backup.finish(0)
-    assert names(store, tmp_path / "restored")[-100:] == ["more"] * 100
+    assert restored_names(store)[-100:] == ["more"] * 100
     assert prove(Catalog(store)) == txid(node)
 
 
-def test_no_room_for_a_snapshot(
-    static_cluster: StaticCluster, store: BackupStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_no_room_for_a_snapshot(node: Node, store: BackupStore, monkeypatch: pytest.MonkeyPatch) -> None:
     """A snapshot does not fill the disk of LiteFS, and transactions are stored without it."""
-    node = static_cluster.primary
-    write(node, "CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT)")
     backup, maintenance = backup_of(node, store)
     monkeypatch.setattr(snapshot, "free_space", lambda path: 1 << 20)
     maintenance.run()

@@ -6,7 +6,7 @@ import socket
 from contextlib import suppress
 from socketserver import StreamRequestHandler
 
-from tests.local_server import LocalServer
+from tests.support.local_server import LocalServer
 
 
 class ChangingProxy(LocalServer):

@@ -5,121 +5,107 @@ If such a request writes after all, it runs again.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
-from functools import partial
+from itertools import product
 from pathlib import Path
 
 import pytest
 
 from litefs_django._litefs.system.file_lock import FileLock, writer_lock_path
-from tests.cluster.forwarding.site import SERVERS, Site
-from tests.cluster.forwarding.test_errors import Meanwhile
-from tests.cluster.nodes import DATABASE, StaticCluster
-from tests.machine import wait_until
+from tests.support.cluster import Cluster
+from tests.support.fixtures import LONG_LEASE, MakeCluster
+from tests.support.node import DATABASE
+from tests.support.pages import add_author, authors, held, ran_on, uvicorn_is_slow
+from tests.support.visitor import Visitor
 
-pytestmark = pytest.mark.cluster
-
-
-@pytest.fixture(scope="module", params=SERVERS)
-def site(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, litefs_binary: Path
-) -> Iterator[Site]:
-    directory = tmp_path_factory.mktemp(request.param)
-    with StaticCluster(3, directory, litefs_binary) as cluster:
-        site = Site(cluster, request.param, directory)
-        site.configure({"ATOMIC_REQUESTS": True, "SECOND_DATABASE": True})
-        with site:
-            yield site
+pytestmark = uvicorn_is_slow
 
 
-def names(site: Site) -> list[str]:
-    found: list[str] = site.primary.fetch("GET", "/authors/").json["names"]
-    return found
+@pytest.fixture
+def site(shared_cluster: MakeCluster, server: str) -> Cluster:
+    django = {"PAGES": "all", "DATABASE": {"ATOMIC_REQUESTS": True}, "SECOND_DATABASE": True}
+    litefs = {"LEASE_TTL": LONG_LEASE, "FORWARDING_TIMEOUT": 10, "READ_YOUR_WRITES_TIMEOUT": 10}
+    return shared_cluster(witnesses=1, server=server, django=django, **litefs)
 
 
-def test_get_that_writes_on_replica(site: Site) -> None:
-    for how in ("plain", "swallowed", "swallowed_wholly", "on_commit"):
-        name = f"{how} {site.primary.server}"
-        reply = site.replica.fetch("GET", f"/write/{how}/?name={name.replace(' ', '%20')}")
-        assert (reply.status, reply.json["node"]) == (200, site.primary.name)
-        assert names(site).count(name) == 1
-    assert site.replica.fetch("GET", "/authors/").json["node"] == site.replica.name
+@pytest.mark.parametrize("how", ["plain", "swallowed", "swallowed_wholly", "on_commit"])
+def test_get_that_writes_on_replica(site: Cluster, how: str) -> None:
+    assert ran_on(site.replica.fetch("GET", f"/write/{how}/?name=ada")) == site.primary.name
+    assert authors(site.primary) == ["ada"]
+    assert ran_on(site.replica.fetch("GET", "/authors/")) == site.replica.name
 
 
-def test_get_on_replica_does_not_delay_replication(site: Site, tmp_path: Path) -> None:
+def test_get_on_replica_does_not_delay_replication(site: Cluster, tmp_path: Path) -> None:
     """The view sees new commits, except inside its own atomic() blocks."""
-    primary, replica, name = site.primary, site.replica, f"counts-{site.primary.server}"
+    primary, replica = site.primary, site.replica
 
-    def add(when: str) -> None:
+    def add(name: str) -> None:
+        replica.wait_for_line(f"ran counts-{name}")
         for alias in ("default", "second"):
-            assert primary.fetch("POST", f"/post/?using={alias}", {"name": f"{name} {when}"}).status == 200
+            assert primary.fetch("POST", f"/post/?using={alias}", {"name": name}).status == 200
 
-    waiting = Meanwhile(partial(replica.fetch, "GET", f"/counts/?name={name}&until={tmp_path}/go"))
-    wait_until(lambda: f"counted outside {name}" in replica.output(), "the view has read")
-    add("outside")
-    site.cluster.wait_equal(DATABASE, "second.sqlite3")
-    (tmp_path / "go-outside").touch()
-    wait_until(lambda: f"counted inside {name}" in replica.output(), "it has read in a transaction")
-    add("inside")
-    (tmp_path / "go-inside").touch()
+    with ThreadPoolExecutor() as threads:
+        waiting = threads.submit(replica.fetch, "GET", f"/counts/?name=counts&until={tmp_path}/go")
+        add("outside")
+        site.wait_equal(DATABASE, "second.sqlite3")
+        (tmp_path / "go-outside").touch()
+        add("inside")
+        (tmp_path / "go-inside").touch()
     values = waiting.result().json
     assert values["node"] == replica.name
     before, after = values["outside"]
     assert after == [count + 1 for count in before]
     assert values["inside"] == [after, after]
-    assert f"{name} outside" in values["lazily"]
+    assert "outside" in values["lazily"]
 
 
-def test_get_does_not_wait_for_writer_lock(site: Site) -> None:
+def test_get_does_not_wait_for_writer_lock(site: Cluster) -> None:
     """Not even for that of a database whose transaction_mode is "IMMEDIATE", which the second one has."""
     primary = site.primary
     with ExitStack() as stack:
         for database in (DATABASE, "second.sqlite3"):
-            lock = stack.enter_context(closing(FileLock(writer_lock_path(primary.litefs_node.run_path, database))))
+            lock = stack.enter_context(closing(FileLock(writer_lock_path(primary.run_path, database))))
             assert lock.acquire(10)
         for method in ("GET", "HEAD", "OPTIONS"):
             assert primary.fetch(method, "/authors/").status == 200
         assert primary.fetch("POST", "/search/?name=x", b"").status == 200
-        assert primary.fetch("POST", "/post/", {"name": "never"}).status == 500
-    assert "never" not in names(site)
+        assert add_author(primary, "never").status == 500
+    assert "never" not in authors(site.primary)
 
 
-def test_get_that_writes_after_another_commit(site: Site, tmp_path: Path) -> None:
+def test_get_that_writes_after_another_commit(site: Cluster) -> None:
     """Its snapshot is stale, so the request runs again as a write, even if a middleware writes after the view."""
-    primary, go_on = site.primary, tmp_path / "go_on"
-    first, second, third = (f"{name}-{primary.server}" for name in ("first", "second", "third"))
-    before = len(primary.logged())
-    waiting = Meanwhile(partial(primary.fetch, "GET", f"/begun/plain/?name={first}&after={third}&until={go_on}"))
-    wait_until(lambda: f"ran {first}" in primary.output(), "the view has read")
-    assert primary.fetch("POST", "/post/", {"name": second}).status == 200
-    go_on.touch()
-    reply = waiting.result()
-    assert (reply.status, reply.json["node"]) == (200, primary.name)
-    assert primary.output().count(f"ran {first}\n") == 2
-    assert [names(site).count(name) for name in (first, second, third)] == [1, 1, 1]
-    assert [line for line in primary.logged()[before:] if "wrote to the database in a GET request" not in line] == []
-
-
-def test_get_that_writes_before_view(site: Site, tmp_path: Path) -> None:
-    """The request cannot run again, so its transaction begins with the writer lock."""
-    primary, go_on = site.primary, tmp_path / "go_on"
-    before, name = f"before-{primary.server}", f"behind-{primary.server}"
-    waiting = Meanwhile(partial(primary.fetch, "GET", f"/begun/plain/?before={before}&name={name}&until={go_on}"))
-    wait_until(lambda: f"ran {name}" in primary.output(), "the view has read")
-    with closing(FileLock(writer_lock_path(primary.litefs_node.run_path, DATABASE))) as writer_lock:
-        is_free = writer_lock.acquire(0)
-    go_on.touch()
-    assert waiting.result().status == 200
-    assert not is_free
-    assert {before, name} <= set(names(site))
-
-
-def test_concurrent_gets_that_write(site: Site) -> None:
     primary = site.primary
-    some = [f"many-{primary.server}-{number}" for number in range(40)]
+    with held(primary, "GET", "/begun/plain/?after=after") as reply:
+        assert add_author(primary, "other").status == 200
+    assert ran_on(reply.result()) == primary.name
+    assert len(primary.found("ran held")) == 2
+    assert authors(primary) == ["after", "held", "other"]
+    assert [line for line in primary.logged() if "wrote to the database in a GET request" not in line] == []
+
+
+def test_get_that_writes_before_view(site: Cluster) -> None:
+    """The request cannot run again, so its transaction begins with the writer lock."""
+    writer_lock = FileLock(writer_lock_path(site.primary.run_path, DATABASE))
+    with held(site.primary, "GET", "/begun/plain/?before=before") as reply, closing(writer_lock):
+        assert not writer_lock.acquire(0)
+    assert reply.result().status == 200
+    assert authors(site.primary) == ["before", "held"]
+
+
+def test_concurrent_gets_that_write(site: Cluster) -> None:
+    primary, names = site.primary, sorted(map(str, range(40)))
     with ThreadPoolExecutor(8) as threads:
-        replies = list(threads.map(lambda name: primary.fetch("GET", f"/write/got_or_created/?name={name}"), some))
+        replies = threads.map(lambda name: primary.fetch("GET", f"/write/got_or_created/?name={name}"), names)
     assert {reply.status for reply in replies} == {200}
-    assert [name for name in names(site) if name.startswith("many-")] == sorted(some)
+    assert authors(primary) == names
+
+
+def test_visitor_reads_own_writes_in_two_databases(site: Cluster) -> None:
+    visitor, nodes = Visitor(), [site.primary, site.replica]
+    for number, (writer, reader) in enumerate(list(product(nodes, nodes)) * 2):
+        for alias in ("default", "second"):
+            assert visitor.post(writer, f"/post/?using={alias}", {"name": number}).status == 200
+        for alias in ("second", "default"):
+            assert visitor.get(reader, f"/has/?using={alias}&name={number}").json == {"node": reader.name, "has": True}

@@ -3,30 +3,26 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 
 import pytest
 
-from tests.cluster.forwarding.conftest import StartSite
-from tests.cluster.forwarding.prepare import PASSWORD, USERNAME
-from tests.cluster.forwarding.site import Browser, Reply, Site, SiteNode
-from tests.configuring import OTHER_ENGINES
-
-pytestmark = pytest.mark.cluster
-
-
-def log_in(browser: Browser, node: SiteNode) -> Reply:
-    assert browser.get(node, "/admin/login/").status == 200
-    reply = browser.post(node, "/admin/login/", {"username": USERNAME, "password": PASSWORD, "next": "/admin/"})
-    assert reply.status == 302, reply.text
-    return reply
+from tests.support.cluster import Cluster
+from tests.support.fixtures import Serve
+from tests.support.pages import ran_on
+from tests.support.project.prepare import PASSWORD, USERNAME
+from tests.support.visitor import Visitor
+from tests.unit.configuring import OTHER_ENGINES
 
 
-def test_admin(site: Site) -> None:
+def test_admin(site: Cluster) -> None:
     """Log in, add, change and delete on alternating replicas."""
-    browser = Browser()
+    browser = Visitor()
     one, other = site.replicas
-    name = f"admin {site.primary.server}"
-    log_in(browser, one)
+    name = "a new tag"
+    assert browser.get(one, "/admin/login/").status == 200
+    reply = browser.post(one, "/admin/login/", {"username": USERNAME, "password": PASSWORD, "next": "/admin/"})
+    assert reply.status == 302, reply.text
     assert "Site administration" in browser.get(other, "/admin/").text
     reply = browser.post(one, "/admin/cluster/tag/add/", {"name": name})
     assert reply.status == 302, reply.text
@@ -45,8 +41,8 @@ def test_admin(site: Site) -> None:
     assert browser.get(one, "/admin/").status == 302
 
 
-def test_missing_csrf_token(site: Site) -> None:
-    browser = Browser()
+def test_missing_csrf_token(site: Cluster) -> None:
+    browser = Visitor()
     browser.get(site.replica, "/admin/login/")
     del browser.cookies["csrftoken"]
     reply = browser.post(site.replica, "/admin/login/", {"username": USERNAME, "password": PASSWORD})
@@ -54,9 +50,9 @@ def test_missing_csrf_token(site: Site) -> None:
     assert "CSRF" in reply.text
 
 
-def test_csrf_token_and_origin(site: Site) -> None:
+def test_csrf_token_and_origin(site: Cluster) -> None:
     """The CSRF middleware compares Origin with the Host of the client."""
-    browser = Browser()
+    browser = Visitor()
     page = browser.get(site.replica, "/admin/login/")
     token = re.search(r'name="csrfmiddlewaretoken" value="(\w+)"', page.text)
     assert token is not None
@@ -77,7 +73,7 @@ def test_csrf_token_and_origin(site: Site) -> None:
         ("gunicorn", "cache"),
     ],
 )
-def test_session_engines(start_site: StartSite, server: str, engine: str, tmp_path: object) -> None:
+def test_session_engines(cluster: Cluster, serve: Serve, server: str, engine: str, tmp_path: Path) -> None:
     """Sessions outside the database do not forward requests. The nodes share the files here."""
     path = f"{tmp_path}/sessions"
     settings = {
@@ -87,43 +83,42 @@ def test_session_engines(start_site: StartSite, server: str, engine: str, tmp_pa
         },
         "SESSION_FILE_PATH": str(tmp_path),
     }
-    site = start_site(server, settings)
-    browser = Browser()
-    for count, node in enumerate([site.replica, *site.nodes], 1):
+    serve(server, django=settings)
+    browser = Visitor()
+    for count, node in enumerate([cluster.replica, cluster.primary, cluster.replica], 1):
         reply = browser.get(node, "/session/")
-        answering = site.primary if engine == "cached_db" else node
+        answering = cluster.primary if engine == "cached_db" else node
         assert (reply.status, reply.json) == (200, {"node": answering.name, "count": count})
 
 
 @pytest.mark.slow
-def test_session_save_every_request(start_site: StartSite, server: str) -> None:
-    site = start_site(server, {"SESSION_SAVE_EVERY_REQUEST": True})
-    browser = Browser()
-    assert browser.get(site.replica, "/session/").status == 200
-    reply = browser.get(site.replica, "/authors/")
-    assert (reply.status, reply.json["node"]) == (200, site.primary.name)
+def test_session_save_every_request(cluster: Cluster, serve: Serve, server: str) -> None:
+    """Each request with a session goes to the primary before its view runs."""
+    serve(server, django={"SESSION_SAVE_EVERY_REQUEST": True})
+    browser = Visitor()
+    assert browser.get(cluster.replica, "/session/").status == 200
+    assert ran_on(browser.get(cluster.replica, "/mail/?to=ada")) == cluster.primary.name
+    assert [len(node.found("mail to ada")) for node in (cluster.primary, cluster.replica)] == [1, 0]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", OTHER_ENGINES)
-def test_engines_that_extend_ours(start_site: StartSite, monkeypatch: pytest.MonkeyPatch, engine: str) -> None:
-    monkeypatch.setenv("LITEFS_TEST_ENGINE", engine)
-    site = start_site("gunicorn", {"ATOMIC_REQUESTS": True})
-    assert site.replica.fetch("GET", "/authors/").json == {"node": site.replica.name, "names": []}
-    assert site.replica.fetch("GET", "/write/plain/?name=ada").json["node"] == site.primary.name
-    site.wait_equal()
-    assert site.replica.fetch("GET", "/authors/").json == {"node": site.replica.name, "names": ["ada"]}
+def test_engines_that_extend_ours(cluster: Cluster, serve: Serve, engine: str) -> None:
+    serve("gunicorn", django={"DATABASE": {"ENGINE": engine, "ATOMIC_REQUESTS": True}})
+    assert cluster.replica.fetch("GET", "/authors/").json == {"node": cluster.replica.name, "names": []}
+    assert cluster.replica.fetch("GET", "/write/plain/?name=ada").json["node"] == cluster.primary.name
+    cluster.wait_equal()
+    assert cluster.replica.fetch("GET", "/authors/").json == {"node": cluster.replica.name, "names": ["ada"]}
 
 
-def test_rest_framework(site: Site) -> None:
-    name = f"rest {site.primary.server}"
+def test_rest_framework(site: Cluster) -> None:
     headers = [("Content-Type", "application/json")]
-    reply = site.replica.fetch("POST", "/rest/", b'{"name": "%s"}' % name.encode(), headers)
-    assert (reply.status, reply.json) == (201, {"name": name})
+    reply = site.replica.fetch("POST", "/rest/", b'{"name": "ada"}', headers)
+    assert (reply.status, reply.json) == (201, {"name": "ada"})
     assert reply.get("X-Node") == site.primary.name
     reply = site.replica.fetch("POST", "/rest/", b'{"name": ', headers)
     assert reply.status == 400
     reply = site.replica.fetch("GET", "/rest/")
     assert (reply.status, reply.get("X-Node")) == (200, site.replica.name)
-    reply = site.replica.fetch("GET", f"/rest/?write={name.replace(' ', '+')}+again")
+    reply = site.replica.fetch("GET", "/rest/?write=again")
     assert (reply.status, reply.get("X-Node")) == (200, site.primary.name)

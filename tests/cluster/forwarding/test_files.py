@@ -6,15 +6,15 @@ import os
 import socket
 import subprocess
 import sys
+from contextlib import closing
 
 import pytest
 
-from tests.cluster.forwarding.site import Site
+from tests.support.cluster import Cluster
+from tests.support.pages import add_author
 
-pytestmark = pytest.mark.cluster
 
-
-def test_every_node_serves_the_file(site: Site) -> None:
+def test_every_node_serves_the_file(site: Cluster) -> None:
     content = os.urandom(3_000_000)
     url = site.replica.fetch("POST", "/store/", content).json["url"]
     site.wait_equal()
@@ -25,20 +25,20 @@ def test_every_node_serves_the_file(site: Site) -> None:
 
 
 @pytest.mark.slow
-def test_slow_download_does_not_block_replication(site: Site) -> None:
-    content = os.urandom(30_000_000)  # more than the socket's buffers
+def test_slow_download_does_not_block_replication(site: Cluster) -> None:
+    content = os.urandom(12_000_000)  # Linux buffers up to 4 MiB for the sender
     # Not through a replica: a busy machine needs longer than FORWARDING_TIMEOUT.
     url = site.primary.fetch("POST", "/store/", content).json["url"]
     site.wait_equal()
-    with socket.create_connection(("127.0.0.1", site.replica.port), timeout=30) as connection:
-        connection.sendall(f"GET {url} HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n".encode())
-        received = connection.recv(1000)
+    with closing(site.replica.connect()) as connection:
+        connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 17)
+        connection.request("GET", url)
+        response = connection.getresponse()
+        beginning = response.read(1000)
         for number in range(5):
-            assert site.primary.fetch("POST", "/post/", {"name": f"{site.replica.server} {number}"}).status == 200
+            assert add_author(site.primary, str(number)).status == 200
         site.wait_equal()
-        while chunk := connection.recv(1 << 20):
-            received += chunk
-    assert received.partition(b"\r\n\r\n")[2] == content
+        assert beginning + response.read() == content
 
 
 READ = """
@@ -51,9 +51,10 @@ print(found and found[0][1].decode())
 """
 
 
-def test_only_replicas_read_the_copy_in_data_path(site: Site) -> None:
+@pytest.mark.parametrize("server", ["gunicorn"])
+def test_only_replicas_read_the_copy_in_data_path(site: Cluster) -> None:
     name = site.primary.fetch("POST", "/store/", b"content").json["url"].removeprefix("/media/")
     site.wait_equal()
     command = [sys.executable, "-c", READ, name]
-    found = [subprocess.check_output(command, env=node.environment()) for node in (site.primary, site.replica)]
+    found = [subprocess.check_output(command, env=node.variables()) for node in (site.primary, site.replica)]
     assert found == [b"None\n", b"content\n"]

@@ -6,26 +6,23 @@ import hashlib
 
 import pytest
 
-from tests.cluster.forwarding.site import Site
-
-pytestmark = pytest.mark.cluster
-
-
-def test_post_is_forwarded(site: Site) -> None:
-    for number, node in enumerate(site.nodes):
-        reply = node.fetch("POST", "/post/", {"name": f"posted {number}"})
-        assert (reply.status, reply.json["node"]) == (200, site.primary.name), reply
-    names = site.primary.fetch("GET", "/authors/").json["names"]
-    assert {f"posted {number}" for number in range(3)} <= set(names)
+from tests.support.cluster import Cluster
+from tests.support.pages import add_author, authors, ran_on
 
 
-def test_get_is_not_forwarded(site: Site) -> None:
+def test_post_is_forwarded(site: Cluster) -> None:
+    for node in site.nodes:
+        assert ran_on(add_author(node, node.name)) == site.primary.name
+    assert authors(site.primary) == ["node1", "node2", "node3"]
+
+
+def test_get_is_not_forwarded(site: Cluster) -> None:
     for node in site.nodes:
         assert node.fetch("GET", "/authors/").json["node"] == node.name
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "PATCH", "DELETE", "PURGE"])
-def test_request_is_unchanged(site: Site, method: str) -> None:
+def test_request_is_unchanged(site: Cluster, method: str) -> None:
     headers = [
         ("Host", "www.example.com"),
         ("X-One", "1"),
@@ -47,7 +44,7 @@ def test_request_is_unchanged(site: Site, method: str) -> None:
     assert there["ours"] == []
 
 
-def test_client_address(site: Site) -> None:
+def test_client_address(site: Cluster) -> None:
     """All nodes share one IP address here, but the URL shows the port of the replica."""
     reply = site.replica.fetch("POST", "/who/", b"").json
     assert reply["client"] == "127.0.0.1"
@@ -55,10 +52,9 @@ def test_client_address(site: Site) -> None:
 
 
 @pytest.mark.parametrize("status", [200, 201, 204, 304, 400, 401, 403, 404, 409, 418, 500, 503])
-@pytest.mark.parametrize("method", ["POST"])
-def test_response_is_unchanged(site: Site, method: str, status: int) -> None:
+def test_response_is_unchanged(site: Cluster, status: int) -> None:
     path = f"/answer/?status={status}" + ("&empty=1" if status in (204, 304) else "")
-    here, there = (node.fetch(method, path, b"x") for node in (site.primary, site.replica))
+    here, there = (node.fetch("POST", path, b"x") for node in (site.primary, site.replica))
     assert (there.status, there.body) == (here.status, here.body) == (status, here.body)
     for name in ("X-Node", "Content-Encoding", "Content-Type", "Content-Length", "X-Frame-Options", "Date", "Server"):
         assert len(there.all(name)) == len(here.all(name)), name
@@ -67,7 +63,7 @@ def test_response_is_unchanged(site: Site, method: str, status: int) -> None:
     assert len(there.all("Set-Cookie")) == 2
 
 
-def test_many_response_headers(site: Site) -> None:
+def test_many_response_headers(site: Cluster) -> None:
     """http.client accepts only 100."""
     answer = site.replica.raw(b"POST /answer/?more=900 HTTP/1.0\r\nContent-Length: 1\r\n\r\nx")
     assert b" 200 OK\r\n" in answer
@@ -76,39 +72,33 @@ def test_many_response_headers(site: Site) -> None:
 
 
 @pytest.mark.parametrize("length", [0, 1, 2621440, 2621441, 20_000_000])
-def test_request_body(site: Site, length: int) -> None:
+def test_request_body(site: Cluster, length: int) -> None:
     """Bodies up to 2.5 MiB are kept in memory, larger ones in a temporary file."""
     body = b"x" * (length - 4) + length.to_bytes(4) if length > 4 else b"x" * length
     reply = site.replica.fetch("POST", "/swallow/", body)
     assert reply.status == 200, reply
-    assert reply.json == {
-        "node": site.primary.name,
-        "length": length,
-        "digest": hashlib.sha256(body).hexdigest(),
-    }
+    assert reply.json == {"node": site.primary.name, "length": length, "digest": hashlib.sha256(body).hexdigest()}
 
 
-def test_body_in_wsgi_input(site: Site) -> None:
-    if site.replica.server == "gunicorn":
-        for node in site.nodes:
-            reply = node.fetch("POST", "/wsgi-input/", b"the body")
-            assert reply.json == {"node": site.primary.name, "body": "the body"}
+@pytest.mark.parametrize("server", ["gunicorn"])
+def test_body_in_wsgi_input(site: Cluster) -> None:
+    for node in site.nodes:
+        assert node.fetch("POST", "/wsgi-input/", b"the body").json == {"node": site.primary.name, "body": "the body"}
 
 
 @pytest.mark.parametrize("length", ["", "&length=1"])
-def test_large_response(site: Site, length: str) -> None:
+def test_large_response(site: Cluster, length: str) -> None:
     reply = site.replica.fetch("POST", f"/big/?megabytes=40{length}", b"")
     assert len(reply.body) == 40 << 20
     assert reply.body[:256] == bytes(range(256))
     assert reply.get("Content-Length") == (str(40 << 20) if length else None)
 
 
-def test_file_upload(site: Site) -> None:
+def test_file_upload(site: Cluster) -> None:
     content = bytes(range(256)) * 20000
     boundary = "----x"
-    name = b"uploaded by " + site.replica.server.encode()
     parts = [
-        f'--{boundary}\r\nContent-Disposition: form-data; name="name"\r\n\r\n'.encode() + name + b"\r\n",
+        f'--{boundary}\r\nContent-Disposition: form-data; name="name"\r\n\r\nada\r\n'.encode(),
         f'--{boundary}\r\nContent-Disposition: form-data; name="file"; filename="f"\r\n\r\n'.encode() + content,
         f"\r\n--{boundary}--\r\n".encode(),
     ]
@@ -118,12 +108,11 @@ def test_file_upload(site: Site) -> None:
     assert reply.json["digest"] == hashlib.sha256(content).hexdigest()
 
 
-def test_error_on_primary(site: Site) -> None:
+def test_error_on_primary(site: Cluster) -> None:
     """The view fails after a write. The replica returns the response and does not retry."""
-    before = site.replica.logged()
     reply = site.replica.fetch("POST", "/failing/", {"name": "failing"})
     assert (reply.status, reply.get("Retry-After")) == (500, None)
     assert "Server Error" in reply.text
     assert site.primary.output().count("RuntimeError: ") == 1
-    assert site.replica.logged() == before
-    assert site.primary.fetch("GET", "/authors/").json["names"].count("failing") == 1
+    assert site.replica.logged() == []
+    assert authors(site.primary).count("failing") == 1

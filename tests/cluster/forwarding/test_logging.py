@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.forwarding.conftest import StartSite
-
-pytestmark = pytest.mark.cluster
+from tests.support.cluster import Cluster
+from tests.support.fixtures import Serve
+from tests.support.pages import authors
 
 LOGGING: dict[str, Any] = {
     "version": 1,
@@ -16,7 +16,7 @@ LOGGING: dict[str, Any] = {
     "formatters": {"line": {"format": "LOG {levelname} {name} {message}", "style": "{"}},
     "handlers": {
         "console": {"class": "logging.StreamHandler", "formatter": "line"},
-        "database": {"class": "tests.cluster.forwarding.log_handler.SafeDatabaseHandler", "level": "WARNING"},
+        "database": {"class": "tests.support.project.log_handler.SafeDatabaseHandler", "level": "WARNING"},
     },
     "root": {"handlers": ["console", "database"], "level": "INFO"},
 }
@@ -24,15 +24,13 @@ ERROR = "Internal Server Error: /broken/"
 
 
 @pytest.mark.slow
-def test_errors_of_a_replica(start_site: StartSite) -> None:
-    """The primary stores them. Without one, they are in the log of the replica, and visitors get the usual page."""
-    site = start_site("gunicorn", {"LOGGING": LOGGING}, FORWARDING_TIMEOUT=2)
-    site.start()
-    replica = site.replica
-    assert replica.fetch("GET", "/broken/").status == 500
-    site.wait_equal()
-    assert replica.fetch("GET", "/authors/").json["names"].count(ERROR) == 1
-    before = len(replica.logged())
-    site.primary.litefs_node.kill()
+def test_errors_of_a_replica(cluster: Cluster, serve: Serve) -> None:
+    """The primary stores them. Without it, they are in the log of the replica, and visitors get the usual page."""
+    replica = cluster.replica
+    serve("gunicorn", replica, django={"LOGGING": LOGGING}, FORWARDING_TIMEOUT=0.2)
     assert replica.fetch("GET", "/broken/").status == 503
-    assert f"LOG ERROR django.request {ERROR}" in replica.logged()[before:]
+    assert f"LOG ERROR django.request {ERROR}" in replica.logged()
+    serve("gunicorn", django={"LOGGING": LOGGING})
+    assert replica.fetch("GET", "/broken/").status == 500
+    cluster.wait_equal()
+    assert authors(replica).count(ERROR) == 1

@@ -2,34 +2,36 @@
 
 from __future__ import annotations
 
-import base64
 import hashlib
+import socket
 import time
+from collections.abc import Iterator
 
 import pytest
 
 from litefs_django.forwarding.headers import request_headers
 from litefs_django.forwarding.signing import HOP, REFUSAL, Hop, SignedParts, Signer, expiry
-from tests.cluster.forwarding.conftest import StartSite
-from tests.cluster.forwarding.site import SECRET, Browser, Headers, Site, SiteNode
-from tests.cluster.forwarding.test_late import names
-from tests.verdicts import check_duration
-
-pytestmark = pytest.mark.cluster
+from tests.support.cluster import Cluster
+from tests.support.endpoint import Headers, Reply
+from tests.support.fixtures import Serve
+from tests.support.machine import SECRET
+from tests.support.node import Node
+from tests.support.pages import add_author, authors, uvicorn_is_slow
 
 FORM = ("Content-Type", "application/x-www-form-urlencoded")
+BODY = b"name=ada"
 
 
 def hop(
-    node: SiteNode,
+    node: Node,
     *,
-    to: SiteNode | None = None,
+    to: Node | None = None,
     secret: str = SECRET,
     age: float = 0,
     target: str = "/post/",
     scheme: str = "http",
     client: str = "198.51.100.7",
-    body: bytes = b"name=never",
+    body: bytes = BODY,
 ) -> str:
     """Return the value of HOP that another node would send to `node`, with the header FORM and this body."""
     issued = time.time() - age
@@ -48,71 +50,75 @@ def hop(
 
 
 def send(
-    node: SiteNode,
-    value: str,
-    *,
-    target: str = "/post/",
-    body: bytes = b"name=never",
-    method: str = "POST",
-    headers: Headers = (FORM,),
-) -> int:
-    return node.fetch(method, target, body, [*headers, (HOP, value)]).status
+    node: Node, value: str, target: str = "/post/", body: bytes = BODY, method: str = "POST", headers: Headers = (FORM,)
+) -> Reply:
+    return node.fetch(method, target, body, [*headers, (HOP, value)])
 
 
-def test_valid_signature(site: Site) -> None:
-    """Without this, the tests below could pass for the wrong reason."""
-    body = b"name=taken+by+" + site.primary.server.encode()
-    assert send(site.primary, hop(site.primary, body=body), body=body) == 200
-    assert names(site).count(f"taken by {site.primary.server}") == 1
+def assert_refused(node: Node, value: str, status: int) -> None:
+    """Check that the response tells the sender that nothing was saved, so that it can retry."""
+    reply = send(node, value)
+    assert reply.status == status
+    assert Signer([SECRET]).is_refusal(reply.get(REFUSAL) or "", value)
 
 
-def test_replayed_request(site: Site) -> None:
-    """The node accepts it only once, even if another process of the server receives it."""
-    body = b"name=once+by+" + site.primary.server.encode()
-    value = hop(site.primary, body=body)
-    replies = [site.primary.fetch("POST", "/post/", body, [FORM, (HOP, value)]) for _ in range(8)]
-    assert [reply.status for reply in replies] == [200, *[504] * 7]
-    # A refusal would tell the sender that nothing was saved.
-    assert not any(reply.get(REFUSAL) or reply.get("Retry-After") for reply in replies)
-    assert names(site).count(f"once by {site.primary.server}") == 1
+def assert_not_repeated(node: Node, value: str) -> None:
+    """Check that the response is no refusal: the sender may still be waiting."""
+    reply = send(node, value)
+    assert (reply.status, reply.get(REFUSAL), reply.get("Retry-After")) == (504, None, None)
 
 
-def test_replayed_request_after_its_signature_has_expired(site: Site) -> None:
-    """The sender may still be waiting. A refusal would tell it that nothing was saved."""
-    value = hop(site.primary, age=12)
-    first, second = (site.primary.fetch("POST", "/post/", b"name=never", [FORM, (HOP, value)]) for _ in range(2))
-    assert (first.status, second.status) == (403, 504)
-    assert second.get(REFUSAL) is None
+@pytest.fixture
+def other_host() -> Iterator[str]:
+    """An address that is not in ALLOWED_HOSTS. No node may connect to it."""
+    with socket.create_server(("127.0.0.2", 0)) as listener:
+        yield f"127.0.0.2:{listener.getsockname()[1]}"
+        listener.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            listener.accept()
 
 
-def test_altered_body_and_headers(site: Site) -> None:
-    for body in (b"name=forged", b"name=never ", b"", bytes(3_000_000)):
-        assert send(site.primary, hop(site.primary), body=body) == 403
+def test_valid_signature(site: Cluster) -> None:
+    """It is accepted once. Without this, the tests below could pass for the wrong reason."""
+    value = hop(site.primary)
+    assert send(site.primary, value).status == 200
+    assert_not_repeated(site.primary, value)
+    assert authors(site.primary) == ["ada"]
+
+
+@uvicorn_is_slow
+def test_replayed_request(cluster: Cluster, serve: Serve, server: str) -> None:
+    """Another process of the server rejects it, too."""
+    serve(server, cluster.primary)
+    value = hop(cluster.primary)
+    assert send(cluster.primary, value).status == 200
+    serve(server, cluster.primary)
+    assert_not_repeated(cluster.primary, value)
+    assert authors(cluster.primary) == ["ada"]
+
+
+def test_altered_body_and_headers(site: Cluster) -> None:
+    for body in (b"name=forged", BODY + b" ", b"", bytes(3_000_000)):
+        assert send(site.primary, hop(site.primary), body=body).status == 403
     for headers in ([], [FORM, ("Cookie", "a=b")], [("Content-Type", "text/plain")]):
-        assert send(site.primary, hop(site.primary), headers=headers) == 403
-    assert not {"never", "forged"} & set(names(site))
+        assert send(site.primary, hop(site.primary), headers=headers).status == 403
+    assert authors(site.primary) == []
 
 
-def test_run_path_is_not_writable(site: Site) -> None:
+def test_run_path_is_not_writable(site: Cluster) -> None:
     """The primary cannot record the request, so it refuses it, and the sender tries again."""
-    body = f"name=recorded+by+{site.primary.server}".encode()
-    assert send(site.primary, hop(site.primary, body=body), body=body) == 200
-    records = site.primary.litefs_node.run_path / "forwarded"
+    assert add_author(site.replica, "recorded").status == 200
+    records = site.primary.run_path / "forwarded"
     moved = records.rename(records.with_name("moved"))
     records.touch()
-    try:
-        value = hop(site.primary)
-        reply = site.primary.fetch("POST", "/post/", b"name=never", [FORM, (HOP, value)])
-    finally:
-        records.unlink()
-        moved.rename(records)
-    assert reply.status == 503
-    assert Signer([SECRET]).is_refusal(reply.get(REFUSAL) or "", value)
-    assert "cannot write to RUN_PATH" in site.primary.output()
-    assert "never" not in names(site)
+    assert_refused(site.primary, hop(site.primary), 503)
+    records.unlink()
+    moved.rename(records)
+    assert site.primary.found("cannot write to RUN_PATH")
+    assert authors(site.primary) == ["recorded"]
 
 
-def test_forged_and_altered_signatures(site: Site) -> None:
+def test_forged_and_altered_signatures(site: Cluster) -> None:
     for node in (site.primary, site.replica):
         good = hop(node)
         for value in (
@@ -128,69 +134,58 @@ def test_forged_and_altered_signatures(site: Site) -> None:
             "null",
             "",
         ):
-            assert send(node, value) == 403, value
+            assert send(node, value).status == 403, value
         # For another path, query or method.
-        assert send(node, good, target="/post/?x=1") == 403
-        assert send(node, hop(node, target="/who/")) == 403
-        assert send(node, good, method="PUT") == 403
-        other_host = [FORM, (HOP, good), ("Host", "www.example.com")]
-        assert node.fetch("POST", "/post/", b"name=never", other_host).status == 403
-    assert "never" not in names(site)
+        assert send(node, good, target="/post/?x=1").status == 403
+        assert send(node, hop(node, target="/who/")).status == 403
+        assert send(node, good, method="PUT").status == 403
+        assert send(node, good, headers=[FORM, ("Host", "www.example.com")]).status == 403
+    assert authors(site.primary) == []
 
 
-def test_expired_signature(site: Site) -> None:
-    """The response tells the sender that it can retry, because this node may have been paused."""
+def test_expired_signature(site: Cluster) -> None:
+    """The sender can retry with a new one, because this node may have been paused."""
     for node in (site.primary, site.replica):
-        value = hop(node, age=12)
-        reply = node.fetch("POST", "/post/", b"name=never", [FORM, (HOP, value)])
-        assert reply.status == 403
-        assert Signer([SECRET]).is_refusal(reply.get(REFUSAL) or "", value)
-        assert "Rejected a request from another node: the signature has expired" in node.output()
-    assert "never" not in names(site)
+        assert_refused(node, value := hop(node, age=12), 403)
+        assert_not_repeated(node, value)
+        # The warning is not repeated if an earlier test has caused it.
+        assert b"Rejected a request from another node: the signature has expired" in node.log.read_bytes()
+    assert authors(site.primary) == []
 
 
-def test_clocks_that_differ_by_an_hour(site: Site) -> None:
-    value = hop(site.primary, age=3600)
-    reply = site.primary.fetch("POST", "/post/", b"name=never", [FORM, (HOP, value)])
+def test_clocks_that_differ_by_an_hour(site: Cluster) -> None:
+    reply = send(site.primary, hop(site.primary, age=3600))
     assert reply.status == 503
     assert reply.get(REFUSAL) is None  # it may be a replayed request that was processed an hour ago
-    assert "never" not in names(site)
+    assert authors(site.primary) == []
 
 
-def test_signature_for_another_node(site: Site) -> None:
+def test_signature_for_another_node(site: Cluster) -> None:
     """A wrong URL in NODES, or a replay attack."""
     for node in site.nodes:
         for other in site.nodes:
             if other is not node:
-                assert send(node, hop(node, to=other)) == 508
-    assert "never" not in names(site)
+                assert send(node, hop(node, to=other)).status == 508
+    assert authors(site.primary) == []
     assert any("Rejected a request that node" in line for line in site.primary.logged())
 
 
-def test_replica_refuses_forwarded_request(site: Site) -> None:
+def test_replica_refuses_forwarded_request(site: Cluster) -> None:
     """The replica does not forward the request again."""
-    reply = site.replica.fetch("POST", "/post/", b"name=never", [FORM, (HOP, value := hop(site.replica))])
-    assert reply.status == 503
-    assert Signer([SECRET]).is_refusal(reply.get(REFUSAL) or "", value)
-    assert "never" not in names(site)
+    assert_refused(site.replica, hop(site.replica), 503)
+    assert authors(site.primary) == []
 
 
 @pytest.mark.slow
-def test_loop(start_site: StartSite, server: str) -> None:
-    site = start_site(server)
-    first, second = site.replicas
-    # The URL of the primary points to the second replica.
-    first.litefs["NODES"]["node1"]["URL"] = second.url
-    first.litefs["NODES"]["node2"]["URL"] = first.url
-    first.litefs["NODES"]["node3"]["URL"] = f"http://127.0.0.1:{site.primary.port}"
-    first.stop()
-    site.start()
-    assert first.fetch("POST", "/post/", {"name": "never"}).status == 508
-    assert names(site) == []
+def test_loop(cluster: Cluster, serve: Serve, server: str) -> None:
+    primary, (first, second) = cluster.primary, cluster.replicas
+    serve(server, *cluster.nodes, urls={primary: second.url, second: primary.url})
+    assert add_author(first, "never").status == 508
+    assert authors(primary) == []
 
 
 @pytest.mark.parametrize("name", ["Litefs-Django-Hop", "Litefs-Django-Refusal", "Litefs-Django-Else"])
-def test_our_headers_from_client(site: Site, name: str) -> None:
+def test_our_headers_from_client(site: Cluster, name: str) -> None:
     """The view never sees them, and they are never forwarded, whatever their spelling."""
     for spelled in (name, name.upper(), name.replace("-", "_"), name.replace("-D", "_d"), f"{name} "):
         for node in (site.primary, site.replica):
@@ -205,7 +200,7 @@ def test_our_headers_from_client(site: Site, name: str) -> None:
                 assert b"itefs" not in received.partition(b"\r\n\r\n")[2].replace(b'"ours"', b"").lower()
 
 
-def test_restored_client_address(site: Site) -> None:
+def test_restored_client_address(site: Cluster) -> None:
     """The primary takes the client's address and scheme from the signature."""
     signed = hop(site.primary, target="/who/", scheme="https", client="2001:db8::7", body=b"")
     there = site.primary.fetch("POST", "/who/", b"", [FORM, (HOP, signed)]).json
@@ -235,29 +230,27 @@ def test_restored_client_address(site: Site) -> None:
         b"Host: evil.example\r\nContent-Length: 5\r\n",
     ],
 )
-def test_request_smuggling(site: Site, head: bytes) -> None:
+def test_request_smuggling(site: Cluster, head: bytes) -> None:
     """No server processes the request that is hidden in the body."""
     hidden = b"0\r\n\r\nPOST /post/ HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/x-www-form-urlencoded\r\n"
     hidden += b"Content-Length: 13\r\n\r\nname=smuggled"
     request = b"POST /who/ HTTP/1.1\r\nHost: 127.0.0.1\r\n" + head + b"Connection: close\r\n\r\n"
     received = site.replica.raw(request + hidden, timeout=10)
     assert received.count(b"HTTP/1.1 ") <= 1, received
-    assert b"smuggled" not in b" ".join(name.encode() for name in names(site))
+    assert authors(site.primary) == []
     # Connections to the primary still work.
     for _ in range(3):
         assert site.replica.fetch("POST", "/who/", b"x").json["length"] == 1
 
 
-@pytest.mark.parametrize(
-    "host", ["evil.example", "127.0.0.1, evil.example", "127.0.0.1:80@evil.example", "evil.example/127.0.0.1"]
-)
-def test_invalid_host(site: Site, host: str) -> None:
+@pytest.mark.parametrize("host", ["{}", "127.0.0.1, {}", "127.0.0.1:80@{}", "{}/127.0.0.1"])
+def test_invalid_host(site: Cluster, host: str, other_host: str) -> None:
     """Replicas apply ALLOWED_HOSTS like the primary, and never connect to the given host."""
     for node in (site.primary, site.replica):
-        assert node.fetch("POST", "/who/", b"", [("Host", host)]).status == 400
+        assert node.fetch("POST", "/who/", b"", [("Host", host.format(other_host))]).status == 400
 
 
-def test_proxy_headers(site: Site) -> None:
+def test_proxy_headers(site: Cluster) -> None:
     """They are forwarded, and have no effect unless the project enables them."""
     headers = [
         ("X-Forwarded-Host", "evil.example"),
@@ -277,31 +270,16 @@ def test_proxy_headers(site: Site) -> None:
     assert (here["secure"], here["client"]) == (there["secure"], there["client"])
 
 
-@pytest.mark.parametrize("target", ["http://evil.example/who/", "evil.example:80", "*", "who/"])
-def test_unusual_request_targets(site: Site, target: str) -> None:
+@pytest.mark.parametrize("target", ["http://{}/who/", "{}", "*", "who/"])
+def test_unusual_request_targets(site: Cluster, target: str, other_host: str) -> None:
     """They are rejected, or forwarded to a node, but never to another host."""
-    request = f"POST {target} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
-    received = site.replica.raw(request.encode())
-    assert int(received.split(b" ", 2)[1]) in (200, 400, 404), received
+    assert site.replica.fetch("POST", target.format(other_host), b"", [("Host", "127.0.0.1")]).status in (200, 400, 404)
     assert site.replica.fetch("GET", "/ping/").status == 200
 
 
-def test_tampered_cookies(site: Site) -> None:
-    """Cookies with an invalid signature are ignored, so that clients cannot make a node wait."""
-    browser = Browser()
-    assert browser.post(site.replica, "/post/", {"name": f"cookie {site.replica.server}"}).status == 200
-    good = browser.cookies["litefs_position"]
-    payload = base64.urlsafe_b64encode(b'{"default":999999999}').decode().rstrip("=")
-    for value in ("", "x", good[:-1], payload + good[good.index(":") :], f"{payload}::", "%01", "9" * 4000):
-        began = time.monotonic()
-        reply = site.replica.fetch("GET", "/authors/", None, [("Cookie", f"litefs_position={value}")])
-        assert (reply.status, reply.json["node"]) == (200, site.replica.name)
-        check_duration(time.monotonic() - began, below=0.9)
-
-
-def test_secrets_are_not_logged(site: Site) -> None:
+def test_secrets_are_not_logged(site: Cluster) -> None:
     value = hop(site.primary, age=60)
-    assert send(site.primary, value, target="/post/?token=private") == 403
+    assert send(site.primary, value, target="/post/?token=private").status == 403
     for node in site.nodes:
         assert SECRET not in node.output()
         assert value.partition(".")[2] not in node.output()

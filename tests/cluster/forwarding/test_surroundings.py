@@ -5,16 +5,18 @@ from __future__ import annotations
 import http.client
 import re
 import socket
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.cluster.forwarding.changing_proxy import ChangingProxy
-from tests.cluster.forwarding.conftest import StartSite
-from tests.cluster.forwarding.site import Browser, Headers, Reply, Site, send
+from tests.support.cluster import Cluster
+from tests.support.endpoint import Headers, Reply, send
+from tests.support.fixtures import Serve
+from tests.support.pages import add_author, authors
+from tests.support.visitor import Visitor
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.slow
 
 HEADERS = [
     ("Host", "www.example.com"),
@@ -28,106 +30,80 @@ HEADERS = [
 ]
 
 
-def assert_same(site: Site, path: str = "/who/%7e/%c3%a4%2F?q=%7e") -> None:
+def assert_same(site: Cluster, path: str = "/who/%7e/%c3%a4%2F?q=%7e") -> None:
     """Check that the view sees the same request, whether a client sends it to the primary or to a replica."""
     here, there = (node.fetch("POST", path, b"the body", HEADERS) for node in (site.primary, site.replica))
     assert (here.status, there.status) == (200, 200), there
     assert here.json == there.json
 
 
-@pytest.mark.slow
-@pytest.mark.ci_variants("uvicorn")
-def test_monitoring(start_site: StartSite, server: str) -> None:
+def test_monitoring(cluster: Cluster, serve: Serve, server: str) -> None:
     """Sentry adds headers in http.client and aiohttp, OpenTelemetry only in aiohttp."""
-    site = start_site(server, {"TRACING": True})
-    assert_same(site)
-    assert site.replica.fetch("POST", "/post/", {"name": "posted"}).status == 200
-    assert site.replica.fetch("GET", "/write/plain/?name=got").status == 200
-    assert site.replica.fetch("POST", "/failing/", {"name": "failing"}).status == 500
-    assert site.replica.fetch("POST", "/big/?megabytes=2", b"").body == bytes(range(256)) * 4096 * 2
-    assert site.primary.fetch("GET", "/authors/").json["names"] == ["failing", "got", "posted"]
-    assert ("OPENTELEMETRY POST" in site.replica.output()) == (server == "uvicorn")
+    serve(server, django={"TRACING": True})
+    assert_same(cluster)
+    assert add_author(cluster.replica, "posted").status == 200
+    assert cluster.replica.fetch("GET", "/write/plain/?name=got").status == 200
+    assert cluster.replica.fetch("POST", "/failing/", {"name": "failing"}).status == 500
+    assert cluster.replica.fetch("POST", "/big/?megabytes=2", b"").body == bytes(range(256)) * 4096 * 2
+    assert authors(cluster.primary) == ["failing", "got", "posted"]
+    assert ("OPENTELEMETRY POST" in cluster.replica.output()) == (server == "uvicorn")
     # The trace continues on the primary. It contains no cookies.
-    traces = [
-        set(re.findall(r"^SENTRY (\w{32})", node.output(), re.MULTILINE)) for node in (site.primary, site.replica)
-    ]
+    traces = [set(re.findall(r"SENTRY (\w{32})", node.output())) for node in (cluster.primary, cluster.replica)]
     assert traces[0] & traces[1]
-    assert "secretvalue" not in site.primary.output()
+    assert "secretvalue" not in cluster.primary.output()
 
 
-@pytest.fixture
-def behind_proxy(start_site: StartSite, server: str) -> Iterator[tuple[Site, ChangingProxy]]:
-    """Start a site whose replicas reach the primary through a proxy."""
-    site = start_site(server)
-    with ChangingProxy(site.primary.port) as proxy:
-        site.replica.litefs["NODES"][site.primary.name]["URL"] = proxy.url
-        site.replica.stop()
-        site.start()
-        yield site, proxy
+def test_proxy_between_nodes(cluster: Cluster, serve: Serve, server: str) -> None:
+    with ChangingProxy(cluster.primary.port) as proxy:
+        serve(server, urls={cluster.primary: proxy.url})
+        assert_same(cluster)
+        assert b"affinity=1" in proxy.seen[0]
+        assert b"x-dropped" not in proxy.seen[0].lower()
+        browser = Visitor()
+        for count in (1, 2):
+            assert browser.get(cluster.replica, "/session/").json == {"node": cluster.primary.name, "count": count}
 
 
-@pytest.mark.slow
-def test_proxy_between_nodes(behind_proxy: tuple[Site, ChangingProxy]) -> None:
-    site, proxy = behind_proxy
-    assert_same(site)
-    assert b"affinity=1" in proxy.seen[0]
-    assert b"x-dropped" not in proxy.seen[0].lower()
-    browser = Browser()
-    assert browser.get(site.replica, "/session/").json == {"node": site.primary.name, "count": 1}
-    assert browser.get(site.replica, "/session/").json == {"node": site.primary.name, "count": 2}
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("replica", "primary"), [("gunicorn", "uvicorn"), ("uvicorn", "gunicorn"), ("runserver", "gunicorn")]
 )
-def test_different_servers(start_site: StartSite, replica: str, primary: str) -> None:
+def test_different_servers(cluster: Cluster, serve: Serve, replica: str, primary: str) -> None:
     """While a site changes its server, node by node."""
-    site = start_site(replica)
-    before = site.replica.fetch("POST", "/who/a/%c3%a4%2F?q=%7e", b"", HEADERS).json
-    site.primary.stop()
-    site.primary.server = primary
-    site.start()
-    assert site.replica.fetch("POST", "/who/a/%c3%a4%2F?q=%7e", b"", HEADERS).json == before | {"ours": []}
+    serve(replica)
+    before = cluster.replica.fetch("POST", "/who/a/%c3%a4%2F?q=%7e", b"", HEADERS).json
+    serve(primary, cluster.primary)
+    assert cluster.replica.fetch("POST", "/who/a/%c3%a4%2F?q=%7e", b"", HEADERS).json == before | {"ours": []}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("server", ["runserver", "gunicorn", "uvicorn"])
-def test_force_script_name(start_site: StartSite, server: str) -> None:
+def test_force_script_name(cluster: Cluster, serve: Serve, server: str) -> None:
     """runserver does not provide the original path."""
-    site = start_site(server, {"FORCE_SCRIPT_NAME": "/site"})
-    assert_same(site, "/who/")
+    serve(server, django={"FORCE_SCRIPT_NAME": "/site"})
+    assert_same(cluster, "/who/")
     if server == "uvicorn":  # the proxy may keep the prefix
-        assert_same(site, "/site/who/")
-        assert site.replica.fetch("POST", "/site/who/", b"").json["path"] == "/site/who/"
+        assert_same(cluster, "/site/who/")
+        assert cluster.replica.fetch("POST", "/site/who/", b"").json["path"] == "/site/who/"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("server", "options", "headers", "path"),
     [("uvicorn", ["--root-path=/site"], [], "/who/"), ("gunicorn", [], [("SCRIPT_NAME", "/site")], "/site/who/")],
 )
-def test_path_prefix(start_site: StartSite, server: str, options: list[str], headers: Headers, path: str) -> None:
+def test_path_prefix(
+    cluster: Cluster, serve: Serve, server: str, options: list[str], headers: Headers, path: str
+) -> None:
     """The server adds it to the path, or the proxy sends it."""
-    site = start_site(server)
-    for node in site.nodes:
-        node.stop()
-        node.options = options
-    site.start()
-    for node in (site.primary, site.replica):
+    serve(server, options=options)
+    for node in (cluster.primary, cluster.replica):
         assert node.fetch("POST", path, b"", headers).json["path"] == "/site/who/"
 
 
-@pytest.mark.slow
-def test_csrf_cookie_domain(start_site: StartSite, tmp_path: Path) -> None:
+def test_csrf_cookie_domain(cluster: Cluster, serve: Serve, tmp_path: Path) -> None:
     """Django compares Referer with this domain and the port of the server, which a Unix socket does not have."""
     settings = {"CSRF_COOKIE_DOMAIN": "www.example.com", "SECURE_PROXY_SSL_HEADER": ["HTTP_X_FORWARDED_PROTO", "https"]}
-    site = start_site("gunicorn", settings)
-    for node in (site.primary, site.replica):
+    for node in (cluster.primary, cluster.replica):
         path = tmp_path / f"{node.name}.sock"
-        node.stop()
-        node.options = [f"--bind=unix:{path}"]
-        site.start()
+        serve("gunicorn", node, django=settings, options=[f"--bind=unix:{path}"])
         assert log_in(path).status == 200
 
 

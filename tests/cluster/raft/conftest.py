@@ -1,45 +1,24 @@
-"""Fixtures for clusters of Raft nodes on a simulated network."""
+"""Shared clusters of two nodes with data and a witness: no other node can replace the standby."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from pathlib import Path
-from typing import Any
-
 import pytest
 
-from tests.cluster.raft.cluster import RaftCluster
-from tests.cluster.raft.network import network_problem
-from tests.requirements import require
-
-MakeCluster = Callable[..., RaftCluster]
-
-asynchronous = pytest.mark.parametrize("cluster", [{"SYNCHRONOUS_MODE": False}], indirect=True, ids=["asynchronous"])
+from tests.support.cluster import Cluster
+from tests.support.fixtures import LONG_LEASE, MakeCluster
 
 
 @pytest.fixture
-def requires_network() -> None:
-    """Skip the test if this machine cannot simulate a network."""
-    require(network_problem())
+def pair(shared_cluster: MakeCluster) -> Cluster:
+    return shared_cluster(witnesses=1, server="gunicorn", LEASE_TTL=LONG_LEASE)
 
 
 @pytest.fixture
-def make_cluster(tmp_path: Path, litefs_binary: Path, requires_network: None) -> Iterator[MakeCluster]:
-    """Return a function that creates a cluster, not started, with RaftCluster's options."""
-    clusters = []
-
-    def make(count: int = 3, **options: Any) -> RaftCluster:
-        clusters.append(RaftCluster(count, tmp_path, litefs_binary, **options))
-        clusters[-1].pause *= 2  # otherwise its writers need a whole core, which other tests share
-        return clusters[-1]
-
-    yield make
-    # pytest shows this output with the failure.
-    print(*(cluster.output() for cluster in clusters))
+def server() -> str:
+    """The server of `strict_pair`, unless a test has this parameter."""
+    return "gunicorn"
 
 
 @pytest.fixture
-def cluster(request: pytest.FixtureRequest, make_cluster: MakeCluster) -> Iterator[RaftCluster]:
-    """A running cluster of three nodes, with a writer on each. An indirect parameter contains its options."""
-    with make_cluster(**getattr(request, "param", {})) as cluster:
-        yield cluster
+def strict_pair(shared_cluster: MakeCluster, server: str) -> Cluster:
+    return shared_cluster(witnesses=1, server=server, LEASE_TTL=LONG_LEASE, SYNCHRONOUS_MODE="strict")

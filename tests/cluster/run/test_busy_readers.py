@@ -2,131 +2,81 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
-from functools import partial
-from pathlib import Path
+from typing import Any
 
 import pytest
-from django.contrib.auth.models import Group
 from django.db import transaction
 
 from litefs_django._litefs.system.node_file import NOT_WAITING
-from tests.cluster.run.conftest import running_consul
-from tests.cluster.run.connections import connection_to
-from tests.cluster.run.nodes import SupervisedNode, elected_nodes, primary_of, raft_nodes, static_nodes, wait_equal
+from tests.support.cluster import Cluster
+from tests.support.connections import DjangoConnections
+from tests.support.fixtures import LONG_LEASE, MakeCluster, StartPython
+from tests.support.project.models import Tag
 
-pytestmark = [pytest.mark.cluster, pytest.mark.django_db(databases=[])]
-
-READERS = 4
 READ = """
 import time
-import django; django.setup()
-from django.contrib.auth.models import Group
 from django.db import transaction
-list(Group.objects.all())
+from tests.support.project.models import Tag
+list(Tag.objects.all())
 print("reading", flush=True)
 while True:
     with transaction.atomic():
-        Group.objects.count()
+        Tag.objects.count()
         time.sleep(0.02)
 """
 
-LEASES = {"static": partial(static_nodes, 2), "raft": partial(raft_nodes, 3)}
+pytestmark = [
+    pytest.mark.slow,
+    # With Raft, the lease process follows the transactions. With a fixed primary or Consul, the supervisor does.
+    pytest.mark.parametrize(
+        "options", [{"LEASE_TTL": LONG_LEASE}, {"election": "static"}], ids=["raft", "static"], scope="module"
+    ),
+]
 
 
-@pytest.fixture(params=LEASES)
-def nodes(request: pytest.FixtureRequest, tmp_path: Path, litefs_binary: Path) -> Iterator[list[SupervisedNode]]:
-    with running(LEASES[request.param](tmp_path, litefs_binary)) as nodes:
-        yield nodes
+@pytest.fixture
+def pair(shared_cluster: MakeCluster, options: dict[str, Any]) -> Cluster:
+    cluster = shared_cluster(2, **options)
+    wait_until_applied(cluster)
+    return cluster
 
 
-@contextmanager
-def running(nodes: list[SupervisedNode]) -> Iterator[list[SupervisedNode]]:
-    """Run the nodes with their application servers."""
-    with ExitStack() as stack:
-        for node in nodes:
-            stack.enter_context(node)
-            node.start("--migrate")
-        for node in nodes:
-            node.wait_for_line("app | ")
-        yield nodes
+def wait_until_applied(cluster: Cluster) -> None:
+    cluster.wait_equal()
+    cluster.wait_for(lambda: cluster.replica.node_file.waiting_since() == NOT_WAITING, "no transaction waits")
 
 
-@contextmanager
-def reading(node: SupervisedNode) -> Iterator[None]:
-    """Processes that read from the node without a pause."""
-    command = [sys.executable, "-c", READ]
-    readers = [node.popen(command, stdout=subprocess.PIPE) for _ in range(READERS)]
-    try:
-        for reader in readers:
-            assert reader.stdout is not None
-            assert reader.stdout.readline() == "reading\n"
-        yield
-        assert [reader.poll() for reader in readers] == [None] * READERS
-    finally:
-        for reader in readers:
-            reader.kill()
-            reader.communicate()
+def test_busy_replica(pair: Cluster, django_connection: DjangoConnections, start_python: StartPython) -> None:
+    writer = django_connection(pair.primary).alias
+    readers = [start_python(pair.replica, READ) for _ in range(4)]
+    for reader in readers:
+        assert reader.stdout is not None
+        assert reader.stdout.readline() == "reading\n"
+    for number in range(20):
+        Tag.objects.using(writer).create(name=str(number))
+        pair.wait_equal()
+    assert all(reader.poll() is None for reader in readers)
+    wait_until_applied(pair)
 
 
-def check_busy_replica(nodes: list[SupervisedNode]) -> None:
-    primary = primary_of(nodes)
-    replica = next(node for node in nodes if node is not primary)
-    replica.wait_for(lambda: replica.node_file.waiting_since() == NOT_WAITING, "the transactions are followed")
-    with closing(connection_to(primary)) as connection, reading(replica):
-        for number in range(20):
-            Group.objects.using(connection.alias).create(name=str(number))
-            wait_equal([primary, replica])
-    replica.wait_for(lambda: replica.node_file.waiting_since() == NOT_WAITING, "no transaction waits")
-
-
-@pytest.mark.slow
-@pytest.mark.ci_variants("raft")
-def test_busy_replica(nodes: list[SupervisedNode]) -> None:
-    check_busy_replica(nodes)
-
-
-@pytest.mark.consul
-def test_busy_replica_with_consul(tmp_path: Path, litefs_binary: Path, consul_binary: Path) -> None:
-    with (
-        running_consul(tmp_path, consul_binary) as lease,
-        running(elected_nodes(2, tmp_path, litefs_binary, lease)) as nodes,
-    ):
-        check_busy_replica(nodes)
-
-
-@pytest.mark.slow
-@pytest.mark.ci_variants("raft")
-def test_transaction_that_waits(nodes: list[SupervisedNode]) -> None:
+def test_transaction_that_waits(pair: Cluster, django_connection: DjangoConnections) -> None:
     """Readers can see in the node file that a transaction waits for them."""
-    primary = primary_of(nodes)
-    replica = next(node for node in nodes if node is not primary)
-    replica.wait_for(lambda: replica.node_file.waiting_since() == NOT_WAITING, "the transactions are followed")
-    with closing(connection_to(primary)) as writer, closing(connection_to(replica)) as reader:
-        with transaction.atomic(using=reader.alias):
-            Group.objects.using(reader.alias).count()
-            Group.objects.using(writer.alias).create(name="waits")
-            replica.wait_for(lambda: replica.node_file.waiting_since() > NOT_WAITING, "the transaction waits")
-            assert not Group.objects.using(reader.alias).exists()
-        wait_equal([primary, replica])
-        replica.wait_for(lambda: replica.node_file.waiting_since() == NOT_WAITING, "no transaction waits")
-        assert Group.objects.using(reader.alias).exists()
+    replica = pair.replica
+    writer, reader = django_connection(pair.primary).alias, django_connection(replica).alias
+    with transaction.atomic(using=reader):
+        Tag.objects.using(reader).count()
+        Tag.objects.using(writer).create(name="waits")
+        replica.wait_for(lambda: replica.node_file.waiting_since() > NOT_WAITING, "the transaction waits")
+        assert not Tag.objects.using(reader).exists()
+    wait_until_applied(pair)
+    assert Tag.objects.using(reader).exists()
 
 
-@pytest.mark.slow
-@pytest.mark.ci_variants("raft")
-def test_litefs_restarts(nodes: list[SupervisedNode]) -> None:
+def test_litefs_restarts(pair: Cluster, django_connection: DjangoConnections) -> None:
     """LiteFS applies transactions before the supervisor can follow its events again."""
-    primary = primary_of(nodes)
-    replica = next(node for node in nodes if node is not primary)
-    with closing(connection_to(primary)) as writer:
-        for number in range(3):
-            replica.litefs_process().kill()
-            replica.wait_for(lambda: not replica.is_up(), "LiteFS is down")
-            Group.objects.using(writer.alias).create(name=str(number))
-            replica.wait_for(replica.is_up, "LiteFS is up")
-            wait_equal([primary, replica])
-            replica.wait_for(lambda: replica.node_file.waiting_since() == NOT_WAITING, "no transaction waits")
+    writer, replica = django_connection(pair.primary).alias, pair.replica
+    for number in range(3):
+        with replica.remounting():
+            replica.kill("litefs")
+            Tag.objects.using(writer).create(name=str(number))
+        wait_until_applied(pair)

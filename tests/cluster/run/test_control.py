@@ -10,29 +10,26 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
-from pathlib import Path
 
 import pytest
 
 from litefs_django import __version__
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.peers.control import ask
-from tests.cluster.run.conftest import StartNodes
-from tests.cluster.run.nodes import SupervisedNode, static_nodes
-from tests.machine import wait_until
-
-pytestmark = pytest.mark.cluster
+from tests.cluster.run.starting import without_raft
+from tests.support.fixtures import MakeCluster
+from tests.support.node import Node
 
 
 @contextmanager
-def connected(node: SupervisedNode) -> Iterator[socket.socket]:
+def connected(node: Node) -> Iterator[socket.socket]:
     with closing(socket.socket(socket.AF_UNIX)) as client:
         client.settimeout(20)
         client.connect(str(node.run_path / "control"))
         yield client
 
 
-def answer_to(node: SupervisedNode, request: bytes) -> dict[str, str]:
+def answer_to(node: Node, request: bytes) -> dict[str, str]:
     with connected(node) as client:
         client.sendall(request)
         client.shutdown(socket.SHUT_WR)
@@ -40,13 +37,15 @@ def answer_to(node: SupervisedNode, request: bytes) -> dict[str, str]:
         return answer
 
 
-def test_status(start_nodes: StartNodes) -> None:
-    first, second = start_nodes(2)
-    for node in (first, second):
-        node.start_and_wait()
+@pytest.fixture
+def static_pair(start_cluster: MakeCluster) -> list[Node]:
+    return start_cluster(2, election="static", tables=False).nodes
+
+
+def test_status(static_pair: list[Node]) -> None:
+    first, second = static_pair
     first.wait_for_line("this node is the primary")
-    second.wait_for_line("this node is a replica of node1")
-    status = ask(first.run_path, "status", timeout=5)
+    status = first.status()
     assert 0 < status.pop("uptime") < 60
     assert status.pop("free_space") > 0
     assert status.pop("seconds_without_primary") > 0  # before it was the primary
@@ -77,30 +76,8 @@ def test_status(start_nodes: StartNodes) -> None:
         "backup": {},
     }
     replica = {"node": "node2", "role": "replica", "application": second.application_process().pid}
-    assert (status | replica | {"generation": second.node_file.generation()}).items() <= ask(
-        second.run_path, "status", timeout=5
-    ).items()
+    assert (status | replica | {"generation": second.node_file.generation()}).items() <= second.status().items()
     assert stat.S_IMODE((first.run_path / "control").stat().st_mode) == 0o600
-
-
-def test_stop(node: SupervisedNode) -> None:
-    node.start_and_wait()
-    assert ask(node.run_path, "stop", timeout=5) == "node1 is stopping."
-    assert node.wait() == 0
-    node.assert_nothing_left()
-    assert not (node.run_path / "control").exists()
-    with pytest.raises(SupervisorError, match="litefs_run is not running on this node"):
-        ask(node.run_path, "status", timeout=5)
-
-
-def test_restart_after_a_killed_supervisor(node: SupervisedNode) -> None:
-    node.start_and_wait()
-    node.kill()
-    with pytest.raises(SupervisorError, match="litefs_run is not running on this node"):
-        ask(node.run_path, "status", timeout=5)
-    node.start_and_wait()
-    assert ask(node.run_path, "status", timeout=5)["role"] == "primary"
-    assert node.stop() == 0
 
 
 @pytest.mark.parametrize(
@@ -110,7 +87,7 @@ def test_restart_after_a_killed_supervisor(node: SupervisedNode) -> None:
         (b"\n", "must be a JSON object"),
         (b"[]\n", "must be a JSON object"),
         (b"\xff\xfe\x00\n", "must be a JSON object"),
-        (b"{" * 60_000, "must be a JSON object"),
+        pytest.param(b"{" * 60_000, "must be a JSON object", id="long"),
         (b'{"request": "status"}\n', "Unknown request."),
         (b'{"version": 2, "request": "status"}\n', "Unknown request."),
         (b'{"version": 1, "request": "explode"}\n', "Unknown request."),
@@ -119,37 +96,23 @@ def test_restart_after_a_killed_supervisor(node: SupervisedNode) -> None:
         (b'{"version": 1, "request": "promote", "node": "node9"}\n', "'node9' is not one of"),
     ],
 )
-def test_invalid_requests(shared_node: SupervisedNode, request_: bytes, reason: str) -> None:
-    assert reason in answer_to(shared_node, request_)["error"]
-    assert ask(shared_node.run_path, "status", timeout=5)["serves"]
+def test_invalid_requests(running: Node, request_: bytes, reason: str) -> None:
+    assert reason in answer_to(running, request_)["error"]
+    assert running.status()["serves"]
 
 
-def test_hanging_clients(shared_node: SupervisedNode) -> None:
+@pytest.mark.slow
+def test_hanging_clients(running: Node) -> None:
     with ExitStack() as hanging:
         for _ in range(20):
-            hanging.enter_context(connected(shared_node))
-
-        def is_answered() -> bool:
-            try:
-                return bool(ask(shared_node.run_path, "status", timeout=20)["serves"])
-            except SupervisorError:
-                return False
-
+            hanging.enter_context(connected(running))
         # Once the first of them have timed out.
-        wait_until(is_answered, "a new client is answered")
-        assert shared_node.is_up()
+        running.wait_for(lambda: running.status().get("serves"), "a new client is answered")
+        assert running.is_up()
 
 
-@pytest.fixture(scope="module")
-def shared_node(tmp_path_factory: pytest.TempPathFactory, litefs_binary: Path) -> Iterator[SupervisedNode]:
-    with static_nodes(1, tmp_path_factory.mktemp("control"), litefs_binary)[0] as node:
-        node.start_and_wait()
-        yield node
-        assert node.stop() == 0
-        node.assert_nothing_left()
-
-
-def test_another_user_is_refused(node: SupervisedNode, tmp_path_factory: pytest.TempPathFactory) -> None:
+@without_raft
+def test_another_user_is_refused(node: Node) -> None:
     if os.geteuid():
         pytest.skip("only root can become another user")
     node.start_and_wait()
@@ -169,26 +132,27 @@ def test_another_user_is_refused(node: SupervisedNode, tmp_path_factory: pytest.
     assert node.stop() == 0
 
 
-def test_promote_with_a_static_primary(start_nodes: StartNodes) -> None:
-    first, second = start_nodes(2)
-    for node in (first, second):
-        node.start_and_wait()
-    refused = first.run_command("litefs_promote", "node2")
-    assert refused.returncode == 1
-    assert 'LITEFS["LEADER_ELECTION"] is "static"' in refused.stdout
-    assert "To change it:\n1. Stop litefs_run on node1.\n" in refused.stdout
-    already = first.run_command("litefs_promote")
-    assert already.returncode == 0, already.stdout
-    assert "node1 is already the primary." in already.stdout
-    elsewhere = second.run_command("litefs_promote")
-    assert elsewhere.returncode == 1
-    assert 'LITEFS["LEADER_ELECTION"] is "static"' in elsewhere.stdout
-    assert "node1 is already the primary." in second.run_command("litefs_promote", "node1").stdout
-    for node in (first, second):
-        assert node.stop() == 0
+@pytest.mark.slow
+def test_promote_with_a_static_primary(static_pair: list[Node]) -> None:
+    first, second = static_pair
+    for refused in (first.run_command("litefs_promote", "node2"), second.run_command("litefs_promote")):
+        assert refused.returncode == 1
+        assert 'LITEFS["LEADER_ELECTION"] is "static"' in refused.stdout
+        assert "To change it:\n1. Stop litefs_run on node1.\n" in refused.stdout
+    assert "node1 is already the primary." in first.succeed("litefs_promote")
+    assert "node1 is already the primary." in second.succeed("litefs_promote", "node1")
 
 
-def test_promote_without_litefs_run(node: SupervisedNode) -> None:
+def test_promote_without_litefs_run(node: Node) -> None:
     result = node.run_command("litefs_promote")
     assert result.returncode == 1
     assert "litefs_run is not running on this node" in result.stdout
+
+
+def test_stop(running: Node) -> None:
+    assert ask(running.run_path, "stop", timeout=5) == "node1 is stopping."
+    assert running.wait() == 0
+    running.assert_nothing_left()
+    assert not (running.run_path / "control").exists()
+    with pytest.raises(SupervisorError, match="litefs_run is not running on this node"):
+        ask(running.run_path, "status", timeout=5)

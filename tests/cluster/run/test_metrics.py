@@ -2,66 +2,29 @@
 
 from __future__ import annotations
 
-import subprocess
-import time
-from collections.abc import Iterator
-from contextlib import ExitStack
-from pathlib import Path
-from urllib.error import HTTPError
-from urllib.request import Request, urlopen
-
+import psutil
 import pytest
-from prometheus_client.parser import text_string_to_metric_families
 
-from tests.cluster.run.applications import web_server
-from tests.cluster.run.nodes import SupervisedNode, primary_of, raft_nodes
-from tests.machine import free_ports, suspend, wait_until
-from tests.verdicts import check_duration
-
-pytestmark = pytest.mark.cluster
-
-ROOT = Path(__file__).parents[3]
-WRITE = "/visit/autocommit/?visitor=ada&name=ada&calm_after=0&hold=0"
-
-Samples = dict[tuple[str, str], float]
+from tests.support.fixtures import MakeCluster
+from tests.support.metrics import WITH_METRICS, Samples, samples
+from tests.support.node import Node
+from tests.support.visitor import Visit, Visitor
 
 
-@pytest.fixture(scope="module")
-def nodes(tmp_path_factory: pytest.TempPathFactory, litefs_binary: Path) -> Iterator[list[SupervisedNode]]:
+@pytest.fixture
+def nodes(shared_cluster: MakeCluster) -> list[Node]:
     """The primary and a replica."""
-    with ExitStack() as stack:
-        found = raft_nodes(2, tmp_path_factory.mktemp("metrics"), litefs_binary, METRICS={}, SYNCHRONOUS_MODE=True)
-        ports = free_ports(2)
-        for member, port in zip(found[0].litefs["NODES"].values(), ports, strict=True):
-            member["URL"] = f"http://127.0.0.1:{port}"
-        for node, port in zip(found, ports, strict=True):
-            node.environment["DJANGO_SETTINGS_MODULE"] = "tests.cluster.run.metrics_project"
-            stack.enter_context(node)
-            node.start(application=web_server("gunicorn", f"127.0.0.1:{port}", workers=2, threads=4))
-        for node in found:
-            node.wait_for_line("Booting worker", count=2)
-        primary = primary_of(found)
-        assert not primary.run_command("migrate", "--run-syncdb", "-v0").returncode
-        yield sorted(found, key=lambda node: node is not primary)
+    cluster = shared_cluster(2, server_options=["--workers=2"], **WITH_METRICS)
+    return [cluster.primary, cluster.replica]
 
 
-def fetch(node: SupervisedNode, path: str, **headers: str) -> str:
-    url = node.litefs["NODES"][node.name]["URL"]
-    with urlopen(Request(url + path, headers=headers), timeout=30) as response:
-        body: bytes = response.read()
-    return body.decode()
+def write(node: Node) -> Visit:
+    visit = Visitor().write(node, "autocommit", method="GET")
+    assert visit.status == 200, visit
+    return visit
 
 
-def samples(node: SupervisedNode) -> Samples:
-    """Return the value of each metric, by name and by the value of its first label other than `le`."""
-    return {
-        (sample.name, next((value for name, value in sample.labels.items() if name != "le"), "")): sample.value
-        for family in text_string_to_metric_families(fetch(node, "/litefs/metrics"))
-        for sample in family.samples
-    }
-
-
-def complete_samples(node: SupervisedNode) -> Samples:
+def complete_samples(node: Node) -> Samples:
     """Read the metrics until none is left out: on a busy machine some take too long."""
     found: Samples = {}
 
@@ -70,11 +33,11 @@ def complete_samples(node: SupervisedNode) -> Samples:
         names = {name for name, _ in found}
         return names >= {"litefs_django_uptime_seconds", "litefs_django_clock_offset_seconds", "litefs_db_txid"}
 
-    wait_until(is_complete, "all metrics are there", context=node.output)
+    node.wait_for(is_complete, "all metrics are there")
     return found
 
 
-def test_node(nodes: list[SupervisedNode]) -> None:
+def test_node(nodes: list[Node]) -> None:
     primary, replica = nodes
     found = complete_samples(primary)
     assert found["litefs_django_up", ""] == found["litefs_django_is_primary", ""] == 1
@@ -95,11 +58,11 @@ def test_node(nodes: list[SupervisedNode]) -> None:
     assert found["litefs_django_without_primary_seconds_total", ""] > 0  # while the nodes started
 
 
-def test_all_processes_are_counted(nodes: list[SupervisedNode]) -> None:
+def test_all_processes_are_counted(nodes: list[Node]) -> None:
     primary, replica = nodes
     before = samples(primary), samples(replica)
     for _ in range(10):
-        fetch(replica, WRITE)
+        write(replica)
     for _ in range(5):  # either process responds
         after = samples(primary), samples(replica)
 
@@ -114,16 +77,15 @@ def test_all_processes_are_counted(nodes: list[SupervisedNode]) -> None:
         assert added(1, "litefs_django_forwarded_request_duration_seconds_count", "answered") == 10
 
 
-def test_ended_process(nodes: list[SupervisedNode]) -> None:
+def test_ended_process(nodes: list[Node]) -> None:
     """Its counts remain, and its files are removed."""
     primary = nodes[0]
-    fetch(primary, WRITE)
+    worker = psutil.Process(int(write(primary).thread.partition("/")[0]))
     before = samples(primary)
-    worker = primary.application_process().children()[0]
-    files = Path(primary.litefs["RUN_PATH"], "metrics")
+    files = primary.run_path / "metrics"
     assert list(files.glob(f"*_{worker.pid}.db"))
     worker.terminate()
-    wait_until(lambda: not worker.is_running(), "the worker has ended", context=primary.output)
+    primary.wait_for(lambda: not worker.is_running(), "the worker has ended")
     for _ in range(2):
         after = samples(primary)
         for name in ("commit_duration_seconds_count", "commit_duration_seconds_sum", "unknown_commits_total"):
@@ -131,50 +93,18 @@ def test_ended_process(nodes: list[SupervisedNode]) -> None:
         assert not list(files.glob(f"*_{worker.pid}.db"))
 
 
-def test_proxied_request(nodes: list[SupervisedNode]) -> None:
-    with pytest.raises(HTTPError, match="403") as error:
-        fetch(nodes[0], "/litefs/metrics", **{"X-Forwarded-For": "192.0.2.1"})
-    with error.value as response:
-        assert b"came through a proxy" in response.read()
+def test_proxied_request(nodes: list[Node]) -> None:
+    reply = nodes[0].fetch("GET", "/litefs/metrics", headers=[("X-Forwarded-For", "192.0.2.1")])
+    assert reply.status == 403
+    assert "came through a proxy" in reply.text
 
 
-def test_litefs_hangs(nodes: list[SupervisedNode]) -> None:
-    replica = nodes[1]
-    litefs = replica.litefs_process()
-    suspend(litefs.pid)
-    try:
-        began = time.monotonic()
-        found = samples(replica)
-        elapsed = time.monotonic() - began
-    finally:
-        litefs.resume()
-    assert found["litefs_django_up", ""] == 0
-    assert found["litefs_django_free_disk_bytes", ""] > 0
-    assert ("litefs_db_txid", "db.sqlite3") not in found
-    check_duration(elapsed, below=4)
-
-
-@pytest.mark.monitoring
-def test_django_prometheus(nodes: list[SupervisedNode]) -> None:
+def test_django_prometheus(nodes: list[Node]) -> None:
     primary, _ = nodes
     before = samples(primary)
-    fetch(primary, WRITE)
+    write(primary)
     after = samples(primary)
     for name in ("execute_total", "query_duration_seconds_count"):
         assert after[f"django_db_{name}", "default"] >= before.get((f"django_db_{name}", "default"), 0) + 3
     assert after["django_db_new_connections_total", "default"] > 0
     assert after["django_http_requests_before_middlewares_total", ""] > 0
-
-
-@pytest.mark.monitoring
-def test_promtool(nodes: list[SupervisedNode]) -> None:
-    subprocess.run(["promtool", "check", "rules", ROOT / "docs/monitoring/alerts.yml"], check=True)
-    subprocess.run(["promtool", "test", "rules", ROOT / "tests/monitoring/alerts.yml"], check=True)
-    for node in nodes:
-        page = fetch(node, "/litefs/metrics")
-        checked = subprocess.run(
-            ["promtool", "check", "metrics"], input=page, capture_output=True, text=True, check=False
-        )
-        # 3: style, which LiteFS's and django-prometheus's names do not follow.
-        assert checked.returncode in (0, 3), checked.stderr
-        assert "litefs_django_" not in checked.stderr

@@ -12,11 +12,13 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from tests.cluster.run.applications import python
-from tests.cluster.run.nodes import SupervisedNode, static_nodes
-from tests.machine import SECRET
+from tests.cluster.run.starting import run_once
+from tests.support.applications import IDLE, SETUP, python
+from tests.support.cluster import Cluster
+from tests.support.fixtures import LONG_LEASE
+from tests.support.node import Node
 
-pytestmark = [pytest.mark.cluster, pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")]
+pytestmark = [pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")]
 
 NOBODY = 65534
 BECOME_NOBODY = f"import os; os.setgroups([]); os.setgid({NOBODY}); os.setuid({NOBODY})\n"
@@ -30,29 +32,28 @@ for path in sys.argv[1:]:
     except OSError:
         pass
 """
-APPLICATION = f"""
-import django; django.setup()
-from django.contrib.auth.models import Group
-from django.db import OperationalError, connection
+APPLICATION = f"""{SETUP}
+from django.db import OperationalError
 from litefs_django.db.backends.sqlite3 import database_file
-Group.objects.create(name="by root"); connection.close()  # imports modules that the user nobody cannot read
+Tag.objects.create(name="by root"); connection.close()  # imports modules that the user nobody cannot read
 database_file._node_file.cache_clear()
 database_file._located.clear()
 {BECOME_NOBODY}
 try:
-    Group.objects.create(name="by nobody"); print("groups:", Group.objects.count(), flush=True)
+    Tag.objects.create(name="by nobody"); print("tags:", Tag.objects.count(), flush=True)
 except OperationalError as error:
     print("error:", error, flush=True)
 """
 
 
 @pytest.fixture
-def node(litefs_binary: Path) -> Iterator[SupervisedNode]:
+def node() -> Iterator[Node]:
     """A node in a directory that every user may enter, unlike tmp_path."""
     with TemporaryDirectory() as directory:
         os.chmod(directory, 0o755)
-        with static_nodes(1, Path(directory), litefs_binary, SECRET=SECRET, METRICS={})[0] as node:
-            yield node
+        (node,) = Cluster(Path(directory), 1, LEASE_TTL=LONG_LEASE, METRICS={}).nodes
+        yield node
+        node.clean_up()
 
 
 def opened_by_nobody(*paths: Path) -> list[str]:
@@ -61,12 +62,12 @@ def opened_by_nobody(*paths: Path) -> list[str]:
 
 
 @pytest.mark.slow
-def test_other_users_cannot_open_or_lock_files(node: SupervisedNode) -> None:
+def test_other_users_cannot_open_or_lock_files(node: Node) -> None:
     directories = (node.mount, node.data, node.run_path)
     for directory in directories:
         directory.mkdir(parents=True)
         directory.chmod(0o755)  # as systemd's RuntimeDirectory=, and new volumes
-    node.start_and_wait("--migrate")
+    node.start_and_wait(application=python(SETUP + IDLE))
     files = [path for directory in directories for path in directory.rglob("*")]
     assert {"db.sqlite3", "db.sqlite3.writer_lock", "node", "control"} <= {path.name for path in files}
     assert opened_by_nobody(*directories, *files) == []
@@ -76,24 +77,22 @@ def test_other_users_cannot_open_or_lock_files(node: SupervisedNode) -> None:
 
 
 @pytest.mark.slow
-def test_application_in_the_group_of_litefs_run(node: SupervisedNode) -> None:
+def test_application_in_the_group_of_litefs_run(node: Node) -> None:
     """Like gunicorn with --user, under systemd with Group=."""
     node.litefs["ALLOW_OTHER"] = True
     node.directory.mkdir()
     os.chown(node.directory, 0, NOBODY)
     node.directory.chmod(0o750)
-    node.start("--migrate", application=python(APPLICATION), group=NOBODY)
-    assert node.wait() == 0, node.output()
-    assert node.found("app | groups: 2")
+    run_once(node, application=python(APPLICATION), group=NOBODY)
+    assert node.found("app | tags: 2")
     assert stat.S_IMODE(node.run_path.stat().st_mode) == 0o750
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("allow_other", [False, True])
-def test_application_without_access(node: SupervisedNode, allow_other: bool) -> None:
+def test_application_without_access(node: Node, allow_other: bool) -> None:
     node.litefs["ALLOW_OTHER"] = allow_other
-    node.start("--migrate", application=python(APPLICATION))
-    assert node.wait() == 0, node.output()
+    run_once(node, application=python(APPLICATION))
     (line,) = node.found("app | error: ")
     assert f"User {NOBODY} has no access to {node.run_path}" in line
     assert 'LITEFS["ALLOW_OTHER"]' in line

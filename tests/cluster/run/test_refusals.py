@@ -4,45 +4,30 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from tests.cluster.run.nodes import SupervisedNode
-from tests.machine import free_ports, mount_points
-
-pytestmark = pytest.mark.cluster
-
-
-@pytest.fixture(autouse=True)
-def _nothing_mounted(node: SupervisedNode) -> Iterator[None]:
-    yield
-    assert str(node.mount) not in mount_points()
+from tests.cluster.run.starting import refusal, without_raft
+from tests.support.fixtures import MakeCluster
+from tests.support.node import Node
 
 
-def refusal(node: SupervisedNode, *arguments: str, **options: Any) -> str:
-    node.start(*arguments, **options)
-    assert node.wait() == 1, node.output()
-    assert "Traceback" not in node.output()
-    return node.output()
-
-
-def test_mount_path_not_empty(node: SupervisedNode) -> None:
+def test_mount_path_not_empty(node: Node) -> None:
     node.mount.mkdir(parents=True)
     (node.mount / "db.sqlite3").write_text("precious")
     assert f"LITEFS[\"MOUNT_PATH\"]: '{node.mount}' is not empty (db.sqlite3)" in refusal(node)
     assert (node.mount / "db.sqlite3").read_text() == "precious"
 
 
-def test_mount_path_is_a_symbolic_link(node: SupervisedNode) -> None:
+def test_mount_path_is_a_symbolic_link(node: Node) -> None:
     (node.directory / "elsewhere").mkdir(parents=True)
     node.mount.symlink_to(node.directory / "elsewhere")
     assert "is a symbolic link" in refusal(node)
 
 
-def test_settings(node: SupervisedNode) -> None:
+@without_raft
+def test_settings(node: Node) -> None:
     node.litefs["MOUNT_PTAH"] = "/x"
     node.litefs["PRIMARY"] = "node9"
     output = refusal(node)
@@ -50,21 +35,22 @@ def test_settings(node: SupervisedNode) -> None:
     assert "'node9' is not in" in output
 
 
-def test_unknown_key_of_litefs_yml(node: SupervisedNode) -> None:
+@without_raft
+def test_unknown_key_of_litefs_yml(node: Node) -> None:
     """LiteFS itself reports it."""
     node.litefs["LITEFS_YML"] = {"log": {"fromat": "json"}}
     assert "field fromat not found" in refusal(node)
 
 
-def test_litefs_cloud_token(node: SupervisedNode) -> None:
-    node.environment |= {"LITEFS_CLOUD_TOKEN": "sekret", "LITEFS_CLOUD_ENDPOINT": "http://127.0.0.1:1"}
+def test_litefs_cloud_token(node: Node) -> None:
+    node.environment |= {"LITEFS_CLOUD_TOKEN": "sekret", "LITEFS_CLOUD_ENDPOINT": node.url}
     output = refusal(node)
     assert "LITEFS_CLOUD_TOKEN is set" in output
     assert 'set LITEFS["BACKUP"]' in output
     assert "sekret" not in output
 
 
-def test_missing_commands_and_binary(node: SupervisedNode) -> None:
+def test_missing_commands_and_binary(node: Node) -> None:
     node.litefs["BINARY"] = "/nonexistent/litefs"
     output = refusal(node, "--on-primary", "/nonexistent/worker -v", application=["/nonexistent/server"])
     assert "LITEFS[\"BINARY\"] is '/nonexistent/litefs', which does not exist." in output
@@ -73,12 +59,12 @@ def test_missing_commands_and_binary(node: SupervisedNode) -> None:
 
 
 @pytest.mark.parametrize("line", ["'unclosed", ""])
-def test_invalid_on_primary_command(node: SupervisedNode, line: str) -> None:
+def test_invalid_on_primary_command(node: Node, line: str) -> None:
     assert "--on-primary" in refusal(node, "--on-primary", line)
 
 
 @pytest.mark.parametrize("key", ["MOUNT_PATH", "DATA_PATH", "RUN_PATH"])
-def test_wrong_permissions(node: SupervisedNode, key: str) -> None:
+def test_wrong_permissions(node: Node, key: str) -> None:
     path = Path(node.litefs[key])
     path.mkdir(parents=True)
     os.chown(path, 65534, 65534)
@@ -87,53 +73,52 @@ def test_wrong_permissions(node: SupervisedNode, key: str) -> None:
     assert f'LITEFS["{key}"]: {str(path)!r} is not writable' in refusal(node, prefix=prefix)
 
 
-def test_directory_that_cannot_be_created(node: SupervisedNode) -> None:
+def test_directory_that_cannot_be_created(node: Node) -> None:
     node.directory.mkdir()
     node.data.write_text("a file")
     assert 'LITEFS["DATA_PATH"]' in refusal(node)
 
 
-def test_port_in_use(node: SupervisedNode) -> None:
+@without_raft
+def test_port_in_use(node: Node) -> None:
     with socket.socket() as taken:
-        taken.bind(("127.0.0.1", node.litefs["NODES"]["node1"]["HTTP_PORT"]))
+        taken.bind(("127.0.0.1", node.http_port))
         taken.listen()
         output = refusal(node)
     assert f"another process ({os.getpid()}, " in output
     assert "litefs |" not in output
-    node.assert_nothing_left()
 
 
-def test_litefs_cannot_start(node: SupervisedNode) -> None:
+@without_raft
+def test_litefs_cannot_start(node: Node) -> None:
     node.litefs["LITEFS_YML"] = {"log": {"format": "xml"}}
     output = refusal(node)
     assert "litefs | init logger: invalid log format" in output
     assert "litefs_run | LiteFS cannot start" in output
     assert "app |" not in output
-    node.assert_nothing_left()
 
 
-def make_second(first: SupervisedNode) -> SupervisedNode:
-    """Return another node with its own paths and port."""
-    members = {"node1": {"ADDRESS": "127.0.0.1", "HTTP_PORT": free_ports(1)[0]}}
-    return SupervisedNode({**first.litefs, "NODES": members}, first.directory.parent / "second", first.binary)
+@pytest.fixture
+def second(make_cluster: MakeCluster, tmp_path: Path) -> Node:
+    """The node of another cluster."""
+    return make_cluster(1, tmp_path / "second").nodes[0]
 
 
 @pytest.mark.parametrize("shared", ["MOUNT_PATH", "DATA_PATH", "RUN_PATH"])
-def test_path_in_use(node: SupervisedNode, shared: str) -> None:
-    node.start_and_wait()
+def test_path_in_use(running: Node, second: Node, shared: str) -> None:
     names = ("litefs.yml", "node.json")
-    before = [(node.run_path / name).read_bytes() for name in names]
-    with make_second(node) as second:
-        second.litefs[shared] = node.litefs[shared]
-        output = refusal(second)
+    before = [(running.run_path / name).read_bytes() for name in names]
+    second.litefs[shared] = running.litefs[shared]
+    output = refusal(second)
     assert f'LITEFS["{shared}"]' in output
     assert "another litefs_run" in output or "outside of this litefs_run" in output
-    assert [(node.run_path / name).read_bytes() for name in names] == before
-    assert node.is_serving()
-    assert node.stop() == 0
+    assert [(running.run_path / name).read_bytes() for name in names] == before
+    assert running.is_serving()
 
 
-def test_path_in_use_while_litefs_is_down(node: SupervisedNode) -> None:
+@without_raft
+@pytest.mark.slow
+def test_path_in_use_while_litefs_is_down(node: Node, second: Node) -> None:
     """Nothing is mounted, but MOUNT_PATH is locked."""
     binary = node.directory / "litefs"
     node.directory.mkdir()
@@ -143,9 +128,8 @@ def test_path_in_use_while_litefs_is_down(node: SupervisedNode) -> None:
     binary.rename(node.directory / "away")
     node.litefs_process().kill()
     node.wait_for_line("cannot start LiteFS: [Errno 2]")
-    with make_second(node) as second:
-        second.litefs |= {"BINARY": str(node.binary), "MOUNT_PATH": node.litefs["MOUNT_PATH"]}
-        assert "is in use by another litefs_run" in refusal(second)
+    second.litefs["MOUNT_PATH"] = node.litefs["MOUNT_PATH"]
+    assert "is in use by another litefs_run" in refusal(second)
     (node.directory / "away").rename(binary)
     node.wait_for(node.is_up, "LiteFS is back")
     assert node.stop() == 0

@@ -4,28 +4,23 @@ from __future__ import annotations
 
 import os
 import shutil
-import signal
 import stat
 import sys
-from contextlib import closing, suppress
-from http.client import HTTPConnection
 from pathlib import Path
 
 import psutil
-import pytest
 
-from tests.cluster.run.applications import python
-from tests.cluster.run.nodes import MANAGE, ROOT, SupervisedNode
-from tests.machine import free_ports, wait_until
-
-pytestmark = pytest.mark.cluster
+from tests.cluster.run.starting import run_once, without_raft
+from tests.support.applications import python
+from tests.support.machine import ROOT
+from tests.support.node import Node
 
 
 def mode(path: Path) -> int:
     return stat.S_IMODE(path.stat().st_mode)
 
 
-def test_files_and_output(node: SupervisedNode) -> None:
+def test_files_and_output(node: Node) -> None:
     node.start_and_wait()
     assert mode(node.run_path) == 0o700
     assert mode(node.run_path / "litefs.yml") == 0o600
@@ -36,11 +31,12 @@ def test_files_and_output(node: SupervisedNode) -> None:
     node.wait_for_line("litefs_run | application running, this node is the primary")
     assert node.found("litefs | ")
     assert node.found("app | application runs")
-    assert all(line.split(" | ")[0] in ("litefs_run", "litefs", "app") for line in node.lines), node.output()
+    assert all(line.split(" | ")[0] in ("litefs_run", "lease", "litefs", "app") for line in node.lines), node.output()
     assert node.is_up()
 
 
-def test_other_users_have_access_with_any_umask(node: SupervisedNode) -> None:
+@without_raft
+def test_other_users_have_access_with_any_umask(node: Node) -> None:
     node.litefs["ALLOW_OTHER"] = True
     node.start_and_wait(umask=0o077)
     assert mode(node.run_path) == 0o750
@@ -48,7 +44,8 @@ def test_other_users_have_access_with_any_umask(node: SupervisedNode) -> None:
     assert mode(node.run_path / "litefs.yml") == 0o600
 
 
-def test_supervisor_is_small(node: SupervisedNode) -> None:
+@without_raft
+def test_supervisor_is_small(node: Node) -> None:
     # Coverage tools need much memory.
     node.environment = {name: value for name, value in node.environment.items() if not name.startswith("COVERAGE")}
     node.start_and_wait()
@@ -58,67 +55,44 @@ def test_supervisor_is_small(node: SupervisedNode) -> None:
     assert not [mapped.path for mapped in process.memory_maps() if "_sqlite3" in mapped.path]
 
 
-def test_package_beside_manage_py(node: SupervisedNode, tmp_path: Path) -> None:
+@without_raft
+def test_package_beside_manage_py(node: Node, tmp_path: Path) -> None:
     """The supervisor finds litefs_django although it removes this directory from its path."""
     project = tmp_path / "project"
     project.mkdir()
     for name in ("litefs_django", "tests"):
         (project / name).symlink_to(ROOT / name)
-    shutil.copy(MANAGE, project)
+    shutil.copy(node.manage, project)
     node.environment["PYTHONPATH"] = ""
     node.manage = project / "manage.py"
-    node.start(application=["true"])
-    assert node.wait() == 0, node.output()
+    run_once(node, application=["true"])
 
 
-def test_first_start_that_was_interrupted(node: SupervisedNode) -> None:
+@without_raft
+def test_first_start_that_was_interrupted(node: Node) -> None:
     """RUN_PATH then has files of litefs_run, but no node.json, which is written last."""
-    node.start(application=["true"])
-    assert node.wait() == 0, node.output()
+    run_once(node, application=["true"])
     (node.run_path / "node.json").unlink()
-    node.start(application=["true"])
-    assert node.wait() == 0, node.output()
+    run_once(node, application=["true"])
 
 
-def test_arguments_of_the_application(node: SupervisedNode) -> None:
-    node.start(application=python("import sys; print(sys.argv[1:])", "-v", "3", "--migrate", "--", "-x", "--"))
-    assert node.wait() == 0
-    assert node.found("app | ['-v', '3', '--migrate', '--', '-x', '--']")
+@without_raft
+def test_arguments_and_environment_of_the_application(node: Node) -> None:
+    node.environment["ADDED"] = "$PATH and spaces"
+    arguments = ["-v", "3", "--migrate", "--", "-x", "--"]
+    code = "import os, sys; print(sys.argv[1:], os.environ['ADDED'], os.getsid(0) == os.getpid(), os.getcwd())"
+    output = run_once(node, application=python(code, *arguments))
+    assert f"app | {arguments} $PATH and spaces True {node.directory.parent}" in output
 
 
-def answers(port: int) -> bool:
-    connection = HTTPConnection("127.0.0.1", port, timeout=5)
-    with closing(connection), suppress(OSError):
-        connection.request("GET", "/")
-        return connection.getresponse().status == 200
-    return False
-
-
-def test_gunicorn_reloads_on_sighup(node: SupervisedNode) -> None:
-    (port,) = free_ports(1)
-    code = "def app(environ, start): start('200 OK', []); return [b'hello']"
-    (node.directory).mkdir()
-    (node.directory / "page.py").write_text(code)
-    # The control socket would be in the home directory.
-    gunicorn = [sys.executable, "-m", "gunicorn", "--no-control-socket", "--chdir", str(node.directory)]
-    gunicorn += ["-b", f"127.0.0.1:{port}"]
-    node.start(application=[*gunicorn, "page:app"])
-    node.wait_for_line("Booting worker")
-    wait_until(lambda: answers(port), "gunicorn answers")
-    os.kill(node.pid, signal.SIGHUP)
-    node.wait_for_line("Booting worker", count=2)
-    assert node.stop() == 0
-    node.assert_nothing_left()
-
-
-def test_closed_terminal_stops_the_node(node: SupervisedNode) -> None:
+@without_raft
+def test_closed_terminal_stops_the_node(node: Node) -> None:
     ours, theirs = os.openpty()
-    node.directory.mkdir()
     # Make it the controlling terminal, so that closing it sends SIGHUP.
     code = "import fcntl, os, sys, termios; fcntl.ioctl(0, termios.TIOCSCTTY, 0); os.execvp(sys.argv[1], sys.argv[1:])"
     node.start(prefix=[sys.executable, "-c", code], stdin=theirs)
     os.close(theirs)
-    node.wait_for_line("app | application runs")
+    node.wait_ready()
     node.children()
     os.close(ours)
     assert node.wait() == 0

@@ -1,0 +1,31 @@
+"""The primary's disk is full, and no other node can take over."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.support.fixtures import MakeCluster
+from tests.support.machine import fill_disk, small_disk
+from tests.support.pages import add_author, assert_not_saved, authors
+
+
+# With 0 bytes left, a new connection cannot even read.
+@pytest.mark.parametrize("left", [0, 1 << 19])
+def test_write_waits_for_disk_space(make_cluster: MakeCluster, server: str, left: int) -> None:
+    site = make_cluster(2, bare=True, server=server, django={"PAGES": "all"}, FORWARDING_TIMEOUT=2)
+    primary = site.primary
+    with small_disk(primary.data), site, ThreadPoolExecutor() as threads:
+        for node in site.nodes:
+            filler = fill_disk(primary.data, left)
+            assert_not_saved(refused := add_author(node, "refused"))
+            assert "disk is full" in refused.text
+            primary.forget_output()
+            waiting = threads.submit(add_author, node, node.name)
+            primary.wait_for_line("disk is full")
+            if left:
+                assert node.fetch("GET", "/authors/").status == 200
+            filler.unlink()
+            assert waiting.result().status == 200
+        assert authors(primary) == ["node1", "node2"]

@@ -1,0 +1,70 @@
+"""Renewal and expiry of the lease, measured against the deadline that its holder has."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+from tests.support.cluster import Cluster
+from tests.support.fixtures import MakeCluster
+from tests.support.plain import write
+
+TTL = 3.0
+INSERT = "INSERT INTO cluster_tag (name) VALUES ('new')"
+
+
+@pytest.fixture
+def expiring(shared_cluster: MakeCluster) -> Cluster:
+    """Without a standby, only the lease decides which node is the primary."""
+    return shared_cluster(LEASE_TTL=TTL, SYNCHRONOUS_MODE=False)
+
+
+def now() -> float:
+    return time.clock_gettime(time.CLOCK_BOOTTIME)
+
+
+def test_each_primary_renews_the_same_session(expiring: Cluster) -> None:
+    before = expiring.primary.lease_status()
+    for grant, node in enumerate((expiring.replica, expiring.primary), before["state"]["grants"] + 1):
+        expiring.promote(node)
+        first = node.lease_deadline()
+        expiring.wait_for(lambda: node.lease_deadline() > first + TTL, "it renews")  # noqa: B023
+        assert node.lease_status()["local_lease"]["session"] == before["local_lease"]["session"]
+        for state in (each.lease_status()["state"] for each in expiring.nodes):
+            assert (state["lease"]["node"], state["lease"]["grant"], state["grants"]) == (node.name, grant, grant)
+        write(node, INSERT)
+        expiring.wait_equal()
+
+
+def test_no_node_takes_over_before_the_deadline(expiring: Cluster) -> None:
+    primary = expiring.primary
+    with primary.paused("lease"):
+        last = primary.lease_deadline()
+        new = expiring.wait_primary(expiring.others(primary))
+        assert now() > last > 0, "it could still have acted"
+    assert expiring.wait_settled() is new
+
+
+def test_the_most_advanced_node_wins_after_the_deadline(expiring: Cluster) -> None:
+    primary, (ahead, behind) = expiring.primary, expiring.replicas
+    behind.kill("all")
+    write(primary, INSERT)
+    expiring.wait_equal()
+    last = primary.lease_deadline()
+    primary.kill("all")
+    behind.kill_remaining()
+    behind.start()
+    assert expiring.wait_primary() is ahead
+    assert now() > last > 0, "it could still have acted"
+
+
+def test_without_a_majority_the_primary_leaves_before_its_deadline(expiring: Cluster) -> None:
+    primary, (second, third) = expiring.primary, expiring.replicas
+    with second.paused("lease"), third.paused("lease"):
+        last = primary.lease_deadline()
+        expiring.wait_for(lambda: not primary.is_primary(), "it is not the primary")
+        assert now() < last + TTL / 2  # one renewal may have been committed at the same time
+        primary.wait_for_line("Lost the lease")
+    write(expiring.wait_settled(), INSERT)
+    expiring.wait_equal()

@@ -1,0 +1,58 @@
+"""The simulated network, and faults of it that table.py does not have."""
+
+from __future__ import annotations
+
+import socket
+import time
+from contextlib import suppress
+
+from litefs_django._litefs.peers.applications import set_tcp_options
+from tests.support.fixtures import MakeCluster
+from tests.support.network import Network, network_problem
+from tests.support.requirements import require
+from tests.support.traffic import Traffic
+from tests.support.verdicts import check_duration
+from tests.support.visitor import now
+
+
+def test_the_thread_returns_from_a_host() -> None:
+    own = socket.if_nameindex()
+    require(network_problem())
+    with Network(1) as network:
+        network.enter(1)
+        assert socket.if_nameindex() != own
+    assert socket.if_nameindex() == own
+
+
+def test_a_lost_response_does_not_keep_its_thread() -> None:
+    """The primary's kernel stops sending the response of a closed connection. Only a probe shows that it is gone."""
+    require(network_problem())
+    with Network(2) as network:
+        network.enter(2)
+        with socket.create_server((network.address(2), 0)) as listener:
+            network.enter(1)
+            with socket.create_connection(listener.getsockname(), timeout=30) as replica:
+                with listener.accept()[0] as primary:
+                    set_tcp_options(replica)
+                    set_tcp_options(primary)
+                    network.fail(cut=[(2, 1)])
+                    primary.sendall(b"response")
+                time.sleep(10.5)  # the length of the fault
+                network.heal()
+                healed = now()
+                with suppress(ConnectionResetError):
+                    replica.recv(100)
+                check_duration(now() - healed, below=3.5)
+
+
+def test_short_interruption(start_cluster: MakeCluster) -> None:
+    """The role has to be confirmed when all connections are lost. Writes wait for that, and none fails."""
+    cluster = start_cluster(network=True, server="gunicorn", LEASE_TTL=10)
+    primary = cluster.primary
+    with Traffic(cluster.nodes) as traffic, traffic.disturbed():
+        cluster.network.isolate(cluster.host(primary))
+        primary.wait_for_line("disconnected from a majority of nodes, blocking commits")
+        cluster.network.heal()
+    traffic.check(cluster)
+    assert cluster.primary is primary
+    assert {write.status for write in traffic.visits if write.asked == primary.name} == {200}

@@ -1,0 +1,63 @@
+"""Errors in the threads and tasks of running nodes. The unit tests of threads.py check that there are no others."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from litefs_django._litefs.diagnosis.status import cluster_status
+from tests.support.fixtures import MakeCluster
+
+LOOPS = {
+    "application-watch",
+    "control",
+    "damage-watch",
+    "damaged-primary-watch",
+    "disk-probe",
+    "disk-watch",
+    "fence",
+    "full-disk-watch",
+    "hang-watch",
+    "healing",
+    "observer",
+    "output",
+    "own-events",
+    "release",
+    "sync-progress",
+    "write-watch",
+}
+TASKS = {
+    "Candidacy._announce",
+    "InSyncTracker.run",
+    "LeaseService._propose_renewal",
+    "NodeConnections.run",
+    "LocalMember.run",
+    "ReceiptSender._start",
+    "Relay._accept",
+    "Standby.run",
+    "UnreplicatedSaver._follow",
+    "_Services._activate_saver",
+}
+
+
+def test_each_thread_recovers_and_each_task_ends_its_process(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    (failed := tmp_path / "failed").mkdir()
+    cluster = make_cluster(tables=False)
+    for node in cluster.nodes:
+        node.member["URL"] = node.url  # no server listens there
+        node.environment["PYTHONPATH"] += f"{os.pathsep}{Path(__file__).with_name('failing')}"
+        node.environment["LITEFS_TEST_FAILED"] = str(failed)
+    cluster.start()
+    cluster.primary.crash_litefs()
+    cluster.wait_for(lambda: set(os.listdir(failed)) >= LOOPS | TASKS, "everything has failed once")
+
+    def count(text: str) -> int:
+        return sum(len(node.found(text)) for node in cluster.nodes)
+
+    cluster.wait_for(lambda: all(count(f"injected into {name}") for name in os.listdir(failed)), "all are logged")
+    cluster.wait_for(lambda: count("lease process exited: exit code 3") >= len(TASKS), "each task has ended a process")
+    cluster.wait_for(lambda: all(node.votes() for node in cluster.nodes), "all nodes vote")
+    cluster.wait_settled().succeed("migrate", "cluster", "--run-syncdb")
+    cluster.wait_for(lambda: cluster_status(cluster.primary.settings).is_healthy, "the cluster is healthy")
+    cluster.primary.kill("all")
+    cluster.primary.tag("a")

@@ -1,5 +1,0 @@
-from __future__ import annotations
-
-from tests.database import django_db_setup
-
-__all__ = ["django_db_setup"]

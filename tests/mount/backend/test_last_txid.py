@@ -1,0 +1,40 @@
+"""The TXID that a commit waits for is found in LiteFS's files only if they prove it."""
+
+from __future__ import annotations
+
+import pytest
+
+from litefs_django._litefs.databases.transaction_files import find_last_txid, ltx_files
+from tests.support.cluster import Cluster
+from tests.support.connections import DjangoConnections
+from tests.support.library import raw
+from tests.support.node import DATABASE, Node
+
+
+@pytest.mark.parametrize("between", ["", "PRAGMA wal_checkpoint(PASSIVE)", "PRAGMA wal_checkpoint(TRUNCATE)"])
+def test_a_gap_is_not_the_end(pair: Cluster, django_connection: DjangoConnections, between: str) -> None:
+    """After the clock was set back, LiteFS deletes newer files before older ones."""
+    node = pair.primary
+    connection = django_connection(node)
+    raw(connection).execute("CREATE TABLE t (x)")
+    first = connection.database_file.last_txid()
+    assert find_last_txid(node.data, DATABASE, first) == first
+    raw(connection).executescript(f"{between}; {'INSERT INTO t VALUES (1);' * 3}")
+    assert find_last_txid(node.data, DATABASE, first) == first + 3
+    pair.wait_equal()
+    following = ltx_files(node.data, DATABASE).ending(first + 1)
+    assert following is not None
+    following.unlink()
+    assert find_last_txid(node.data, DATABASE, first) is None
+    assert connection.database_file.last_txid() == first + 3
+    assert find_last_txid(node.data, DATABASE, first + 4) is None, "a TXID of another history"
+
+
+def test_frames_that_were_rolled_back_are_no_commit(node: Node, django_connection: DjangoConnections) -> None:
+    connection = django_connection(node)
+    raw(connection).executescript("CREATE TABLE t (x); PRAGMA cache_size = 10; PRAGMA cache_spill = 10")
+    txid = connection.database_file.last_txid()
+    raw(connection).executescript("BEGIN; INSERT INTO t VALUES (zeroblob(1000000)); ROLLBACK")
+    assert (node.data / "dbs" / DATABASE / "wal").stat().st_size > 500_000
+    assert find_last_txid(node.data, DATABASE, txid) == txid
+    assert not connection.connection.transaction.wal_index.lacks_commit()

@@ -1,0 +1,262 @@
+"""`manage.py litefs_export` on real clusters."""
+
+from __future__ import annotations
+
+import io
+import os
+import re
+import resource
+import signal
+import sqlite3
+import stat
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+
+import pytest
+from django.core.management.base import OutputWrapper
+
+from litefs_django._litefs.system.atomic_file import AtomicFile
+from litefs_django.management.commands.litefs_export import copy_live
+from litefs_django.management.progress import InterruptibleProgress
+from tests.support.cluster import Cluster
+from tests.support.commands import Running, fail, succeed
+from tests.support.connections import DjangoConnections
+from tests.support.load import Load
+from tests.support.machine import fill_disk, small_disk
+from tests.support.node import DATABASE, Node
+from tests.support.plain import damage_index, make_file, names_in, select, write
+
+
+def files(directory: Path) -> list[str]:
+    return sorted(os.listdir(directory))
+
+
+@pytest.fixture
+def out(tmp_path: Path) -> Path:
+    """An empty directory."""
+    directory = tmp_path / "out"
+    directory.mkdir()
+    return directory
+
+
+@pytest.fixture
+def filled(pair: Cluster) -> Cluster:
+    """A cluster with a database of two names."""
+    make_file(pair.primary.database(), "a", "b", before="PRAGMA journal_mode = WAL")
+    pair.wait_equal()
+    return pair
+
+
+def grow(filled: Cluster, size: int) -> None:
+    write(filled.primary, f"INSERT INTO t (filler) VALUES (zeroblob({size}))")
+    filled.wait_equal()
+
+
+@pytest.mark.parametrize(("index", "role"), [(0, "the primary"), (1, "a replica that last heard from its primary")])
+def test_a_copy(filled: Cluster, out: Path, index: int, role: str) -> None:
+    node, file = filled.nodes[index], out / "copy.sqlite3"
+    said = succeed(node, "litefs_export", "default", file)
+    assert said.startswith(
+        f"{file}: database 'default' (db.sqlite3) at {node.position()}, from {node.name!r}, {role}"
+    ), said
+    assert said.endswith(f"; {file.stat().st_size:,} bytes, integrity check passed.\n")
+    assert names_in(file) == ["a", "b"]
+    assert stat.S_IMODE(file.stat().st_mode) == 0o600
+    # The copy is one file, also after it has been read.
+    with closing(sqlite3.connect(file)) as connection:
+        assert connection.execute("PRAGMA journal_mode").fetchall() == [("delete",)]
+    assert files(out) == ["copy.sqlite3"]
+    write(filled.primary, "INSERT INTO t (name) VALUES ('c')")
+    filled.wait_equal()
+
+
+def test_by_file_name_with_verbosity_0(filled: Cluster, out: Path) -> None:
+    assert succeed(filled.primary, "litefs_export", DATABASE, out / "copy", "-v", "0") == ""
+    assert names_in(out / "copy") == ["a", "b"]
+
+
+@pytest.mark.slow
+def test_the_printed_position_is_the_copy_s(filled: Cluster, out: Path, load: Load) -> None:
+    """Four processes write one name per transaction, so that the number of names shows the position."""
+    write(filled.primary, "CREATE TABLE cluster_author (id INTEGER PRIMARY KEY, name)")
+    position = filled.primary.position()
+    assert position is not None
+    load.add(filled.primary, 4)
+    load.wait_for_more()
+    for count, node in enumerate([*filled.nodes] * 3):
+        file = out / f"copy{count}"
+        said = succeed(node, "litefs_export", "default", file)
+        assert names_in(file) == ["a", "b"]
+        (txid,) = re.findall(r" at (\w{16})/", said)
+        assert len(select(file, "SELECT name FROM cluster_author")) == int(txid, 16) - position.txid > 0
+
+
+def test_a_replica_keeps_replicating(filled: Cluster, out: Path, django_connection: DjangoConnections) -> None:
+    """Each step of the copy waits until the replica has another transaction, at the start and the end of the file."""
+    grow(filled, 3_000_000)
+    replica = filled.replica
+    steps: list[str] = []
+
+    class Progress(InterruptibleProgress):
+        def step(self, what: str, done: int = 0, total: int = 0) -> None:
+            write(filled.primary, f"INSERT INTO t (name, filler) VALUES ('{len(steps)}', randomblob(20000))")
+            filled.wait_equal()
+            steps.append(str(len(steps)))
+
+    file = out / "copy"
+    file.touch()
+    assert copy_live(django_connection(replica), file, Progress(OutputWrapper(io.StringIO()), 0)) == replica.position()
+    assert len(steps) >= 3
+    assert set(names_in(file)) >= set(steps)
+
+
+def test_replacing_a_file_needs_confirmation(filled: Cluster, out: Path) -> None:
+    file = out / "copy"
+    file.write_text("precious")
+    for answer in ("", "\n", "n\n"):
+        error = fail(filled.primary, "litefs_export", "default", file, answer=answer)
+        assert error == f"CommandError: {file} was not changed. Choose another name, or replace it with --noinput.\n"
+        assert file.read_text() == "precious"
+    assert f"{file} exists. Replace it? [y/N] " in succeed(
+        filled.primary, "litefs_export", "default", file, answer="y\n"
+    )
+    assert names_in(file) == ["a", "b"]
+    file.write_text("precious")
+    succeed(filled.primary, "litefs_export", "default", file, "--noinput")
+    assert names_in(file) == ["a", "b"]
+    assert files(out) == ["copy"]
+
+
+def test_a_link_stays_a_link(filled: Cluster, out: Path) -> None:
+    (out / "latest").symlink_to("monday")
+    succeed(filled.primary, "litefs_export", "default", out / "latest")
+    assert (out / "latest").is_symlink()
+    assert names_in(out / "monday") == ["a", "b"]
+
+
+def refused(node: Node, file: Path, reason: str) -> None:
+    """Check that the export fails for this reason and changes neither FILE nor its directory."""
+    before = file.read_bytes() if file.is_file() else None
+    there = files(file.parent) if file.parent.is_dir() else None
+    error = fail(node, "litefs_export", "default", file, "--noinput")
+    assert reason in error
+    assert (
+        error.endswith(f"{file} {'was not created' if before is None else 'was not changed'}.\n") or "written" in error
+    )
+    assert (file.read_bytes() if file.is_file() else None) == before
+    assert (files(file.parent) if file.parent.is_dir() else None) == there
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can change the owner")
+@pytest.mark.parametrize("name", ["planted", "planted/precious", "mine"])
+def test_link_of_another_user(filled: Cluster, out: Path, name: str) -> None:
+    """Any user can create one in /tmp."""
+    (out / "elsewhere").mkdir()
+    (out / "elsewhere" / "precious").write_text("precious")
+    (out / "planted").symlink_to("elsewhere" if "/" in name else "elsewhere/precious")
+    os.chown(out / "planted", 65534, 65534, follow_symlinks=False)
+    (out / "mine").symlink_to("planted")
+    refused(filled.primary, out / name, f"{out / 'planted'} is a symbolic link of another user")
+    assert (out / "elsewhere" / "precious").read_text() == "precious"
+
+
+def test_invalid_targets(filled: Cluster, out: Path) -> None:
+    node = filled.primary
+    refused(node, node.mount / "copy", 'is in LITEFS["MOUNT_PATH"]')
+    refused(node, node.data / "copy", 'is in LITEFS["DATA_PATH"]')
+    refused(node, out / "nowhere" / "copy", f"Directory {out / 'nowhere'} does not exist.")
+    refused(node, out, "exists and is not a file")
+    (out / "in the way").mkdir()
+    refused(node, out / "in the way", "exists and is not a file")
+
+
+def test_a_damaged_database(filled: Cluster, out: Path) -> None:
+    damage_index(filled.primary.database())
+    (out / "copy").write_text("precious")
+    refused(
+        filled.primary, out / "copy", "The database 'default' (db.sqlite3) is damaged. SQLite reports: row 1 missing"
+    )
+
+
+@pytest.mark.slow
+def test_no_room(filled: Cluster, out: Path) -> None:
+    """A limit on the size of files stands for a full disk: SQLite gets the same kind of error."""
+    grow(filled, 3_000_000)
+    file = out / "copy"
+    file.write_text("precious")
+    limit = partial(resource.setrlimit, resource.RLIMIT_FSIZE, (1_000_000, 1_000_000))
+    error = fail(filled.replica, "litefs_export", "default", file, "--noinput", preexec_fn=limit)
+    assert error.endswith(f"{file} was not changed.\n")
+    assert file.read_text() == "precious"
+    assert files(out) == ["copy"]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root may mount a small disk")
+def test_a_full_disk(filled: Cluster, tmp_path: Path) -> None:
+    grow(filled, 3_000_000)
+    with small_disk(tmp_path / "disk"):
+        file = tmp_path / "disk" / "copy"
+        file.write_text("precious")
+        filler = fill_disk(file.parent, 1_000_000)
+        for node in filled.nodes:
+            refused(node, file, "No space left on device")
+        filler.unlink()
+        succeed(filled.primary, "litefs_export", "default", file, "--noinput")
+        assert names_in(file) == ["a", "b"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM, signal.SIGINT])
+def test_interrupted(filled: Cluster, out: Path, number: int) -> None:
+    grow(filled, 25_000_000)
+    node, file = filled.replica, out / "copy"
+    file.write_text("precious")
+    part = AtomicFile(file).path
+    with Running(node, "litefs_export", "default", file, "--noinput") as export:
+        export.wait_until(lambda: part.stat().st_size > 1_000_000, "part of the copy is there")
+        export.process.send_signal(number)
+        code, said = export.end()
+    assert file.read_text() == "precious"
+    if number == signal.SIGKILL:
+        assert files(out) == [part.name, "copy"]
+    else:
+        assert (code, said) == (130, f"CommandError: Interrupted. {file} was not changed.\n")
+        assert files(out) == ["copy"]
+    succeed(node, "litefs_export", "default", file, "--noinput")
+    assert names_in(file) == ["a", "b"]
+    assert files(out) == ["copy"]
+
+
+@pytest.mark.slow
+def test_litefs_dies(filled: Cluster, out: Path) -> None:
+    grow(filled, 25_000_000)
+    node, file = filled.replica, out / "copy"
+    part = AtomicFile(file).path
+    with Running(node, "litefs_export", "default", file) as export:
+        export.wait_until(lambda: part.exists(), "it has begun")
+        node.kill()
+        code, said = export.end()
+    assert (code, said.endswith(f" {file} was not created.\n")) == (1, True), said
+    assert files(out) == []
+
+
+def test_two_exports_to_one_file(filled: Cluster, out: Path) -> None:
+    with AtomicFile(out / "copy"):
+        refused(filled.primary, out / "copy", f"{out / 'copy'}: another process is writing it.")
+    succeed(filled.primary, "litefs_export", "default", out / "copy")
+
+
+def test_nothing_to_copy(pair: Cluster, out: Path) -> None:
+    for node in pair.nodes:
+        refused(node, out / "copy", f"Node {node.name!r} does not have database 'default' (db.sqlite3) yet.")
+        assert not node.database().exists()
+
+
+def test_no_litefs(filled: Cluster, out: Path) -> None:
+    node = filled.replica
+    node.kill()
+    refused(node, out / "copy", "Transport endpoint is not connected")
+    node.unmount()
+    refused(node, out / "copy", f"LiteFS is not mounted at {node.mount} on node 'node2'")
+    assert files(node.mount) == []

@@ -1,0 +1,250 @@
+"""`manage.py litefs_migrate` on real clusters."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from tests.support.cluster import Cluster
+from tests.support.commands import Running, fail, run, start, succeed
+from tests.support.machine import wait_until
+from tests.support.migrations import AFTER_COMMIT, BROKEN, NOT_ATOMIC, SLOW, project
+from tests.support.node import Node
+from tests.support.plain import select, tables, write
+
+MISSING = "database 'default' (db.sqlite3) does not exist on this node yet."
+MIGRATE_PRIMARY = "Migrate the primary (node1) with this release."
+
+
+@pytest.mark.slow
+def test_from_the_first_to_the_last_migration(bare_cluster: Cluster) -> None:
+    primary, replica, other = bare_cluster.nodes
+    with Running(replica, "litefs_migrate") as waiting:
+        assert waiting.next_line() == f"Waiting: {MISSING} {MIGRATE_PRIMARY}"
+        succeed(primary, "migrate", "contenttypes")
+        line = waiting.next_line("auth")
+        assert line.startswith("Waiting: database 'default' (db.sqlite3) lacks auth.0001_initial and ")
+        assert line.endswith(f" more. {MIGRATE_PRIMARY}")
+        assert succeed(primary, "litefs_migrate").splitlines()[-1] == "Database 'default' has all migrations."
+        code, said = waiting.end()
+        assert code == 0
+        assert said.splitlines()[-1] == "Database 'default' has all migrations."
+    assert "auth_user" in tables(replica)
+    # Once more, with nothing to do.
+    assert "No migrations to apply." in succeed(primary, "litefs_migrate")
+    assert succeed(other, "litefs_migrate") == "Database 'default' has all migrations.\n"
+    assert succeed(other, "litefs_migrate", "-v", "0") == ""
+
+
+def test_a_replica_gives_up_after_the_timeout(bare_cluster: Cluster) -> None:
+    replica = bare_cluster.nodes[1]
+    error = fail(replica, "litefs_migrate", "--timeout", "1")
+    assert error == f"CommandError: Timed out after 1 s: {MISSING} {MIGRATE_PRIMARY}\n"
+    succeed(bare_cluster.primary, "migrate", "contenttypes")
+    bare_cluster.wait_equal()
+    error = fail(replica, "litefs_migrate", "--timeout", "0")
+    assert error.startswith(
+        "CommandError: Timed out after 0 s: database 'default' (db.sqlite3) lacks auth.0001_initial"
+    )
+
+
+# The command's clock runs 1000 times faster.
+HOURS = """
+import sys, time, types
+from django.core.management import call_command
+from litefs_django.management.commands import litefs_migrate
+litefs_migrate.time = types.SimpleNamespace(monotonic=lambda: time.monotonic() * 1000, sleep=time.sleep)
+call_command("litefs_migrate", stdout=sys.stdout)
+"""
+
+
+def test_a_replica_waits_for_hours(bare_cluster: Cluster) -> None:
+    """A replica that gave up would stop voting, and the primary could lose its role during a long migration."""
+    primary, replica = bare_cluster.nodes[:2]
+    with Running(replica, "shell", "-v0", "--command", f"exec({HOURS!r}, {{}})") as waiting:
+        assert waiting.next_line() == f"Waiting: {MISSING} {MIGRATE_PRIMARY}"
+        succeed(primary, "litefs_migrate")
+        code, said = waiting.end()
+        assert code == 0
+        assert said.splitlines()[-1] == "Database 'default' has all migrations."
+
+
+@pytest.mark.parametrize("seconds", ["-1", "nan"])
+def test_invalid_timeouts(node: Node, seconds: str) -> None:
+    error = fail(node, "litefs_migrate", f"--timeout={seconds}")
+    assert error == f"CommandError: --timeout {seconds}: give 0 or more seconds.\n"
+
+
+def checked(node: Node) -> tuple[int, list[str]]:
+    """Return the exit code and the lines of `litefs_migrate --check`."""
+    code, output, errors = run(node, "litefs_migrate", "--check")
+    return code, [*output.splitlines(), *errors.splitlines()]
+
+
+@pytest.mark.slow
+def test_checking(bare_cluster: Cluster) -> None:
+    primary, replica, third = bare_cluster.nodes
+    nothing = [f"{node}: db.sqlite3 lacks migrations, as on this node." for node in ("node1", "node2", "node3")]
+    assert checked(primary) == (1, [f"node1: {MISSING} Run litefs_migrate.", nothing[1], nothing[2]])
+    assert checked(replica) == (1, [f"node2: {MISSING} {MIGRATE_PRIMARY}", nothing[0], nothing[2]])
+    assert [node.database().exists() for node in bare_cluster.nodes] == [False] * 3
+    succeed(primary, "migrate", "contenttypes")
+    code, (line, *others) = checked(primary)
+    assert code == 1
+    assert line.startswith("node1: database 'default' (db.sqlite3) lacks auth.0001_initial and ")
+    assert others == nothing[1:]
+    # A node that is ahead of this one may have them.
+    with closing(sqlite3.connect(third.database(), isolation_level=None)) as reader:
+        bare_cluster.wait_equal()
+        reader.execute("BEGIN")
+        reader.execute("SELECT * FROM django_migrations").fetchall()
+        write(primary, "CREATE TABLE sooner (x)")
+        wait_until(lambda: replica.position() == primary.position(), "the second node has it")
+        assert [line.split(":")[0] for line in checked(third)[1]] == ["node3"]
+    bare_cluster.wait_equal()
+    succeed(primary, "litefs_migrate")
+    bare_cluster.wait_equal()
+    assert [checked(node) for node in bare_cluster.nodes] == [(0, ["All nodes have all migrations."])] * 3
+    # A reader keeps the third node behind.
+    with closing(sqlite3.connect(third.database(), isolation_level=None)) as reader:
+        reader.execute("BEGIN")
+        reader.execute("SELECT * FROM django_migrations").fetchall()
+        write(primary, "CREATE TABLE later (x)")
+        wait_until(lambda: replica.position() == primary.position(), "the second node has it")
+        assert checked(primary) == checked(replica) == (1, ["node3: db.sqlite3 is behind this node."])
+    bare_cluster.wait_equal()
+    # A node that is down is not checked.
+    third.kill()
+    code, lines = checked(replica)
+    assert (code, lines[0]) == (0, "All nodes have all migrations (node3 not checked).")
+    assert lines[1].startswith("node3 was not checked: http://127.0.0.1:")
+
+
+@pytest.mark.slow
+def test_litefs_starts_during_the_wait(bare_cluster: Cluster) -> None:
+    primary, replica = bare_cluster.nodes[:2]
+    succeed(primary, "litefs_migrate")
+    bare_cluster.wait_equal()
+    replica.kill()
+    with Running(replica, "litefs_migrate") as waiting:
+        assert "Transport endpoint is not connected" in waiting.next_line()
+        replica.unmount()
+        assert f"LiteFS is not mounted at {replica.mount} on node 'node2'" in waiting.next_line()
+        assert os.listdir(replica.mount) == []
+        replica.start()
+        code, text = waiting.end()
+        assert code == 0, text
+
+
+def failure_of(node: Node) -> str:
+    """Return stderr of a litefs_migrate that must fail. It may have a traceback."""
+    process = start(node, "litefs_migrate")
+    _, errors = process.communicate(timeout=60)
+    assert process.returncode == 1
+    return errors
+
+
+def test_a_migration_that_fails(bare_cluster: Cluster, tmp_path: Path) -> None:
+    """Nodes that wait for it fail, too. Once the cause is fixed, it continues with the operation that failed."""
+    primary, replica = bare_cluster.nodes[:2]
+    primary.environment = replica.environment = primary.environment | project(tmp_path, BROKEN)
+    failure = 'Migration cluster.0001_initial failed: near "NONSENSE": syntax error\n'
+    assert failure_of(primary).endswith(f"{failure}It was rolled back.\n")
+    assert "made" not in tables(primary)
+    bare_cluster.wait_equal()
+    migration = tmp_path / "changes" / "0001_initial.py"
+    migration.write_text(BROKEN + "    atomic = False\n")
+    with Running(replica, "litefs_migrate") as waiting:
+        assert "lacks cluster.0001_initial" in waiting.next_line()
+        errors = failure_of(primary)
+        assert f"{failure}The migration has atomic = False, and operation 'cluster.0001_initial 2: Raw SQL" in errors
+        code, said = waiting.end()
+        assert (code, said.splitlines()) == (
+            1,
+            [f"CommandError: The primary could not migrate. {failure.rstrip()}", errors.splitlines()[-1]],
+        )
+    migration.write_text(migration.read_text().replace("CREATE NONSENSE", "CREATE TABLE sense (x)"))
+    succeed(primary, "litefs_migrate")
+    assert {"made", "sense"} <= tables(primary)
+    assert select(primary.database(), "SELECT app FROM django_migrations WHERE app LIKE 'litefs%'") == []
+
+
+@pytest.mark.parametrize("migration", [SLOW, pytest.param(NOT_ATOMIC, marks=pytest.mark.slow)], ids=["atomic", "other"])
+def test_two_at_once(node: Node, tmp_path: Path, migration: str) -> None:
+    """The second one waits for the first, and does not run its migrations again."""
+    node.environment |= project(tmp_path, migration)
+    with Running(node, "litefs_migrate") as first:
+        first.wait_until((tmp_path / "changes" / "begun").exists, "it is in the middle")
+        with Running(node, "litefs_migrate") as second:
+            assert second.next_line() == "Waiting: another litefs_migrate is migrating database 'default'."
+            (tmp_path / "changes" / "go").touch()
+            assert first.end()[0] == 0
+            code, said = second.end()
+            assert code == 0, said
+            assert "No migrations to apply." in said
+
+
+def test_litefs_is_killed_during_a_migration(node: Node, tmp_path: Path) -> None:
+    """The current migration is rolled back. When LiteFS is back, it runs again."""
+    node.environment |= project(tmp_path, SLOW)
+    with Running(node, "litefs_migrate") as migrating:
+        migrating.wait_until((tmp_path / "changes" / "begun").exists, "it is in the middle")
+        node.kill()
+        node.start()
+        (tmp_path / "changes" / "go").touch()
+        code, said = migrating.end()
+    assert code == 0, said
+    assert "Waiting: the migration of database 'default' was interrupted: " in said
+    assert {"made", "auth_user"} <= tables(node)
+
+
+@pytest.mark.parametrize("migration", [NOT_ATOMIC, AFTER_COMMIT], ids=["not atomic", "after commit"])
+def test_the_next_run_continues(node: Node, tmp_path: Path, migration: str) -> None:
+    """The command is killed when a part of the migration is committed."""
+    node.environment |= project(tmp_path, migration)
+    with Running(node, "litefs_migrate") as migrating:
+        migrating.wait_until((tmp_path / "changes" / "begun").exists, "it is in the middle")
+    assert "made" in tables(node)
+    (tmp_path / "changes" / "go").touch()
+    succeed(node, "litefs_migrate")
+    assert any(name.startswith("made_x_") for name in tables(node)), "the index is missing"
+
+
+def test_code_of_the_project(node: Node, tmp_path: Path) -> None:
+    """Its own `migrate` command runs, and receivers of post_migrate find their operations in the plan."""
+    commands = tmp_path / "shop" / "management" / "commands"
+    commands.mkdir(parents=True)
+    (commands / "migrate.py").write_text("""
+from django.core.management.commands import migrate
+from django.db.models.signals import post_migrate
+def show_plan(plan, **options):
+    print([type(operation).__name__ for migration, _ in plan for operation in migration.operations][-2:])
+class Command(migrate.Command):
+    def handle(self, *args, **options):
+        post_migrate.connect(show_plan)
+        super().handle(*args, **options)
+""")
+    node.environment |= project(tmp_path, NOT_ATOMIC)
+    node.django["INSTALLED_APPS"] = ["tests.support.project", "litefs_django", "shop"]
+    (tmp_path / "changes" / "go").touch()
+    output = succeed(node, "litefs_migrate")
+    assert "['CreateModel', 'RunPython']" in output
+
+
+def test_schema_changes_without_a_state_are_rolled_back(node: Node, tmp_path: Path) -> None:
+    """Otherwise the next run would fail with "table already exists"."""
+    migration = """
+from django.db import migrations, models
+made = migrations.CreateModel("Made", [("x", models.IntegerField())], options={"db_table": "made"})
+same = migrations.CreateModel("Same", [("x", models.IntegerField())], options={"db_table": "made"})
+class Migration(migrations.Migration):
+    atomic = False
+    operations = [migrations.SeparateDatabaseAndState([made, same])]
+"""
+    node.environment |= project(tmp_path, migration)
+    assert 'table "made" already exists' in failure_of(node)
+    assert "made" not in tables(node)

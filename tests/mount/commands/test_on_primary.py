@@ -1,0 +1,34 @@
+"""`litefs_on_primary`, as cron runs it on all nodes, and the error of a replica without it."""
+
+from __future__ import annotations
+
+from tests.support.cluster import Cluster
+from tests.support.commands import fail, run, succeed
+from tests.support.fixtures import MakeCluster
+from tests.support.machine import wait_until
+
+CREATE = "litefs_on_primary", "createsuperuser", "--noinput", "--username=bob", "--email=bob@example.com"
+
+
+def test_only_the_primary_runs_the_command(start_cluster: MakeCluster) -> None:
+    primary, replica = start_cluster(2, bare=True, tables=True).nodes
+    assert run(replica, *CREATE) == (0, "", "")
+    assert fail(replica, *CREATE[1:]).splitlines()[-1] == (
+        "Node 'node2' is a replica and cannot write. Run this command with the settings of the primary, 'node1': "
+        "python -m django createsuperuser --noinput --username=bob --email=bob@example.com"
+    )
+    succeed(replica, "check")
+    assert succeed(primary, *CREATE) == "Superuser created successfully.\n"
+    assert "That username is already taken" in fail(primary, *CREATE)
+
+
+def test_an_unknown_primary_is_an_error(pair: Cluster) -> None:
+    """Cron mails the error. Otherwise, nobody would notice that the command runs on no node."""
+    primary, replica = pair.nodes
+    primary.kill()
+    start = "CommandError: clearsessions did not run on node"
+    assert fail(primary, "litefs_on_primary", "clearsessions").startswith(
+        f"{start} 'node1': LiteFS does not respond on"
+    )
+    expected = 1, "", f"{start} 'node2': no primary is known.\n"
+    wait_until(lambda: run(replica, "litefs_on_primary", "clearsessions") == expected, "node2 has no primary")

@@ -1,0 +1,33 @@
+"""With a fixed primary, only forwarding needs SECRET."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.fixtures import MakeCluster
+from tests.support.pages import uvicorn_is_slow
+from tests.support.visitor import Visitor
+
+
+@uvicorn_is_slow
+@pytest.mark.parametrize("key", ["SECRET", "URL"])
+def test_missing_setting(make_cluster: MakeCluster, server: str, key: str) -> None:
+    primary, node = make_cluster(2, bare=True, server=server).nodes
+    del (node.litefs if key == "SECRET" else primary.member)[key]
+    node.start_server()
+    node.wait_for(lambda: node.found(f'["{key}"]: is missing'), "the server reports the setting")
+    assert node.found("ImproperlyConfigured")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("mode", "status"), [("redirect", 307), ("replay", 409)])
+def test_other_modes_need_no_secret(make_cluster: MakeCluster, server: str, mode: str, status: int) -> None:
+    site = make_cluster(2, bare=True, server=server, FORWARDING=mode, FORWARDING_TIMEOUT=0.2)
+    for node in site.nodes:
+        node.member["PUBLIC_URL"] = node.url
+        del node.litefs["SECRET"]
+    site.start()
+    assert Visitor().tag(site.replica).status == status
+    site.primary.kill()
+    site.wait_for(lambda: Visitor().tag(site.replica).status == 503, "the replica finds no primary")
+    assert site.replica.fetch("POST", "/tag/", b"", [("Litefs-Django-Hop", "x")]).status == 403

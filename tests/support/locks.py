@@ -1,0 +1,40 @@
+"""The writer lock and the commit lock of a connection's database, seen from another holder."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+
+from litefs_django._litefs.system.file_lock import FileLock, commit_lock_path, writer_lock_path
+from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
+from tests.support.machine import wait_until
+
+
+@contextmanager
+def held(*paths: Path) -> Iterator[None]:
+    """Hold these locks during the block."""
+    with ExitStack() as stack:
+        for path in paths:
+            lock = stack.enter_context(closing(FileLock(path)))
+            assert lock.acquire(30)
+        yield
+
+
+def writer_lock(connection: DatabaseWrapper) -> Path:
+    return writer_lock_path(connection.database_file.settings.run_path, connection.database_file.path.name)
+
+
+def commit_lock(connection: DatabaseWrapper) -> Path:
+    return commit_lock_path(connection.database_file.settings.run_path, connection.database_file.path.name)
+
+
+def is_free(path: Path) -> bool:
+    with closing(FileLock(path)) as lock:
+        return lock.acquire(0)
+
+
+def assert_free(connection: DatabaseWrapper) -> None:
+    """Wait until the locks are free. A writer that timed out may briefly get the lock once more."""
+    for lock in (writer_lock, commit_lock):
+        wait_until(lambda: is_free(lock(connection)), f"the {lock.__name__} is free", timeout=5)  # noqa: B023

@@ -1,0 +1,108 @@
+"""Settings of the project on a node. `Node.litefs` is LITEFS, and `Node.django` replaces other settings.
+
+Tests start thousands of processes, so the project loads only what a test asks for. These keys of `Node.django` are no
+settings of Django:
+
+- PAGES: None, "visits" for the views that `Visitor.write` and `Visitor.read` use, or "all", with Django's admin.
+- DATABASE: keys of the default database, such as ATOMIC_REQUESTS.
+- SECOND_DATABASE, OTHER_DATABASE: True adds a database, on LiteFS or beside it.
+- MORE_APPS, TEMPLATE_DIRS: lists.
+- TRACING: True starts Sentry and OpenTelemetry.
+"""
+
+from __future__ import annotations
+
+import gc
+import json
+import os
+from typing import Any
+
+# Garbage collection is a third of each start. Benchmarks keep the default.
+if "LITEFS_TEST_SESSION" in os.environ:
+    gc.set_threshold(50_000)
+
+_changes = json.loads(os.environ.get("LITEFS_TEST_SETTINGS", "{}"))
+_pages = _changes.pop("PAGES", None)
+
+SECRET_KEY = "only for tests"
+INSTALLED_APPS = [
+    "django.contrib.auth",
+    "django.contrib.contenttypes",
+    "django.contrib.sessions",
+    "litefs_django",
+    "tests.support.project",
+    *_changes.pop("MORE_APPS", []),
+]
+LITEFS = json.loads(os.environ["LITEFS_TEST_LITEFS"])
+DATABASES: dict[str, dict[str, Any]] = {
+    "default": {"ENGINE": "litefs_django.db.backends.sqlite3", "NAME": "db.sqlite3", **_changes.pop("DATABASE", {})}
+}
+if _changes.pop("SECOND_DATABASE", False):
+    DATABASES["second"] = DATABASES["default"] | {
+        "NAME": "second.sqlite3",
+        "OPTIONS": {"transaction_mode": "IMMEDIATE"},
+    }
+if _changes.pop("OTHER_DATABASE", False):
+    DATABASES["other"] = {"ENGINE": "django.db.backends.sqlite3", "NAME": f"other-{LITEFS['NODE']}.sqlite3"}
+DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
+PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
+USE_TZ = True
+
+if _pages is None:
+    SILENCED_SYSTEM_CHECKS = ["litefs_django.W031"]
+else:
+    MIDDLEWARE = ["litefs_django.middleware.LiteFSMiddleware", "django.contrib.sessions.middleware.SessionMiddleware"]
+    ROOT_URLCONF = "tests.support.project.visits"
+    ALLOWED_HOSTS = ["*"]
+    LOGGING = {
+        "version": 1,
+        "disable_existing_loggers": False,
+        "formatters": {"line": {"format": "LOG {levelname} {name} {message}", "style": "{"}},
+        "handlers": {"stderr": {"class": "logging.StreamHandler", "formatter": "line"}},
+        "root": {"handlers": ["stderr"], "level": "INFO" if _pages == "all" else "WARNING"},
+        "loggers": {"django": {"handlers": [], "propagate": True}},
+    }
+
+if _pages == "all":
+    INSTALLED_APPS += ["django.contrib.admin", "django.contrib.messages", "litefs_django.files"]
+    MIDDLEWARE = [
+        "litefs_django.middleware.LiteFSMiddleware",
+        "tests.support.project.views.answers_at_once",
+        "django.middleware.security.SecurityMiddleware",
+        "django.contrib.sessions.middleware.SessionMiddleware",
+        "django.middleware.common.CommonMiddleware",
+        "django.middleware.csrf.CsrfViewMiddleware",
+        "django.contrib.auth.middleware.AuthenticationMiddleware",
+        "django.contrib.messages.middleware.MessageMiddleware",
+        "tests.support.project.views.WritesAround",
+    ]
+    TEMPLATES = [
+        {
+            "BACKEND": "django.template.backends.django.DjangoTemplates",
+            "DIRS": _changes.pop("TEMPLATE_DIRS", []),
+            "APP_DIRS": True,
+            "OPTIONS": {
+                "context_processors": [
+                    "django.template.context_processors.request",
+                    "django.contrib.auth.context_processors.auth",
+                    "django.contrib.messages.context_processors.messages",
+                ],
+            },
+        },
+    ]
+    ROOT_URLCONF = "tests.support.project.urls"
+    ALLOWED_HOSTS = ["127.0.0.1", "www.example.com"]
+    CACHES = {
+        "default": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"},
+        "table": {"BACKEND": "django.core.cache.backends.db.DatabaseCache", "LOCATION": "cache_table"},
+    }
+    MESSAGE_STORAGE = "django.contrib.messages.storage.session.SessionStorage"
+    REST_FRAMEWORK = {"DEFAULT_RENDERER_CLASSES": ["rest_framework.renderers.JSONRenderer"]}
+    STATIC_URL = "static/"
+
+if _changes.pop("TRACING", False):
+    from tests.support.project import tracing  # slow to import
+
+    tracing.start()
+
+globals().update(_changes)

@@ -1,0 +1,142 @@
+"""Views for `Visitor`, whose results a test can compare with the database."""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+from django.conf import settings
+from django.db import connection, transaction
+from django.db.models import F
+from django.http import HttpRequest, JsonResponse
+from django.urls import path
+from django.views.decorators.csrf import csrf_exempt
+
+import litefs_django
+from tests.support.project.models import Counter, Tag
+
+
+@csrf_exempt
+def tag(request: HttpRequest) -> JsonResponse:
+    """Create a tag. Names are not unique, so that duplicate writes are visible."""
+    Tag.objects.create(name=request.GET["name"])
+    return JsonResponse({"node": settings.LITEFS["NODE"]})
+
+
+@csrf_exempt
+def visit(request: HttpRequest, kind: str) -> JsonResponse:
+    """Create a tag and add one to the visitor's counter, in one of TRANSACTIONS.
+
+    It stays open for `hold` seconds, though not after `calm_after` (seconds of CLOCK_BOOTTIME).
+    """
+    visitor = request.GET["visitor"]
+    left = float(request.GET["calm_after"]) - time.clock_gettime(time.CLOCK_BOOTTIME)
+    TRANSACTIONS[kind](visitor, request.GET["name"], max(0.0, min(float(request.GET["hold"]), left)))
+    value = Counter.objects.get(name=visitor).value
+    request.session["value"] = value
+    return _answer(value, value)
+
+
+def read(request: HttpRequest) -> JsonResponse:
+    """Return the visitor's counters in the database and in the session, after `hold` seconds."""
+    with transaction.atomic():
+        counter = Counter.objects.filter(name=request.GET["visitor"]).first()
+    time.sleep(float(request.GET["hold"]))
+    return _answer(counter.value if counter else 0, request.session.get("value", 0))
+
+
+@csrf_exempt
+def register(request: HttpRequest) -> JsonResponse:
+    """Return a register's value, and replace it by `value` if there is one. A POST request, so the primary runs it."""
+    name, value = request.GET["name"], request.GET.get("value")
+    values = Counter.objects.filter(name=name).values_list("value", flat=True)
+    if value is None:
+        found = values.first()
+    else:
+        with transaction.atomic():
+            found = values.first()
+            Counter.objects.update_or_create(name=name, defaults={"value": value})
+    return JsonResponse({**_server(), "value": found or 0})
+
+
+def server_error(request: HttpRequest) -> JsonResponse:
+    """Return the exception and the thread."""
+    error = sys.exc_info()[1]
+    return JsonResponse({**_server(), "error": f"{type(error).__name__}: {error}"}, status=500)
+
+
+def _answer(value: int, session: int) -> JsonResponse:
+    return JsonResponse({**_server(), "value": value, "session": session})
+
+
+def _server() -> dict[str, object]:
+    return {
+        "node": settings.LITEFS["NODE"],
+        "thread": f"{os.getpid()}/{threading.get_native_id()}",
+        "package": litefs_django.__path__[0],
+    }
+
+
+def _count(visitor: str) -> None:
+    if not Counter.objects.filter(name=visitor).update(value=F("value") + 1):
+        Counter.objects.create(name=visitor, value=1)
+
+
+def _autocommit(visitor: str, name: str, hold: float) -> None:
+    Tag.objects.create(name=name)
+    with connection.cursor() as cursor:
+        cursor.execute("UPDATE cluster_counter SET value = value + 1 WHERE name = %s", [visitor])
+        is_new = not cursor.rowcount
+    if is_new:
+        Counter.objects.create(name=visitor, value=1)
+
+
+def _atomic(visitor: str, name: str, hold: float) -> None:
+    with transaction.atomic():
+        Tag.objects.create(name=name)
+        _count(visitor)
+        time.sleep(hold)
+
+
+@transaction.atomic
+def _read_first(visitor: str, name: str, hold: float) -> None:
+    """Read, then write, as many views with ATOMIC_REQUESTS do."""
+    Counter.objects.filter(name=visitor).first()
+    time.sleep(hold / 2)
+    Tag.objects.create(name=name)
+    _count(visitor)
+    time.sleep(hold / 2)
+
+
+def _savepoints(visitor: str, name: str, hold: float) -> None:
+    with transaction.atomic():
+        with suppress(ZeroDivisionError), transaction.atomic():
+            Tag.objects.create(name=f"{name} rolled back")
+            _count(visitor)
+            raise ZeroDivisionError
+        time.sleep(hold)
+        with transaction.atomic():
+            Tag.objects.create(name=name)
+        _count(visitor)
+
+
+def _commit_first(visitor: str, name: str, hold: float) -> None:
+    """Wait between this commit and that of the session."""
+    _atomic(visitor, name, 0.0)
+    time.sleep(hold)
+
+
+TRANSACTIONS: dict[str, Callable[[str, str, float], None]] = {
+    "autocommit": _autocommit,
+    "atomic": _atomic,
+    "read-first": _read_first,
+    "savepoints": _savepoints,
+    "commit-first": _commit_first,
+}
+
+urlpatterns = [path("tag/", tag), path("visit/<kind>/", visit), path("read/", read), path("register/", register)]
+handler500 = server_error

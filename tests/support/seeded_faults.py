@@ -1,0 +1,172 @@
+"""Puts one mistake after another into a copy of the project, and shows which test of `tox run` finds it.
+
+    python -m tests.support.seeded_faults [NUMBER ...]
+
+Exits with 1 if a mistake is not found. To save time, only the test files that a mistake names are run.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import NamedTuple
+
+from tests.support.machine import ROOT
+
+
+class Fault(NamedTuple):
+    name: str
+    right: str  # occurs once in the package
+    wrong: str
+    tests: str  # the ends of paths, without "test_" and ".py"
+
+
+FAULTS = [
+    Fault(
+        "COMMIT does not wait for the standby",
+        "self.confirmation.wait_for_standby()\n        return result\n\n    def _write_and_commit",
+        "return result\n\n    def _write_and_commit",
+        "commit_wait",
+    ),
+    Fault(
+        "a single statement does not wait for the standby",
+        "self.confirmation.wait_for_standby()\n        return result\n\n    def _execute",
+        "return result\n\n    def _execute",
+        "commit_wait",
+    ),
+    Fault(
+        "COMMIT does not take the commit lock",
+        "lambda: self.locks.take_commit_lock(role.litefs_has_stopped)",
+        "lambda: False",
+        "backend/primary",
+    ),
+    Fault(
+        "the role is not checked after a commit",
+        'if current is not Role.PRIMARY:\n            what = "this node lost',
+        'if False:\n            what = "this node lost',
+        "backend/failures",
+    ),
+    Fault(
+        "a statement in a group may violate a foreign key",
+        "if self._probe() == self._usual_comparisons:",
+        "if True:",
+        "groups",
+    ),
+    Fault(
+        "a group keeps a statement that has failed",
+        'self._connection.execute("ROLLBACK TO statement")',
+        "pass",
+        "groups",
+    ),
+    Fault("a group does not wait for the standby", "statement.outcome.wait_for_standby()", "pass", "groups"),
+    Fault("a group mixes files", "(database_file.path, *options.items(), *pragmas)", "pragmas[-1]", "random_groups"),
+    Fault("a group's changes are not counted", "self.offset += total_changes", "pass", "random_groups"),
+    Fault("a replica opens its database for writing", '"rw" if is_primary else "ro"', '"rw"', "backend/replica"),
+    Fault(
+        "the commit of a killed writer is not repaired",
+        "lambda: self.wal_index.repair(max(0.0, timeout - waited))",
+        "lambda: None",
+        "kill_points",
+    ),
+    Fault(
+        "a response does not wait for what it has read",
+        "while reads.must_wait and not",
+        "while False and not",
+        "unconfirmed_reads",
+    ),
+    Fault(
+        "read-your-writes compares the wrong way",
+        "current is not None and current < txid",
+        "current is not None and current > txid",
+        "read_your_writes",
+    ),
+    Fault(
+        "the signature of a forwarded request is not checked",
+        "hmac.compare_digest(mac, _mac(key, claims, parts))",
+        "True",
+        "signing",
+    ),
+    Fault(
+        "a switchover does not block commits",
+        "        self._block_commits()\n        self._wait_until_caught_up(name)",
+        "        self._wait_until_caught_up(name)",
+        "switchover",
+    ),
+    Fault(
+        "a switchover does not wait for the last transactions",
+        "        self._block_commits()\n        self._wait_until_caught_up(name)",
+        "        self._block_commits()",
+        "switchover",
+    ),
+    Fault(
+        "a node with old data may become the primary",
+        "if record.allows(name, self.positions, self._received()):",
+        "if True:",
+        "candidacy lease in_sync",
+    ),
+    Fault(
+        "a primary without a lease is not stopped",
+        "        if not is_replica:\n            logger.error(",
+        "        if is_replica:\n            logger.error(",
+        "fence",
+    ),
+    Fault(
+        "a restore does not compare the checksum",
+        "if checksum != plan.end.after:",
+        "if False:",
+        "moments commands",
+    ),
+    Fault("two migrations may run at once", "if not lock.acquire(timeout=0):", "if False:", "migrate"),
+    Fault(
+        "a standby confirms what it has not applied",
+        "return applied if has_applied else None",
+        "return applied",
+        "receipts",
+    ),
+    Fault("a lease expires without a margin", "return self.ttl + self.margin", "return self.ttl", "timing"),
+    Fault(
+        "a lease that was renewed expires",
+        "if isinstance(command, Expire) and command.renewals != state.lease.renewals:",
+        "if False:",
+        "state",
+    ),
+]
+
+
+def first_failure(fault: Fault, project: Path) -> str | None:
+    """Return the first test that fails with this mistake."""
+    sources = [path for path in project.glob("litefs_django/**/*.py") if fault.right in path.read_text()]
+    if len(sources) != 1:
+        sys.exit(f"{len(sources)} files contain {fault.right!r}. Correct the fault {fault.name!r}.")
+    sources[0].write_text(sources[0].read_text().replace(fault.right, fault.wrong))
+    ends = [Path(name).with_name(f"test_{Path(name).name}.py") for name in fault.tests.split()]
+    folders = [project / "tests" / name for name in ("unit", "mount", "cluster")]
+    files = [str(file) for folder in folders for end in ends for file in folder.glob(f"**/{end}")]
+    if not files:
+        sys.exit(f"No file matches {fault.tests!r}. Correct the fault {fault.name!r}.")
+    command = [sys.executable, "-m", "pytest", "-x", "-rf", "-m", "not slow and not exhaustive", *files]
+    environment = os.environ | {"PYTHONPATH": str(project)}
+    output = subprocess.run(command, cwd=project, env=environment, capture_output=True, text=True, check=False).stdout
+    failed = re.search(r"^FAILED (.*?)(?: - .*)?$", output, re.MULTILINE)
+    return failed[1] if failed else None
+
+
+def main(numbers: list[int]) -> int:
+    missed = 0
+    for number in numbers or range(1, len(FAULTS) + 1):
+        with tempfile.TemporaryDirectory() as directory:
+            project = Path(shutil.copytree(ROOT, Path(directory, "project"), ignore=shutil.ignore_patterns(".*")))
+            test = first_failure(FAULTS[number - 1], project)
+        missed += test is None
+        sys.stdout.write(f"{number:2}. {FAULTS[number - 1].name}: {test or 'NOT FOUND'}\n")
+        sys.stdout.flush()
+    return min(missed, 1)
+
+
+if __name__ == "__main__":
+    sys.exit(main([int(number) for number in sys.argv[1:]]))

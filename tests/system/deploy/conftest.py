@@ -1,0 +1,76 @@
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.requirements import require, require_program
+from tests.system.deploy.machines import PROGRAMS, Machines, debian_mirror, fill_with_wheels, image
+from tests.system.deploy.project import DOMAIN, Project, start_pebble
+
+LOG = (
+    "journalctl -u 'litefs-site*' -u caddy -o short-precise | grep -v 'health\\|readiness' | tail -n 200 | cut -c 8-330"
+)
+
+
+@pytest.fixture(scope="session")
+def can_boot() -> None:
+    require("only root can start machines" if os.geteuid() else None)
+    require(None if sys.version_info[:2] == (3, 11) else "the user's computer has Python 3.11: use tox run -e deploy")
+    for program in PROGRAMS:
+        require_program(program)
+
+
+@pytest.fixture
+def debian() -> int:
+    """The version on the machines. For another one: @pytest.mark.parametrize("debian", [12])."""
+    return 13
+
+
+@pytest.fixture
+def more_debs() -> list[str]:
+    """Further packages for the mirror. Parametrize it like `debian`."""
+    return []
+
+
+@pytest.fixture
+def debs(can_boot: None, debian: int, more_debs: list[str]) -> Path:
+    packages = ["caddy", "ca-certificates", "curl", "fuse3", "nftables", "python3-venv", *more_debs]
+    return debian_mirror("site", *packages, debian=debian)
+
+
+@pytest.fixture(scope="session")
+def wheels(can_boot: None, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """For both versions of Debian. A test adds its own with fill_with_wheels(machines.wheels, ..., debian=debian)."""
+    directory = tmp_path_factory.mktemp("wheels")
+    fill_with_wheels(directory, "django~=5.2.0", "gunicorn", "uvicorn[standard]", "uvicorn-worker", debian=13)
+    return directory
+
+
+@pytest.fixture
+def machines(debs: Path, debian: int) -> Iterator[Machines]:
+    """No machine is on yet. After a failure, their logs are printed."""
+    # /tmp may be an overlay, on which no other overlay can be written.
+    with (
+        tempfile.TemporaryDirectory(dir="/var/tmp") as directory,
+        Machines(Path(directory), debs, image(debian)) as machines,
+    ):
+        yield machines
+        for number in machines.running if hasattr(sys, "last_value") else ():  # pytest sets it
+            print(f"Machine {number}:\n{machines.ssh(number, LOG).stdout}")
+
+
+@pytest.fixture
+def project(machines: Machines, wheels: Path) -> Project:
+    shutil.copytree(wheels, machines.wheels, dirs_exist_ok=True)
+    machines.wheels.chmod(0o755)
+    machines.set_hosts({DOMAIN: [1, 2, 3]})
+    start_pebble(machines)
+    created = Project(machines)
+    created.create()
+    return created

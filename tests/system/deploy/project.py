@@ -1,0 +1,263 @@
+"""A project from startproject on the user's computer, the authority for its certificates, and its visitors."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import socket
+import ssl
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field
+from functools import cache
+from http.client import HTTPConnection, HTTPException
+from pathlib import Path
+from textwrap import dedent
+
+from tests.support.machine import litefs, wait_until
+from tests.support.network import enter_namespace
+from tests.system.deploy.machines import COMPUTER, Machines, address, run
+
+DOMAIN = "guestbook.test"
+
+_FILES = {
+    "guestbook/models.py": """
+        from django.db import models
+
+        class Entry(models.Model):
+            text = models.TextField()
+            note = models.TextField(default="")
+            title = models.TextField(default="")
+            picture = models.FileField(blank=True)
+        """,
+    "mysite/urls.py": """
+        import os
+        from django.contrib import admin
+        from django.http import JsonResponse
+        from django.urls import path
+        from django.views.decorators.csrf import csrf_exempt
+        from guestbook.models import Entry
+
+        RELEASE = 1
+
+        @csrf_exempt
+        def index(request):
+            if request.method == "POST":
+                Entry.objects.create(text=request.POST["text"])
+            last = Entry.objects.order_by("pk").last()  # reads all columns
+            return JsonResponse({
+                "release": RELEASE, "node": os.environ.get("NODE"), "last": last and last.text, "user": os.getuid(),
+                "client": request.META["REMOTE_ADDR"], "url": request.build_absolute_uri(),
+                "secret": os.environ.get("API_KEY"),
+            })
+
+        def texts(request):
+            return JsonResponse(list(Entry.objects.values_list("text", flat=True)), safe=False)
+
+        urlpatterns = [path("", index), path("texts/", texts), path("admin/", admin.site.urls)]
+        """,
+    "litefs_deploy/public.Caddyfile": f"""
+        {{% extends "public.Caddyfile" %}}
+        {{% block acme %}}dir https://{COMPUTER}:14000/dir
+        trusted_roots /mirror/wheels/pebble.pem{{% endblock %}}
+        """,
+    "requirements.txt": "django~=5.2.0\nlitefs-django[build,raft] @ file:///only/on/this/computer\n",
+    ".gitignore": ".env.production\ndb.sqlite3\nmedia/\n__pycache__/\n",
+}
+
+
+def start_pebble(machines: Machines) -> None:
+    """Start an ACME server on the computer. It really validates each challenge."""
+    directory, certificate = machines.directory, machines.wheels / "pebble.pem"
+    name = ["-subj", "/CN=pebble", "-addext", f"subjectAltName=IP:{COMPUTER}"]
+    run(
+        "openssl",
+        "req",
+        "-x509",
+        "-newkey",
+        "rsa:2048",
+        "-nodes",
+        *name,
+        "-keyout",
+        directory / "pebble.key",
+        "-out",
+        certificate,
+    )
+    settings = {"listenAddress": f"{COMPUTER}:14000", "managementListenAddress": f"{COMPUTER}:15000", "httpPort": 80}
+    files = {"certificate": str(certificate), "privateKey": str(directory / "pebble.key")}
+    (directory / "pebble.json").write_text(json.dumps({"pebble": settings | files}))
+    variables = ["PEBBLE_VA_NOSLEEP=1", "PEBBLE_WFE_NONCEREJECT=0", "PEBBLE_AUTHZREUSE=0"]
+    machines.start_on_computer([*variables, "pebble", "-config", directory / "pebble.json"], "pebble.log")
+    fetch = [
+        "curl",
+        "--silent",
+        "--noproxy",
+        "*",
+        "--cacert",
+        str(certificate),
+        "--output",
+        str(directory / "root.pem"),
+    ]
+    command = [*machines.enter(machines.computer), *fetch, f"https://{COMPUTER}:15000/roots/0"]
+    wait_until(lambda: subprocess.call(command) == 0, "Pebble answers")
+
+
+class Project:
+    def __init__(self, machines: Machines, name: str = "mysite") -> None:
+        self.machines = machines
+        self.path = machines.directory / name
+        self.release = 1
+        self.variables: dict[str, str] = {}  # for manage.py
+
+    def create(self) -> None:
+        self.path.mkdir()
+        run(sys.executable, "-m", "django", "startproject", "mysite", self.path, env=self._environment())
+        self.manage("startapp", "guestbook")
+        for name, text in _FILES.items():
+            self.write(name, dedent(text).lstrip())
+        self.append("mysite/settings.py", 'INSTALLED_APPS += ["guestbook", "litefs_django"]')
+        self.append("mysite/settings.py", 'MEDIA_ROOT, MEDIA_URL = BASE_DIR / "media", "media/"')
+        self.manage("makemigrations")
+        run("git", "init", "--quiet", self.path)
+
+    def _environment(self) -> dict[str, str]:
+        programs = self.machines.directory / "bin"
+        if not (programs / "litefs").exists():
+            (programs / "litefs").symlink_to(litefs())
+        inherited = {name: value for name, value in os.environ.items() if name != "DJANGO_SETTINGS_MODULE"}
+        return inherited | {"SSL_CERT_FILE": str(self.machines.directory / "root.pem")} | self.variables
+
+    def write(self, name: str, text: str) -> None:
+        (self.path / name).parent.mkdir(parents=True, exist_ok=True)
+        (self.path / name).write_text(text)
+
+    def append(self, name: str, line: str) -> None:
+        self.write(name, f"{(self.path / name).read_text()}{line}\n")
+
+    def replace(self, name: str, old: str, new: str) -> None:
+        text = (self.path / name).read_text()
+        assert old in text
+        self.write(name, text.replace(old, new))
+
+    def next_release(self) -> int:
+        """Change the number in the responses."""
+        self.release += 1
+        self.write(
+            "mysite/urls.py",
+            re.sub(r"RELEASE = \d+", f"RELEASE = {self.release}", (self.path / "mysite/urls.py").read_text()),
+        )
+        return self.release
+
+    def start(self, *arguments: str) -> subprocess.Popen[str]:
+        # Python misses a change within the same second. With -B, it would compile the installed packages each time.
+        for directory in list(self.path.rglob("__pycache__")):
+            shutil.rmtree(directory)
+        return subprocess.Popen(
+            [*self.machines.enter(self.machines.computer, self.path), sys.executable, "manage.py", *arguments],
+            env=self._environment(),
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        )
+
+    def manage(self, *arguments: str, answers: str = "", code: int = 0) -> str:
+        """Run a command, which must exit with `code`. Return its output, and print it with its time."""
+        began = time.monotonic()
+        with self.start(*arguments) as process:
+            try:
+                output = process.communicate(answers)[0]
+            finally:
+                process.kill()
+        print(f"$ manage.py {' '.join(arguments)}\n{output}({time.monotonic() - began:.1f} s)\n", flush=True)
+        assert process.returncode == code, output
+        return output
+
+    def deploy(self, *arguments: str, answers: str = "", code: int = 0) -> str:
+        return self.manage("litefs_deploy", *arguments, answers=answers, code=code)
+
+
+@cache
+def _trusting(authority: Path) -> ssl.SSLContext:
+    return ssl.create_default_context(cafile=authority)
+
+
+def request(machines: Machines, number: int, path: str = "/", text: str | None = None) -> tuple[int, str]:
+    """Send a request to a machine with HTTPS, a POST if there is a text. Return the status, 0 after an error."""
+    with (
+        Path(f"/proc/{machines.computer}/ns/net").open("rb") as computer,
+        Path("/proc/thread-self/ns/net").open("rb") as own,
+    ):
+        enter_namespace(computer)
+        try:
+            plain = socket.socket()
+        finally:
+            enter_namespace(own)
+    context = _trusting(machines.directory / "root.pem")
+    with closing(HTTPConnection(DOMAIN)) as connection:
+        connection.sock = context.wrap_socket(plain, server_hostname=DOMAIN)
+        try:
+            connection.sock.settimeout(10)
+            connection.sock.connect((address(number), 443))
+            connection.sock.settimeout(100)
+            headers = {"Content-Type": "application/x-www-form-urlencoded", "X-Forwarded-For": "192.0.2.1"}
+            connection.request("GET" if text is None else "POST", path, text and f"text={text}", headers)
+            with connection.getresponse() as response:
+                return response.status, response.read().decode(errors="replace")
+        except (OSError, HTTPException) as error:
+            return 0, repr(error)
+
+
+@dataclass
+class Visits:
+    """`failures` has the machine, the status and the body of each request that did not get a 200."""
+
+    saved: list[str] = field(default_factory=list)
+    failures: list[tuple[int, int, str]] = field(default_factory=list)
+    releases: set[int] = field(default_factory=set)
+    longest: float = 0.0
+
+    def wait_for_more(self) -> None:
+        count = len(self.saved)
+        wait_until(lambda: len(self.saved) > count + 10, "further writes", context=lambda: str(self.failures))
+
+
+@contextmanager
+def visitors(machines: Machines, *numbers: int) -> Iterator[Visits]:
+    """Write and read through each of these machines, all the while. At the end, check that no write is lost."""
+    visits, stop = Visits(), threading.Event()
+
+    def visit(number: int, writes: bool) -> None:
+        while not stop.wait(0.2 if writes else 0.5):
+            text, began = f"{number}-{time.monotonic_ns()}" if writes else None, time.monotonic()
+            status, body = request(machines, number, text=text)
+            visits.longest = max(visits.longest, time.monotonic() - began)
+            if status != 200:
+                visits.failures.append((number, status, body))
+                continue
+            visits.releases.add(json.loads(body)["release"])
+            visits.saved += [text] if text else []
+
+    threads = [threading.Thread(target=visit, args=(number, writes)) for number in numbers for writes in (True, False)]
+    for thread in threads:
+        thread.start()
+    try:
+        visits.wait_for_more()
+        yield visits
+        visits.wait_for_more()
+    finally:
+        stop.set()
+        for thread in threads:
+            thread.join()
+    print(
+        f"{len(visits.saved)} writes, {len(visits.failures)} failed requests, the longest took {visits.longest:.1f} s\n"
+    )
+    wait_until(
+        lambda: set(visits.saved) <= set(json.loads(request(machines, numbers[0], "/texts/")[1])), "no write is lost"
+    )

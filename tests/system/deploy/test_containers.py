@@ -1,0 +1,192 @@
+"""The files and commands of docs/howto/containers.rst, with a real Docker and a real API server of Kubernetes."""
+
+from __future__ import annotations
+
+import io
+import re
+import subprocess
+import sys
+import tempfile
+import zipfile
+from collections.abc import Iterator
+from importlib import metadata
+from pathlib import Path
+from textwrap import dedent
+
+import pytest
+
+from litefs_django.deploy.packing.own_package import WHEEL_NAME, make_wheel
+from tests.support.machine import ROOT, built_once, conda_package, litefs, wait_until
+from tests.system.deploy.machines import COMPUTER, Machines, debian_mirror, run
+
+pytestmark = pytest.mark.exhaustive
+
+PAGE = (ROOT / "docs/howto/containers.rst").read_text()
+MIRROR = f"http://{COMPUTER}:8080"
+MIGRATION = """
+from django.db import migrations
+class Migration(migrations.Migration):
+    dependencies = [("board", "0003_files_app")]
+    operations = [migrations.RunSQL("CREATE TABLE added (id integer)")]
+"""
+SETTINGS = """
+import os
+SECRET_KEY = os.environ["SECRET_KEY"]
+ALLOWED_HOSTS, ROOT_URLCONF, urlpatterns = ["*"], "mysite.settings", []
+INSTALLED_APPS = ["django.contrib.contenttypes", "django.contrib.auth", "litefs_django"]
+MIDDLEWARE = ["litefs_django.middleware.LiteFSMiddleware"]
+DATABASES = {"default": {"ENGINE": "litefs_django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
+LITEFS = {"LEADER_ELECTION": "raft", "NODE": os.environ["NODE"], "SECRET": os.environ["LITEFS_SECRET"]}
+LITEFS["NODES"] = {"web1": {"ADDRESS": "10.0.0.1"}}
+if "BRIDGE" in os.environ:
+    LITEFS["BIND_ADDRESS"] = "0.0.0.0"
+    LITEFS["NODES"] = {
+        f"web{n}": {"ADDRESS": "10.0.0.1", "RELAY_PORT": 20210 + n, "URL": f"http://10.0.0.1:800{n}"} for n in (1, 2, 3)
+    }
+"""
+
+
+def commands(after: str) -> str:
+    """Return the block of commands that follows this text on the page."""
+    found = re.search(rf"{re.escape(after)}::\n\n((?: {{4}}.*\n)+)", PAGE)
+    assert found is not None
+    return dedent(found[1])
+
+
+def python_image(target: Path) -> None:
+    """Write a stand-in for python:3.13-slim, whose pip uses the mirror."""
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as directory:
+        root = Path(directory) / "root"
+        keyring = "--keyring=/usr/share/keyrings/debian-archive-keyring.gpg"
+        run("mmdebstrap", "--variant=minbase", "--include=netbase,tzdata,python3-venv", keyring, "trixie", root)
+        run("chroot", root, "/usr/bin/python3", "-m", "venv", "/usr/local")
+        pip = f"[global]\nno-index = true\nfind-links = {MIRROR}/\ntrusted-host = {COMPUTER}\n"
+        (root / "etc/pip.conf").write_text(pip)
+        run("tar", "--create", f"--file={target}", f"--directory={root}", ".")
+
+
+@pytest.fixture
+def docker(can_boot: None) -> Iterator[Machines]:
+    """Machine 1, with Docker and Compose."""
+    packages = debian_mirror("docker", "curl", "docker.io", "iptables", "openssl")
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as directory, Machines(Path(directory), packages) as machines:
+        own = [each.partition(";")[0] for each in metadata.requires("litefs-django") or ()]
+        mirror, pip = machines.wheels, [sys.executable, "-m", "pip", "--quiet"]
+        run(*pip, "wheel", f"--wheel-dir={mirror}", "pysyncobj")
+        platforms = [f"--platform=manylinux{each}_x86_64" for each in ("2014", "_2_17", "_2_28", "_2_34")]
+        options = [f"--dest={mirror}", f"--find-links={mirror}", "--python-version=3.13", "--only-binary=:all:"]
+        run(*pip, "download", *options, *platforms, *own, "gunicorn", "setuptools", "whitenoise")
+        (mirror / "go").symlink_to(Path(run("go", "env", "GOMODCACHE").strip(), "cache", "download"))
+        (mirror / "python.tar").symlink_to(built_once("python-3.13-slim.tar", python_image))
+        (mirror / "compose").symlink_to(conda_package("docker-compose=2") / "docker-compose")
+        machines.start_on_computer([sys.executable, "-m", "http.server", "-b", COMPUTER, "-d", mirror, "8080"], "log")
+        machines.boot(1)
+        variables = f"PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin GOPROXY={MIRROR}/go"
+        machines.run(
+            1,
+            f"""apt-get update; apt-get install -y curl docker.io iptables openssl
+            curl -sf {MIRROR}/compose | install -D /dev/stdin /usr/local/lib/docker/cli-plugins/docker-compose
+            curl -sf {MIRROR}/python.tar | docker import -c 'ENV {variables}' - python:3.13-slim""",
+        )
+        yield machines
+        print(machines.ssh(1, "docker ps -a; for id in $(docker ps -aq); do docker logs --tail 25 $id; done").stdout)
+
+
+def test_compose_with_a_rolling_update(docker: Machines) -> None:
+    names = run("git", "ls-files", "--cached", "--others", "--exclude-standard", cwd=ROOT).splitlines()
+    files = [name for name in names if (ROOT / name).exists() and not name.startswith(("tests", "docs"))]
+    with subprocess.Popen(["tar", "--create", *files], cwd=ROOT, stdout=subprocess.PIPE) as tar:
+        docker.run(1, "mkdir /checkout; tar --extract --directory /checkout", stdin=tar.stdout)
+    docker.run(1, f"cd /checkout\n{commands('8002 and 8003')}")
+    compose = "cd /checkout/example_project/deploy\n"
+    docker.run(1, "cat > /checkout/example_project/board/migrations/0004_added.py", input=MIGRATION)
+    ask = "for n in 1 2 3; do curl -so /dev/null -w '%{http_code} ' localhost:800$n || true; done"
+    watch = f"while [ ! -e /done ]; do {ask}; echo; sleep 0.2; done"
+    docker.run(1, f"{compose}({watch}) > /statuses & trap 'touch /done' EXIT\n{commands('one node after the other')}")
+    rounds = [line.split() for line in docker.run(1, "cat /statuses").splitlines()[:-1]]
+    print(f"{len(rounds)} rounds of requests to all nodes, with the statuses {set(sum(rounds, []))}")  # noqa: RUF017
+    assert all(statuses.count("200") >= 2 and set(statuses) <= {"200", "000"} for statuses in rounds)
+    assert "this node takes the primary role" in docker.run(1, f"{compose}docker compose logs web1")
+    manage = f"{compose}docker compose exec -T web3 python manage.py"
+    assert "All nodes have all migrations." in docker.run(1, f"{manage} litefs_migrate --check")
+    assert "[X] 0004_added" in docker.run(1, f"{manage} showmigrations board")
+    wait_until(lambda: docker.ssh(1, f"{manage} litefs_status").returncode == 0, "the cluster is healthy")
+
+
+def test_docker_run(docker: Machines) -> None:
+    """The mirror has a wheel with LiteFS, as a release would."""
+    wheel = io.BytesIO(make_wheel())
+    with zipfile.ZipFile(wheel, "a") as files:
+        files.write(litefs(), "litefs_django/_litefs/install/bin/litefs")
+    (docker.wheels / WHEEL_NAME).write_bytes(wheel.getvalue())
+    for name, text in {
+        "Dockerfile": (ROOT / "docs/howto/containers/Dockerfile").read_text(),
+        "requirements.txt": "whitenoise",
+        "manage.py": "import mysite.wsgi, django.core.management as m; m.execute_from_command_line()",
+        "mysite/settings.py": SETTINGS,
+        "mysite/wsgi.py": "import os, whitenoise, django.core.wsgi as w\n"
+        "os.environ['DJANGO_SETTINGS_MODULE'] = 'mysite.settings'; application = w.get_wsgi_application()",
+    }.items():
+        docker.run(1, f"install -D /dev/stdin /site/{name}", input=text)
+    docker.run(1, "docker build --tag mysite /site")
+    start = f"export SECRET_KEY=key LITEFS_SECRET={'x' * 32}\n{commands('to stop')}"
+
+    def wait_until_healthy(*names: str) -> None:
+        health = f"docker inspect --format '{{{{.State.Health.Status}}}}' {' '.join(names)}"
+        wait_until(lambda: set(docker.ssh(1, health).stdout.split()) == {"healthy"}, "they are healthy")
+
+    def wait_for_log(name: str, text: str) -> None:
+        wait_until(lambda: text in docker.run(1, f"docker logs {name}"), text)
+
+    docker.run(1, start)
+    wait_until_healthy("mysite")
+    assert "on no volume" not in docker.run(1, "docker logs mysite")
+    docker.cut_power(1)
+    docker.boot(1)
+    wait_until(lambda: docker.ssh(1, "curl -sf localhost:8000/litefs/primary").returncode == 0, "it is back")
+    docker.run(1, "docker rm --force mysite")
+
+    def on_bridge(name: str, number: int) -> str:
+        ports = f"--env BRIDGE=1 --publish 800{number}:8000 --publish 2021{number}:2021{number}"
+        renamed = start.replace("--name mysite", f"--name {name}").replace("web1", f"web{number}")
+        return renamed.replace("litefs:/", f"litefs{number}:/").replace("--network host", ports)
+
+    for number in (1, 2, 3):
+        docker.run(1, on_bridge(f"old{number}", number))
+    wait_until_healthy("old1", "old2", "old3")
+
+    # Beside the old container, as Kamal and Coolify do it by default; then after it.
+    docker.run(1, re.sub(r"--publish \S+", "", on_bridge("beside", 1)))
+    wait_for_log("beside", "in use by another litefs_run. Stop it first, also if it runs in a container")
+    docker.run(1, f"docker rm --force beside; docker stop old1\n{on_bridge('new1', 1)}")
+    wait_until_healthy("new1", "old2", "old3")
+
+    docker.run(1, start.replace("--volume litefs:/var/lib/litefs --network host", ""))
+    wait_for_log("mysite", "'/var/lib/litefs' is on no volume")
+    wait_for_log("mysite", 'set LITEFS["BIND_ADDRESS"]')
+
+
+_API_SERVER = """
+ip link set lo up
+trap 'kill -9 $(jobs -p)' EXIT
+openssl genrsa -out key 2048
+echo test,test,1,system:masters > tokens
+etcd --data-dir etcd &> etcd.log &
+kube-apiserver --etcd-servers http://127.0.0.1:2379 --cert-dir . --bind-address 127.0.0.1 \\
+    --advertise-address 127.0.0.1 --endpoint-reconciler-type none --service-cluster-ip-range 10.96.0.0/24 \\
+    --allow-privileged --token-auth-file tokens --service-account-issuer test --service-account-key-file key \\
+    --service-account-signing-key-file key &> server.log &
+ask() {
+    kubectl --kubeconfig /dev/null --cache-dir cache --server https://127.0.0.1:6443 --token test \\
+        --certificate-authority apiserver.crt "$@"
+}
+until ask get namespace default &> /dev/null || ((SECONDS > 120)); do sleep 1; done
+ask apply --dry-run=server --validate=strict --filename "$0"
+"""
+
+
+def test_kubernetes_accepts_the_manifest(can_boot: None, tmp_path: Path) -> None:
+    programs = ":".join(str(conda_package(each)) for each in ("etcd", "kubernetes-client", "kubernetes-server"))
+    manifest = ROOT / "docs/howto/containers/kubernetes.yaml"
+    output = run("unshare", "--net", "bash", "-ec", f"PATH={programs}:$PATH{_API_SERVER}", manifest, cwd=tmp_path)
+    assert output.count("created (server dry run)") == 4

@@ -1,0 +1,127 @@
+"""One machine that grows to three, a witness, and the loss of all machines."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from tests.support.machine import wait_until
+from tests.system.deploy.machines import Machines
+from tests.system.deploy.project import DOMAIN, Project, request, visitors
+
+SETTINGS = "litefs_settings.py"
+WORKER = """
+import sys, time
+from django.core.management.base import BaseCommand
+from guestbook.models import Entry
+
+class Command(BaseCommand):
+    def add_arguments(self, parser):
+        parser.add_argument("text")
+        parser.add_argument("--forever", action="store_true")
+
+    def handle(self, text, forever, **options):
+        Entry.objects.create(text=text)
+        time.sleep(1e6 if forever else 0)
+"""
+
+
+def texts(machines: Machines, number: int) -> list[str]:
+    return list(json.loads(request(machines, number, "/texts/")[1]))
+
+
+@pytest.mark.exhaustive
+def test_asgi_from_one_machine_to_three(project: Project, machines: Machines) -> None:
+    machines.boot(1, 2, 3)
+    machines.set_hosts({DOMAIN: [1]})
+    project.append("mysite/settings.py", 'ASGI_APPLICATION = "mysite.asgi.application"')
+    project.write("guestbook/management/commands/note.py", WORKER)
+    (project.path / "requirements.txt").unlink()
+    project.write("pyproject.toml", '[project]\nname = "mysite"\ndependencies = ["django>=5.2", "litefs-django"]\n')
+    assert "starts with an empty database" in project.deploy(DOMAIN, "root@10.0.0.1", "--no-copy-data")
+    assert "uvicorn" in machines.run(1, "journalctl --unit=litefs-site; ls /srv/litefs-site/current/venv/bin")
+    with visitors(machines, 1) as visits:
+        odd = """50% of $HOME "é" \\n ;"""
+        jobs = {"WORKERS": ["python manage.py note worker --forever"], "SCHEDULE": {f"note '{odd}'": "*:*:0/5"}}
+        project.append(SETTINGS, f"LITEFS_DEPLOY |= {jobs!r}")
+        project.append("guestbook/models.py", "    stars = models.IntegerField(default=3)")
+        project.manage("makemigrations")
+        project.write(".env.production", "API_KEY=new\n")
+        assert "Restarting web1" in project.deploy()
+        wait_until(lambda: {"worker", odd} <= set(texts(machines, 1)), "the worker and the command have run")
+
+        machines.set_hosts({DOMAIN: [1, 2, 3]})
+        project.append(SETTINGS, 'LITEFS_DEPLOY["SCHEDULE"] = {}')
+        project.replace(
+            SETTINGS, '"root@10.0.0.1",', '"root@10.0.0.1", "web2": "root@10.0.0.2", "web3": "root@10.0.0.3",'
+        )
+        assert project.deploy().endswith("Healthy.\n")
+        assert "scheduled" not in machines.run(1, "systemctl list-timers --all; ls /etc/systemd/system")
+    assert visits.failures == []
+    with visitors(machines, 1, 2, 3) as visits:
+        project.append("guestbook/models.py", "    likes = models.IntegerField(null=True)")
+        project.manage("makemigrations")
+        project.next_release()
+        assert "requests wait" not in project.deploy("--keep-serving")
+        assert "unapply" not in project.deploy("--rollback")
+    assert visits.failures == []
+    assert json.loads(request(machines, 3)[1])["client"] == "10.0.0.100"
+    assert [machines.ssh(number, "pgrep -cf 'note worke[r]'").stdout for number in (1, 2, 3)].count("1\n") == 1
+
+
+def lose_the_machine(machines: Machines, *new: int) -> None:
+    """The backup is a directory, which is copied to the new machines: they reach no object storage."""
+    assert request(machines, 1, text="kept")[0] == 200
+    machines.run(1, "systemctl stop litefs-site.socket litefs-site")
+    backup = machines.run(1, "tar -c /backup 2> /dev/null | base64")
+    machines.cut_power(1)
+    for number in new:
+        machines.run(number, "base64 -d | tar -x -C /; chmod -R a+rwX /backup", input=backup)
+    machines.set_hosts({DOMAIN: new})
+
+
+def test_loss_of_all_machines(project: Project, machines: Machines) -> None:
+    machines.boot(1, 2)
+    machines.set_hosts({DOMAIN: [1]})
+    machines.run(1, "install -d -m 777 /backup")
+    project.deploy(DOMAIN, "root@10.0.0.1", "--backup=file:///backup", "--no-copy-data")
+    lose_the_machine(machines, 2)
+    project.replace(SETTINGS, "root@10.0.0.1", "root@10.0.0.2")
+    assert project.deploy("--noinput").endswith("Healthy.\n")
+    assert texts(machines, 2) == ["kept"]
+
+
+@pytest.mark.exhaustive
+def test_witness_and_mistakes_around_the_loss_of_all_machines(project: Project, machines: Machines) -> None:
+    machines.boot(1, 2, 3, 4)
+    machines.set_hosts({DOMAIN: [1]})
+    machines.run(1, "install -d -m 777 /backup")
+    project.replace("mysite/urls.py", "    last =", "    1 / 0\n    last =")
+    for _ in range(2):
+        output = project.deploy(DOMAIN, "root@10.0.0.1", "--backup=file:///backup", "--no-copy-data", code=1)
+        assert "ZeroDivisionError" in output
+        assert "answers / with the status 500 on web1" in output
+    project.replace("mysite/urls.py", "    1 / 0\n", "")
+    project.deploy()
+    lose_the_machine(machines, 2, 3)
+    project.replace(
+        SETTINGS, '"root@10.0.0.1",', '"root@10.0.0.2", "web2": "root@10.0.0.3", "witness": "root@10.0.0.4",'
+    )
+    project.replace(SETTINGS, '"WITNESSES": []', '"WITNESSES": ["witness"]')
+    project.manage("migrate", "--verbosity=0")
+    for number in (2, 3):
+        machines.run(number, "install -d -m 777 /typo")
+    project.replace(SETTINGS, "///backup", "///typo")
+    output = project.deploy("--copy-data", "--noinput", code=1)
+    assert "have found no backup in file:///typo" in output
+    assert f"litefs_deploy {DOMAIN} root@10.0.0.2 root@10.0.0.3 --witness=root@10.0.0.4\n" in output
+    assert request(machines, 2)[0] == 0
+    project.replace(SETTINGS, "///typo", "///backup")
+    assert "the cluster already has data" in project.deploy("--copy-data")
+    assert texts(machines, 2) == texts(machines, 3) == ["kept"]
+    assert machines.ssh(4, "command -v caddy").returncode == 1
+    with visitors(machines, 2, 3) as visits:
+        project.write(".env.production", "API_KEY=new\n")
+        assert "Restarting witness" in project.deploy()
+    assert visits.failures == []

@@ -1,0 +1,53 @@
+"""Mistakes that litefs_deploy reports before it changes anything."""
+
+from __future__ import annotations
+
+from tests.system.deploy.machines import Machines
+from tests.system.deploy.project import DOMAIN, Project
+
+FILES = "find /etc /srv /usr/local /var/lib -xdev -not -path '/var/lib/s*' -not -path '*/docker*' | sort"
+
+
+def test_refusals(project: Project, machines: Machines) -> None:
+    machines.boot(1)
+    machines.set_hosts({DOMAIN: [1], "other.test": [1, 9]})
+    before = machines.run(1, FILES)
+
+    def refusal(*arguments: str) -> str:
+        output = project.deploy(*(arguments or (DOMAIN, "root@10.0.0.1")), "--no-copy-data", code=1)
+        assert "Traceback" not in output
+        return output.partition("CommandError: ")[2]
+
+    assert "web2 (root@10.0.0.8) is unreachable" in refusal(DOMAIN, "root@10.0.0.1", "root@10.0.0.8", "root@10.0.0.9")
+    assert "does not accept your SSH key" in refusal(DOMAIN, "nobody2@10.0.0.1")
+    assert refusal("other.test", "root@10.0.0.1").startswith("other.test points to 10.0.0.9, where no machine")
+    assert refusal("unknown.test", "root@10.0.0.1").startswith("Cannot resolve unknown.test")
+
+    known_hosts = machines.directory / "known_hosts"
+    keys = known_hosts.read_text()
+    known_hosts.write_text("")
+    assert refusal().startswith("The host key of web1 (root@10.0.0.1) is unknown.")
+    known_hosts.write_text(f"10.0.0.1 {(machines.directory / 'key.pub').read_text()}")
+    assert refusal().startswith("The host key of web1 (root@10.0.0.1) has changed.")
+    known_hosts.write_text(keys)
+
+    project.write("pyproject.toml", '[project]\nrequires-python = ">=3.14"\n')
+    assert "has Python 3.13, but requires-python in pyproject.toml needs 3.14" in refusal()
+    (project.path / "pyproject.toml").unlink()
+
+    machines.run(1, "systemd-run --unit=other --socket-property=ListenStream=443 sleep inf")
+    assert "systemd listens on port 443" in refusal()
+    machines.run(1, "systemctl stop other.socket")
+
+    machines.run(1, "mkdir /etc/litefs-site; cd /etc/litefs-site; echo NODE=web1 > secrets; echo shop.test > domains")
+    assert "belongs to the cluster of shop.test" in refusal()
+    machines.run(1, "rm -r /etc/litefs-site")
+
+    output = project.deploy(DOMAIN, "root@10.0.0.1", "--dry-run")
+    assert all(f"==> {name} <==" in output for name in ("litefs_settings.py", "web1/Caddyfile", "start"))
+
+    machines.run(1, "umount /dev/fuse")
+    assert "has no /dev/fuse" in refusal()
+
+    assert machines.run(1, FILES) == before
+    assert not (project.path / "litefs_settings.py").exists()

@@ -1,0 +1,249 @@
+"""The life of a site on three machines, while visitors write over HTTPS."""
+
+from __future__ import annotations
+
+import json
+import re
+import signal
+from typing import Any
+
+import pytest
+
+from tests.support.machine import wait_until
+from tests.system.deploy.machines import Machines, address
+from tests.system.deploy.project import DOMAIN, Project, request, visitors
+
+SECRET = """$(touch /tmp/run) `id` "a" \\n #b"""
+MODELS, URLS = "guestbook/models.py", "mysite/urls.py"
+FIRST = (DOMAIN, "root@10.0.0.1", "admin@10.0.0.2", "root@10.0.0.3")
+
+
+def page(machines: Machines, number: int) -> dict[str, Any]:
+    status, body = request(machines, number)
+    assert status == 200, body
+    return dict(json.loads(body))
+
+
+def node_process(machines: Machines, number: int) -> str:
+    return machines.run(number, "systemctl show --property=MainPID litefs-site")
+
+
+def test_life_of_a_site(project: Project, machines: Machines) -> None:
+    deploy_first(project, machines)
+    with visitors(machines, 1, 2, 3) as visits:
+        deploy_code(project, machines)
+        deploy_migrations(project, machines)
+        deploy_broken_releases(project, machines)
+    assert visits.failures == []
+    report_failures(project, machines)
+    lose_and_replace_the_primary(project, machines)
+
+
+@pytest.mark.exhaustive
+def test_interruptions_and_a_new_secret(project: Project, machines: Machines) -> None:
+    deploy_first(project, machines, is_interrupted=True)
+    with visitors(machines, 1, 2, 3) as visits:
+        deploy_secret(project, machines)
+        deploy_with_interruption(project, machines)
+    assert visits.failures == []
+
+
+def interrupt_first(project: Project) -> None:
+    """Leave a migrated database and no server. So in the next trial, replicas cannot forward the page, which writes."""
+    write = "if 'LITEFS_TRIAL' in os.environ: Entry.objects.filter(pk=1).update(text='local')"
+    project.replace(URLS, "    last =", f"    {write}\n    last =")
+    with project.start("litefs_deploy", *FIRST, "--copy-data") as process:
+        assert process.stdout is not None
+        output = ""
+        while not output.endswith("Migrating, and") and (character := process.stdout.read(1)):
+            output += character
+        process.kill()
+    assert output.endswith("Migrating, and"), output
+
+
+def deploy_first(project: Project, machines: Machines, *, is_interrupted: bool = False) -> None:
+    machines.boot(1, 2, 3)
+    project.manage("migrate", "--verbosity=0")
+    project.manage("shell", "--command=Entry.objects.create(text='local', picture='a.txt')")
+    project.write("media/a.txt", "an upload")
+    project.write("guestbook/static/first.css", "first")
+    project.write(".env.production", f"API_KEY='{SECRET}'\n")
+    if is_interrupted:
+        interrupt_first(project)
+    output = project.deploy(*(() if is_interrupted else FIRST), answers="y\n")
+    assert output.endswith("Healthy.\n")
+    for number in (1, 2, 3):
+        found = page(machines, number)
+        assert found.pop("user") != 0
+        assert found == {
+            **{"release": 1, "node": f"web{number}", "last": "local", "secret": SECRET},
+            **{"client": "10.0.0.100", "url": f"https://{DOMAIN}/"},
+        }
+        assert request(machines, number, "/media/a.txt")[0] == 403
+        assert request(machines, number, "/static/first.css") == (200, "first")
+        assert request(machines, number, "/%6citefs/readiness")[0] == 404
+    ports = re.findall(r"^LISTEN\s+\d+\s+\d+\s+(?!127\.)\S+:(\d+)", machines.run(1, "ss -ltn"), re.MULTILINE)
+    assert set(ports) == {"22", "80", "443", "20204", "20205"}
+    assert machines.ssh(1, "curl --silent --insecure https://web2.litefs.internal:20205/").returncode != 0
+    assert "touch /tmp/run" not in output + machines.run(2, "journalctl; ps -eww -o args; test ! -e /tmp/run")
+
+
+def deploy_code(project: Project, machines: Machines) -> None:
+    processes = [node_process(machines, number) for number in (1, 2, 3)]
+    assert "Switching" not in project.deploy()
+    (project.path / "guestbook/static/first.css").rename(project.path / "guestbook/static/second.css")
+    project.append("litefs_settings.py", 'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = True')
+    release = project.next_release()
+    project.deploy()
+    assert [page(machines, number)["release"] for number in (1, 2, 3)] == [release] * 3
+    assert [request(machines, number, "/media/a.txt") for number in (1, 2, 3)] == [(200, "an upload")] * 3
+    assert [request(machines, 1, f"/static/{name}.css")[0] for name in ("first", "second", "third")] == [200, 200, 404]
+    assert [node_process(machines, number) for number in (1, 2, 3)] == processes
+
+    assert "Healthy." in project.deploy("--status")
+    assert {f"web{number}" for number in (1, 2, 3)} <= set(project.deploy("--logs").split())
+    shell = ("--manage", "shell", "--no-imports", "--interface=python")
+    assert (
+        project.deploy(*shell, answers="import litefs_django as l; print(l.is_primary()); exit(7)", code=7)
+        == f"Site: {DOMAIN} (litefs_settings.py)\nTrue\n"
+    )
+
+
+def deploy_secret(project: Project, machines: Machines) -> None:
+    project.write(".env.production", "API_KEY=second\n")
+    assert project.deploy().count("Restarting") == 3
+    assert page(machines, 1)["secret"] == "second"
+
+
+def deploy_migrations(project: Project, machines: Machines) -> None:
+    project.append(MODELS, "    stars = models.IntegerField(default=3)")
+    project.manage("makemigrations", "--name=stars")
+    release = project.next_release()
+    assert "a rollback" not in project.deploy()
+    assert "Migrations to unapply: guestbook.0002_stars" in project.deploy("--rollback", answers="y\n")
+    assert page(machines, 1)["release"] == release - 1
+
+    project.replace(MODELS, "title =", "heading =")
+    project.manage("makemigrations", "--name=heading", answers="y\n")
+    assert "Migrations: guestbook.0002_stars, guestbook.0003_heading" in project.deploy()
+
+    for name in ("0002_stars", "0003_heading"):
+        (project.path / f"guestbook/migrations/{name}.py").rename(project.path / f"{name}.txt")
+    models = (project.path / MODELS).read_text()
+    project.replace(MODELS, "heading =", "title =")
+    project.replace(MODELS, "    stars =", "    # stars =")
+    project.append("litefs_settings.py", 'LITEFS_DEPLOY["CHECK_PATH"] = "/admin/login/"')
+    assert "migrations that this release lacks: guestbook.0003_heading" in project.deploy("--noinput", code=1)
+    project.replace("litefs_settings.py", "/admin/login/", "/")
+    project.write(MODELS, models)
+    for name in ("0002_stars", "0003_heading"):
+        (project.path / f"{name}.txt").rename(project.path / f"guestbook/migrations/{name}.py")
+
+    project.replace(MODELS, '    note = models.TextField(default="")\n', "")
+    project.manage("makemigrations", "--name=no_note")
+    release = project.next_release()
+    warning = "guestbook.0004_no_note deletes data (Remove field note from entry)"
+    assert f"a rollback will not be possible: {warning}" in project.deploy(answers="y\n")
+    assert f"is not possible: {warning}" in project.deploy("--rollback", code=1)
+    assert [page(machines, number)["release"] for number in (1, 2, 3)] == [release] * 3
+
+
+def deploy_broken_releases(project: Project, machines: Machines) -> None:
+    release, urls = project.release, (project.path / URLS).read_text()
+    project.next_release()
+    project.append(URLS, "import forgotten_dependency")
+    project.write("forgotten_dependency.py", "")
+    project.append(".gitignore", "forgotten_dependency.py")
+    output = project.deploy(code=1)
+    assert "No module named 'forgotten_dependency'" in output
+    assert "Switching" not in output
+
+    project.write(URLS, urls)
+    project.append(URLS, "from django.http import HttpResponse")
+    project.append(
+        URLS, "urlpatterns[0] = path('', lambda _: HttpResponse('<link rel=stylesheet href=static/no.css>'))"
+    )
+    output = project.deploy(code=1)
+    assert f"The stylesheet https://{DOMAIN}/static/no.css has the status 404" in output
+    assert "Switching" not in output
+
+    # This one passes the trial, and fails on the machine that is switched last or first.
+    project.write(URLS, urls)
+    project.next_release()
+    project.append("mysite/wsgi.py", "assert os.environ['NODE'] != 'web2' or 'LITEFS_TRIAL' in os.environ, 'only here'")
+    output = project.deploy(code=1)
+    assert "AssertionError: only here" in output
+    assert "does not start on web2. All machines run release" in output
+    assert [page(machines, number)["release"] for number in (1, 2, 3)] == [release] * 3
+    project.replace("mysite/wsgi.py", "assert ", "# ")
+
+
+def deploy_with_interruption(project: Project, machines: Machines) -> None:
+    """The deploy is killed while requests wait. Before that, it keeps a second one away."""
+    project.append(MODELS, "    likes = models.IntegerField(default=0)")
+    project.manage("makemigrations", "--name=likes")
+    release = project.next_release()
+    with project.start("litefs_deploy") as process:
+        assert process.stdout is not None
+        next(line for line in process.stdout if line.startswith("Packing"))
+        process.send_signal(signal.SIGSTOP)
+        try:
+            assert "Another deploy is running: web1 is locked by " in project.deploy(code=1)
+            process.send_signal(signal.SIGCONT)
+            machines.run(1, "timeout 200 sh -c 'until [ -e /run/litefs-deploy/hold-requests ]; do sleep 0.01; done'")
+        finally:
+            process.kill()
+    wait_until(lambda: request(machines, 1, text="after")[0] == 200, "the site continues by itself")
+    project.deploy()
+    assert [page(machines, number)["release"] for number in (1, 2, 3)] == [release] * 3
+
+
+def report_failures(project: Project, machines: Machines) -> None:
+    machines.run(1, "systemctl stop caddy")
+    machines.run(2, "nft 'add table ip t; add chain ip t c { type filter hook input priority 0; tcp dport 443 drop; }'")
+    output = project.deploy("--status", code=1)
+    assert "Healthy." not in output
+    assert "- web1: Caddy is not running" in output
+    assert "- web2: This computer cannot connect to port 443 of 10.0.0.2" in output
+    machines.run(1, "systemctl start caddy")
+    machines.run(2, "nft delete table ip t")
+
+
+def lose_and_replace_the_primary(project: Project, machines: Machines) -> None:
+    lost = int(json.loads(request(machines, 1, text="where")[1])["node"].removeprefix("web"))
+    others = [number for number in (1, 2, 3) if number != lost]
+    processes = [node_process(machines, number) for number in others]
+    count_servers = "journalctl --sync; journalctl --unit=litefs-site | grep --count 'Starting gunicorn'"
+    servers = machines.run(lost, count_servers)
+    with visitors(machines, *others) as visits:
+        machines.cut_power(lost)
+        visits.wait_for_more()
+        project.append(MODELS, "    views = models.IntegerField(default=0)")
+        project.manage("makemigrations", "--name=views")
+        release = project.next_release()
+        project.append("litefs_settings.py", 'LITEFS_DEPLOY["WORKERS"] = ["sleep 1d", "not-installed"]')
+        output = project.deploy(code=1)
+        assert f"Continuing without web{lost}" in output
+        assert 'The worker "not-installed" keeps exiting (code 127).' in output
+        assert "is deployed nevertheless" in output
+        project.replace("litefs_settings.py", ', "not-installed"', "")
+
+        # The machine returns, and passes its requests to the others until the next deploy.
+        machines.boot(lost)
+        wait_until(lambda: "outdated" in project.deploy("--status", code=1), "it has noticed")
+        wait_until(lambda: request(machines, lost)[0] == 200, "it answers")
+        assert page(machines, lost)["release"] == release
+        assert machines.run(lost, count_servers) == servers
+
+        machines.boot(4)
+        machines.set_hosts({DOMAIN: [*others, 4]})
+        project.replace("litefs_settings.py", address(lost), address(4))
+        assert "Turn the old machine off first" in project.deploy(code=1)
+        machines.cut_power(lost)
+        assert project.deploy().endswith("Healthy.\n")
+        assert page(machines, 4)["node"] == f"web{lost}"
+        assert request(machines, 4, text="new")[0] == 200
+    # These were on the primary when it lost power: at most one of each visitor who writes.
+    assert [failure[:2] for failure in visits.failures if failure[1] != 504] == []
+    assert len(visits.failures) <= len(others)
+    assert [node_process(machines, number) for number in others] == processes

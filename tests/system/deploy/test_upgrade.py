@@ -1,0 +1,118 @@
+"""A site that an earlier version has deployed, and the files that it has written beside its code."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.released import THIRD, unpack
+from tests.system.deploy.machines import Machines
+from tests.system.deploy.project import DOMAIN, Project, request, visitors
+
+STATE = "/var/lib/litefs-site"
+MEDIA = 'MEDIA_ROOT, MEDIA_URL = BASE_DIR / "media", "media/"'
+STORAGE = """
+INSTALLED_APPS = [*INSTALLED_APPS, "litefs_django.files"]
+STORAGES = {
+    "staticfiles": {"BACKEND": "django.contrib.staticfiles.storage.StaticFilesStorage"},
+    "default": {"BACKEND": "litefs_django.files.storage.DatabaseStorage"},
+}
+SITE_URLCONF, ROOT_URLCONF = ROOT_URLCONF, "litefs_django.files.deployed_urls"
+LITEFS_DEPLOY["PUBLIC_UPLOADS"] = True
+"""
+
+
+def as_site(machines: Machines, number: int, script: str) -> str:
+    return machines.run(number, "/srv/litefs-site/current/run sh -e", input=script)
+
+
+def current(machines: Machines) -> str:
+    return Path(machines.run(1, "readlink /srv/litefs-site/current").strip()).name
+
+
+def deploy_with_old_version(project: Project, *numbers: int) -> None:
+    """The project keeps that version until its `variables` are reset."""
+    project.machines.set_hosts({DOMAIN: numbers})
+    project.machines.boot(*numbers)
+    project.variables = {"PYTHONPATH": str(unpack(THIRD, project.machines.directory / "released"))}
+    project.deploy(DOMAIN, *(f"root@10.0.0.{number}" for number in numbers), "--no-copy-data")
+    project.machines.run(1, "test ! -e /srv/litefs-site/current/files.json")
+
+
+@pytest.mark.parametrize("debian", [12])
+def test_upgrade_and_rollback(project: Project, machines: Machines) -> None:
+    deploy_with_old_version(project, 1, 2, 3)
+    older = current(machines)
+    as_site(machines, 1, "printf earlier > note.txt")
+    as_site(machines, 2, "mkdir media; printf picture > media/a.txt")
+    project.next_release()
+    project.deploy()
+    project.variables = {}
+    old, settings = current(machines), (project.path / "litefs_settings.py").read_text()
+    for number in (1, 2, 3):
+        as_site(machines, number, "mkdir invoices; printf $NODE > invoices/1.pdf; touch -d 2001-01-01 invoices/1.pdf")
+
+    with visitors(machines, 1, 2, 3) as visits:
+        project.next_release()
+        output = project.deploy()
+        for number in (1, 2, 3):
+            assert f"web{number}: 1 file in /srv/litefs-site/releases/{old}/site/invoices " in output
+            assert json.loads(request(machines, number)[1])["release"] == 3
+            assert request(machines, number, "/media/a.txt") == (200, "picture")
+        assert f"web1: 1 file in {STATE}/rescued/{older}/site " in output
+        assert 'LITEFS_DEPLOY["DIRECTORIES"] = ["invoices"]' in output
+
+        new = current(machines)
+        as_site(machines, 3, "printf later > note.txt")
+        assert f"web3: 1 file in {STATE}/rescued/{new}/site " in project.deploy("--rollback")
+    assert visits.failures == []
+    for number in (1, 2, 3):
+        assert json.loads(request(machines, number)[1])["release"] == 2
+        assert as_site(machines, number, "cat invoices/1.pdf") == f"web{number}"
+        assert machines.run(number, "ls -A /srv/litefs-site/releases").split() == [old]
+    assert machines.run(1, f"cat {STATE}/rescued/{older}/site/note.txt") == "earlier"
+    assert machines.run(3, f"cat {STATE}/rescued/{new}/site/note.txt") == "later"
+    assert (project.path / "litefs_settings.py").read_text() == settings
+
+
+@pytest.mark.exhaustive
+def test_files_return_to_the_site(project: Project, machines: Machines) -> None:
+    project.replace("mysite/settings.py", MEDIA, "")
+    project.replace("guestbook/models.py", "FileField", "TextField")
+    project.manage("makemigrations")
+    deploy_with_old_version(project, 1)
+    project.variables = {}
+    old = current(machines)
+    as_site(machines, 1, "mkdir data media; printf 1 > data/1; printf a > media/a.txt; ln -s /etc/hostname media/b.txt")
+    project.deploy()
+    project.next_release()
+    assert f"web1: 3 files in {STATE}/rescued/{old}/site " in project.deploy()
+    as_site(machines, 1, "mkdir data; printf 2 > data/2")
+
+    project.append("mysite/settings.py", MEDIA)
+    project.append("litefs_settings.py", f'{STORAGE}LITEFS_DEPLOY["DIRECTORIES"] = ["data"]')
+    assert "Imported 1 file " in project.deploy("--noinput")
+    assert as_site(machines, 1, "printf 3 > data/3; cat data/*") == "123"
+    assert [request(machines, 1, f"/media/{name}.txt")[0] for name in "ab"] == [200, 404]
+
+    project.deploy("--manage", "shell", "--command=MediaFile.objects.get().delete()")
+    project.deploy()
+    assert request(machines, 1, "/media/a.txt")[0] == 404
+    project.deploy("--rollback", "--noinput")
+    assert as_site(machines, 1, "cat data/*") == "123"
+
+
+@pytest.mark.exhaustive
+def test_directories_are_copied_without_a_database(project: Project, machines: Machines) -> None:
+    machines.set_hosts({DOMAIN: [1]})
+    machines.boot(1)
+    printed = project.deploy(DOMAIN, "root@10.0.0.1", "--dry-run")
+    project.write("litefs_settings.py", printed.split("==> litefs_settings.py <==\n")[1].split("\n==> ")[0])
+    project.append("litefs_settings.py", 'LITEFS_DEPLOY["DIRECTORIES"] = ["data"]')
+    project.append("litefs_settings.py", 'LITEFS_DEPLOY["BUILD"] += ["test -L data"]')
+    project.append(".gitignore", "data/")
+    project.write("data/a/b", "local")
+    project.deploy("--copy-data")
+    assert as_site(machines, 1, "printf ' and more' >> data/a/b; cat data/a/b") == "local and more"

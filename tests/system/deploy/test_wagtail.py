@@ -1,0 +1,56 @@
+"""A project from "wagtail start", with its data, and with no change but the app."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sys
+from importlib import metadata
+from pathlib import Path
+
+from tests.system.deploy.machines import Machines, fill_with_wheels, run
+from tests.system.deploy.project import DOMAIN, Project, request
+
+CONTENT = """
+import json
+from django.core.files.base import ContentFile
+from django.core.files.storage import default_storage
+from wagtail.images.tests.utils import get_test_image_file
+
+members = Collection.get_first_root_node().add_child(name="Members")
+CollectionViewRestriction.objects.create(collection=members, restriction_type="login")
+private = Document.objects.create(title="a", file=ContentFile(b"private", "a.txt"), collection=members)
+public = Document.objects.create(title="b", file=ContentFile(b"public", "b.txt"))
+image = Image.objects.create(title="c", file=get_test_image_file())
+beside_images = default_storage.url(default_storage.save("images/passport.png", ContentFile(b"private")))
+statuses = {image.get_rendition("width-10").url: 200, public.url: 200, private.url: 302}
+print(json.dumps(statuses | dict.fromkeys([private.file.url, image.file.url, beside_images], 403)))
+"""
+
+
+def test_images_are_public_and_documents_private(project: Project, machines: Machines, debian: int) -> None:
+    requirements = [f"{name}=={metadata.version(name)}" for name in ("django", "wagtail")]
+    fill_with_wheels(machines.wheels, *requirements, debian=debian)
+    site = Project(machines, "cms")
+    run(
+        "env",
+        "-u",
+        "DJANGO_SETTINGS_MODULE",
+        Path(sys.executable).with_name("wagtail"),
+        "start",
+        "cms",
+        cwd=machines.directory,
+    )
+    shutil.copytree(project.path / "litefs_deploy", site.path / "litefs_deploy")
+    site.write("requirements.txt", "\n".join(requirements))
+    site.append("cms/settings/base.py", 'INSTALLED_APPS += ["litefs_django"]')
+    site.manage("migrate", "--verbosity=0")
+    statuses = json.loads(site.manage("shell", f"--command={CONTENT}").splitlines()[-1])
+    machines.set_hosts({DOMAIN: [1]})
+    machines.boot(1)
+
+    output = site.deploy(DOMAIN, "root@10.0.0.1", answers="y\n")
+    assert "extend cms.settings.production" in output
+    assert "Wagtail's full URLs lead to http://localhost, its default site" in output
+    assert output.endswith("Healthy.\n")
+    assert {url: request(machines, 1, url)[0] for url in statuses} == statuses

@@ -1,0 +1,78 @@
+"""The backup of a cluster whose primary changes, and restores of each second with writes."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import time
+from contextlib import closing, suppress
+from pathlib import Path
+
+import pytest
+
+from litefs_django._litefs.backup.store import BackupStore
+from tests.support.backups import wait_until_stored
+from tests.support.cluster import Cluster
+from tests.support.damage import execute
+from tests.support.fixtures import MakeCluster
+from tests.support.node import DATABASE, Node
+from tests.system.programs.backup.litestream import litestream_restore
+from tests.unit._litefs.backup.transactions import restored
+
+pytestmark = [pytest.mark.timeout(1200)]
+
+CHANGES = int(os.environ.get("LITEFS_TEST_CHANGES", "3"))
+PRECISION = 0.05  # seconds between a row's time and that of its commit
+
+
+def write(node: Node, count: int) -> None:
+    with closing(sqlite3.connect(f"file:{node.database()}?mode=rw", uri=True, isolation_level=None)) as connection:
+        for _ in range(count):
+            with suppress(sqlite3.Error):
+                connection.execute("INSERT INTO t VALUES (?)", (time.time(),))
+            time.sleep(0.01)
+
+
+def rows(path: Path) -> list[float]:
+    with closing(sqlite3.connect(path)) as connection:
+        assert connection.execute("PRAGMA integrity_check").fetchone() == ("ok",)
+        return [at for (at,) in connection.execute("SELECT at FROM t ORDER BY at")]
+
+
+def change_primary(cluster: Cluster, number: int) -> None:
+    primary = cluster.primary
+    match number % 3:
+        case 0:
+            cluster.promote(cluster.replica)
+        case 1:
+            primary.kill("litefs")
+        case 2:
+            primary.kill("all")
+            write(cluster.primary, 20)
+            cluster.start()
+
+
+def test_any_moment(start_cluster: MakeCluster, tmp_path: Path) -> None:
+    url = f"file://{tmp_path}/store"
+    cluster = start_cluster(BACKUP=url)
+    execute(cluster.primary.database(), "CREATE TABLE t (at REAL)")
+    wait_until_stored(cluster.primary)
+    for number in range(CHANGES):
+        write(cluster.wait_settled(), 50)
+        cluster.wait_equal()
+        wait_until_stored(cluster.primary)
+        change_primary(cluster, number)
+    write(cluster.wait_settled(), 20)
+    wait_until_stored(cluster.primary)
+    expected = rows(cluster.primary.database())
+    seconds = sorted({int(at) + 0.999 for at in expected if at < expected[-1] - 1})
+    assert len(seconds) >= CHANGES
+    for number, moment in enumerate(seconds):
+        target = tmp_path / f"{number}.sqlite3"
+        litestream_restore(f"{url}/{DATABASE}", target, moment)
+        restored(BackupStore(f"{url}/{DATABASE}"), tmp_path / "restored", moment)
+        found = rows(target)
+        assert rows(tmp_path / "restored") == found
+        assert found == expected[: len(found)]
+        assert sum(at < moment - PRECISION for at in expected) <= len(found)
+        assert len(found) <= sum(at < moment + PRECISION for at in expected)

@@ -1,0 +1,110 @@
+"""The load balancer configurations of the documentation, with the real programs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from tests.support.cluster import Cluster
+from tests.support.fixtures import MakeCluster
+from tests.support.machine import suspend
+from tests.support.node import Node
+from tests.support.processes import is_alive
+from tests.support.traffic import Traffic
+from tests.support.visitor import Visitor
+from tests.system.programs.proxy import HOST, Proxy
+
+PROGRAMS = ("haproxy", "nginx", "caddy")
+SETTINGS = {"PAGES": "all", "ALLOWED_HOSTS": [HOST], "SECURE_PROXY_SSL_HEADER": ["HTTP_X_FORWARDED_PROTO", "https"]}
+PRIVATE_PATHS = (
+    "/litefs/readiness",
+    "/%6citefs/readiness",
+    "/litefs%2Freadiness",
+    "/%2flitefs/readiness",
+    "//litefs/readiness",
+    "/./litefs/readiness",
+    "/x/../litefs/readiness",
+    "/litefs/readiness/",
+    f"https://{HOST}/%6citefs/readiness",
+)
+
+
+@pytest.fixture
+def site(shared_cluster: MakeCluster) -> Cluster:
+    return shared_cluster(server="gunicorn", django=SETTINGS)
+
+
+@pytest.fixture
+def proxies(site: Cluster, tmp_path: Path) -> Iterator[list[Proxy]]:
+    with ExitStack() as stack:
+        yield [stack.enter_context(Proxy(program, site.nodes, tmp_path / program)) for program in PROGRAMS]
+
+
+def wait_until_used(node: Node, proxies: list[Proxy]) -> None:
+    for proxy in proxies:
+        node.wait_for(partial(proxy.uses, node), f"{proxy.name} uses {node.name}")
+
+
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_headers_and_private_paths(site: Cluster, program: str, tmp_path: Path) -> None:
+    """Django sees the visitor's scheme and host. The visitor can neither set them, nor reach the health checks."""
+    with Proxy(program, site.nodes, tmp_path) as proxy:
+        reply = proxy.fetch("GET", "/who/", headers=[("X-Forwarded-Proto", "http"), ("X-Forwarded-For", "192.0.2.1")])
+        assert reply.json["url"] == f"https://{HOST}/who/"
+        assert reply.json["secure"]
+        assert reply.json["headers"]["X-Forwarded-For"].endswith("127.0.0.1")
+        for path in PRIVATE_PATHS:
+            reply = proxy.fetch("GET", path)
+            assert reply.status in (301, 404), path
+            assert b"reason" not in reply.body, path
+
+
+def test_visitors(site: Cluster, proxies: list[Proxy]) -> None:
+    """A restart of the primary, and the loss of its machine, each cost a visitor at most two requests."""
+    steps = Visitor.write, Visitor.read, partial(Visitor.write, method="GET"), Visitor.read
+    with Traffic(proxies, *steps) as traffic:
+        for end in (Node.stop, Node.kill_remaining):
+            traffic.pause = 0.05
+            end(node := site.primary)
+            for _ in range(5):
+                traffic.wait_for_writes()
+            traffic.pause = 0.3  # nginx may avoid the node for ten seconds
+            site.start()
+            wait_until_used(node, proxies)
+        traffic.wait_for_writes()
+    for program in PROGRAMS:
+        failed = [visit for visit in traffic.visits if visit.asked == program and visit.status != 200]
+        assert len(failed) <= 4, failed
+        assert {visit.status for visit in failed} <= {500, 502, 503, 504}, failed
+
+
+def test_litefs_hangs(site: Cluster, proxies: list[Proxy]) -> None:
+    """HAProxy and Caddy stop using the node. nginx repeats the reads on other nodes after `proxy_read_timeout`.
+
+    They use it again once litefs_run has restarted LiteFS.
+    """
+    haproxy, nginx, caddy = proxies
+    node = site.replica
+    litefs = node.litefs_process()
+    suspend(litefs.pid)
+    assert node.name not in [nginx.fetch("GET", "/has/?name=x").json["node"] for _ in site.nodes]
+    node.wait_for(lambda: not haproxy.uses(node), "HAProxy uses other nodes")
+    node.wait_for(lambda: not caddy.uses(node), "Caddy uses other nodes")
+    node.wait_for(lambda: not is_alive(litefs), "litefs_run has ended LiteFS")
+    node.wait_ready()
+    wait_until_used(node, proxies)
+
+
+def test_haproxy_finds_the_primary(site: Cluster, tmp_path: Path) -> None:
+    """It sends writes to the primary. If that fails, it sends them to another node, which waits for the next one."""
+    old, new = site.primary, site.replica
+    with Proxy("haproxy", site.nodes, tmp_path) as proxy:
+        site.wait_for(lambda: proxy.healthy_servers("primary") == [f"web{site.host(old)}"], "it finds the primary")
+        site.promote(new)
+        site.wait_for(lambda: proxy.healthy_servers("primary") == [f"web{site.host(new)}"], "it finds the new one")
+        new.kill("all")
+        assert Visitor().tag(proxy).status == 200

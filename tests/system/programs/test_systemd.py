@@ -1,0 +1,122 @@
+"""The unit and the script of docs/howto/by_hand.rst, with a real systemd."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from django.core.management.utils import get_random_secret_key
+
+from tests.support.machine import ROOT, SECRET, wait_until
+from tests.support.requirements import require_program
+from tests.system.programs.systemd import SystemdServer, systemd_problem
+
+pytestmark = pytest.mark.skipif(systemd_problem() is not None, reason=str(systemd_problem()))
+
+DOCS = ROOT / "docs" / "howto" / "systemd"
+SERVER = "gunicorn mysite.wsgi --bind 0.0.0.0:8000 --threads 8"
+WSGI = "from django.core.wsgi import get_wsgi_application\napplication = get_wsgi_application()"
+MANAGE = "/srv/mysite-manage"
+SETTINGS = """
+import os
+SECRET_KEY = os.environ["SECRET_KEY"]
+ROOT_URLCONF = "settings"
+urlpatterns = []
+MIDDLEWARE = ["litefs_django.middleware.LiteFSMiddleware"]
+INSTALLED_APPS = ["django.contrib.contenttypes", "django.contrib.auth", "litefs_django"]
+DATABASES = {{"default": {{"ENGINE": "litefs_django.db.backends.sqlite3", "NAME": "db.sqlite3"}}}}
+LITEFS = {{
+    "BINARY": {binary!r},
+    "LEADER_ELECTION": "static",
+    "PRIMARY": "web1",
+    "NODE": os.environ.get("NODE"),
+    "NODES": {{"web1": {{"ADDRESS": "127.0.0.1", "URL": "http://127.0.0.1:8000"}}}},
+    "SECRET": os.environ.get("LITEFS_SECRET"),
+    "MOUNT_PATH": "/var/lib/mysite/databases",
+    "DATA_PATH": "/var/lib/mysite/litefs",
+    "RUN_PATH": "/run/mysite/litefs",
+}}
+"""
+PROGRAM = """
+import os, sys
+from django.core.management import execute_from_command_line
+sys.path.append({root!r})
+os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
+execute_from_command_line(sys.argv)
+"""
+SHOW = """
+import json, os
+from django.contrib.auth.models import User
+print(json.dumps([User.objects.count(), dict(os.environ)]))
+"""
+KEYS = {f"KEY{number}": get_random_secret_key() for number in range(300)}
+ENVIRONMENT = "\n".join([f"{name}={key}" for name, key in KEYS.items()])
+# The syntax is in systemd.exec(5), EnvironmentFile.
+ENVIRONMENT += rf"""
+NODE=web1
+SECRET_KEY={get_random_secret_key()}
+LITEFS_SECRET={SECRET}
+SINGLE='a "b" $HOME `id` & \\'
+DOUBLE="a 'b' \"c\" \$HOME # d"
+BLANKS=  a b{"  "}
+ESCAPED=a\b \
+c
+COMMAND=$(touch /srv/executed) & touch /srv/executed
+# COMMENT=a
+"""
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory, litefs_binary: Path) -> Iterator[SystemdServer]:
+    """A server with the site of the documentation. Its service has mounts of its own."""
+    require_program("fusermount3")  # the service does not run as root
+    paths = [ROOT, Path(sys.prefix), Path(sys.base_prefix), litefs_binary]
+    with SystemdServer(tmp_path_factory.mktemp("server"), paths) as server:
+        server.run("useradd", "--system", "--home-dir=/var/lib/mysite", "mysite")
+        server.write("/srv/mysite/manage.py", PROGRAM.format(root=str(ROOT)))
+        server.write("/srv/mysite/settings.py", SETTINGS.format(binary=str(litefs_binary)))
+        server.write("/srv/mysite/mysite/wsgi.py", WSGI)
+        server.run("ln", "-s", sys.prefix, "/srv/mysite/.venv")
+        server.write("/etc/mysite.env", ENVIRONMENT, mode=0o600)
+        server.write(MANAGE, (DOCS / "mysite-manage").read_text(), mode=0o755)
+        unit = (DOCS / "mysite.service").read_text().replace(SERVER, f"python -m {SERVER}")
+        server.write("/etc/systemd/system/mysite.service", unit)
+        visible = "".join(f"BindReadOnlyPaths={path}\n" for path in paths if path.is_relative_to("/tmp"))
+        private = f"[Service]\nPrivateTmp=yes\nProtectSystem=yes\n{visible}"
+        server.write("/etc/systemd/system/mysite.service.d/private.conf", private)
+        server.run("systemctl", "daemon-reload")
+        yield server
+
+
+def log(server: SystemdServer) -> str:
+    return server.run("journalctl", "--unit=mysite", "--output=cat", "--lines=50").stdout
+
+
+def test_mysite_manage(server: SystemdServer) -> None:
+    """systemctl returns when the node is ready. Commands have the variables and the mounts of the service."""
+    assert server.run("systemctl", "start", "mysite").returncode == 0
+    assert server.run("curl", "--fail", "--silent", "http://127.0.0.1:8000/litefs/readiness").returncode == 0
+    pid = server.run("systemctl", "show", "--property=MainPID", "--value", "mysite").stdout.strip()
+    variables = server.run("cat", f"/proc/{pid}/environ").stdout.split("\0")
+    expected = dict(variable.split("=", 1) for variable in variables if variable)
+
+    shown = server.run(MANAGE, "shell", "--no-imports", text=SHOW)
+    assert shown.returncode == 0, shown.stderr
+    users, found = json.loads(shown.stdout)
+    assert users == 0
+    names = [line.partition("=")[0] for line in ENVIRONMENT.splitlines() if "=" in line]
+    assert {name: found.get(name) for name in names} == {name: expected.get(name) for name in names}
+    assert {name: found[name] for name in KEYS} == KEYS
+    assert server.run("test", "-e", "/srv/executed").returncode == 1
+
+    assert server.run("systemctl", "reload", "mysite").returncode == 0, log(server)
+    wait_until(lambda: "Handling signal: hup" in log(server), "gunicorn reloads", context=lambda: log(server))
+
+
+def test_mysite_manage_while_the_service_is_stopped(server: SystemdServer) -> None:
+    server.run("systemctl", "stop", "mysite")
+    stopped = server.run(MANAGE, "shell", "--no-imports", text="import os, sys; sys.exit(os.environ['NODE'])")
+    assert (stopped.returncode, stopped.stderr) == (1, "web1\n")

@@ -1,0 +1,49 @@
+"""The backup in a directory."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from litefs_django._litefs.backup.errors import BackupError
+from litefs_django._litefs.backup.store import BackupStore
+from tests.unit._litefs.backup.scenario import check, play
+from tests.unit._litefs.backup.simulation import Clock
+
+
+def test_all_operations(clock: Clock, tmp_path: Path) -> None:
+    (tmp_path / "store").mkdir()
+    assert check(f"file://{tmp_path}/store")[0].level == "ok"
+    assert not list((tmp_path / "store").iterdir())
+    play(BackupStore(f"file://{tmp_path}/store"), tmp_path)
+
+
+def test_failing_write(tmp_path: Path) -> None:
+    """Nothing appears, and nothing stays behind."""
+
+    def content() -> Iterator[bytes]:
+        yield random.randbytes(1 << 20)
+        raise BackupError("failed")
+
+    with pytest.raises(BackupError, match="failed"):
+        BackupStore(f"file://{tmp_path}").storage.write("ltx/0/file", content(), 1 << 21)
+    assert not [path for path in tmp_path.rglob("*") if path.is_file()]
+
+
+def test_directory_that_cannot_be_made(tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+    with pytest.raises(BackupError, match=r"^file://"):
+        BackupStore(f"file://{tmp_path}/file/store")
+
+
+def test_missing_directory(tmp_path: Path) -> None:
+    """It is not created again: its disk may not be mounted."""
+    store = BackupStore(f"file://{tmp_path}/store")
+    (tmp_path / "store").rmdir()
+    for use in (lambda: BackupStore(store.url, mkdir=False), lambda: store.files(0), lambda: store.write_json("a", {})):
+        with pytest.raises(BackupError, match="Is the disk mounted"):
+            use()
+    assert not (tmp_path / "store").exists()

@@ -1,0 +1,104 @@
+"""Reports and problems of the backup. tests/cluster/backup/test_state.py uses real nodes."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from litefs_django._litefs.backup.status_file import BackupStatus, StatusFile
+from litefs_django._litefs.config.parse import parse_settings
+from litefs_django._litefs.diagnosis.backup_report import (
+    BackupReport,
+    backup_problems,
+    backup_reports,
+    formatted_duration,
+)
+from litefs_django._litefs.diagnosis.storage_errors import explain
+from tests.unit.configuring import TWO_NODES
+
+DAY = 86400.0
+HEALTHY = BackupReport(database="db", node="a", behind=0.8, tested_at=None, untested_for=3600.0)
+
+
+def reports(run_path: Path, **answer: Any) -> list[BackupReport]:
+    """Return what node a learns from the answer of a supervisor."""
+    settings = parse_settings({**TWO_NODES, "RUN_PATH": run_path, "BACKUP": "s3://site/x"}, {"default": "db"})
+    return list(backup_reports(settings, {"role": "primary", "uptime": 1000.0, **answer}))
+
+
+def test_report_of_another_node(tmp_path: Path) -> None:
+    now = time.time()
+    status = BackupStatus(now - 5, 7, now - 7200, "Reason.", now - 30)
+    (report,) = reports(tmp_path, node="b", backup={"db": asdict(status)})
+    assert (report.database, report.node, report.error) == ("db", "b", "Reason.")
+    assert report.tested_at is not None
+    assert report.tested_at.timestamp() == pytest.approx(now - 7200)
+    assert (report.behind, report.untested_for, report.failing_for) == pytest.approx((5, 7200, 30), abs=1)
+
+
+def test_report_of_this_node(tmp_path: Path) -> None:
+    StatusFile(tmp_path).set("db", BackupStatus(time.time() - 5, 7))
+    (report,) = reports(tmp_path, node="a")
+    assert report.behind == pytest.approx(5, abs=1)
+    assert report.untested_for == 1000
+    (report,) = reports(tmp_path, node="a", uptime=2.0)
+    assert report.behind == 2  # the file is older than this litefs_run
+
+
+def test_process_that_cannot_start(tmp_path: Path) -> None:
+    (report,) = reports(tmp_path, node="a")
+    assert (report.behind, report.untested_for) == (1000, 0)
+
+
+@pytest.mark.parametrize("answer", [{"node": "b"}, {"node": "a", "role": "replica"}, {"role": None, "error": "x"}])
+def test_unknown_state(tmp_path: Path, answer: dict[str, Any]) -> None:
+    """The primary has an older release, is another node, or does not answer."""
+    assert reports(tmp_path, **answer) == []
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({}, None),
+        ({"error": "Reason.", "failing_for": 30.0, "behind": 30.0}, None),
+        ({"error": "Reason.", "failing_for": 300.0, "behind": 301.0}, "The backup of db is 5 minutes behind: Reason. "),
+        ({"error": "NoSuchBucket", "behind": 61.0}, "The backup of db is 1 minute behind: the bucket does not exist. "),
+        ({"behind": 61.0}, "The backup of db is 1 minute behind. "),
+        (
+            {"error": "The test restore failed: x.", "failing_for": 61.0},
+            "The backup of db: The test restore failed: x. ",
+        ),
+        ({"untested_for": 9 * DAY}, "The backup of db has not been tested for 9 days. "),
+    ],
+)
+def test_problems(changes: dict[str, Any], expected: str | None) -> None:
+    problems = list(backup_problems([replace(HEALTHY, **changes)]))
+    assert len(problems) == (expected is not None)
+    for problem in problems:
+        assert problem.message.startswith(str(expected))
+        assert problem.message.endswith((" on a.", "on a contains the details."))
+
+
+@pytest.mark.parametrize(
+    ("seconds", "expected"), [(0.84, "0.8 s"), (60, "1 minute"), (7199, "1 hour"), (18000, "5 hours"), (DAY, "1 day")]
+)
+def test_duration(seconds: float, expected: str) -> None:
+    assert formatted_duration(seconds) == expected
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [
+        ("PUT http://169.254.169.254/latest/api/token: error sending request", "there are no credentials"),
+        ("<Code>ExpiredToken</Code>", "the credentials have expired"),
+        ("db:  <a>\n<b>.\n\nDebug source:\nmore", "db: <a> <b>"),
+        (600 * "x", f"{500 * 'x'}"),
+    ],
+)
+def test_errors_that_no_local_server_shows(error: str, expected: str) -> None:
+    """tests/cluster/backup/test_checkup.py provokes the others."""
+    assert explain(error)[0] == expected

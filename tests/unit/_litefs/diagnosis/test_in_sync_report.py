@@ -1,0 +1,122 @@
+"""What the record of the in-sync nodes means. On real nodes: tests/faults/test_standby_reports.py."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from datetime import UTC, datetime
+from typing import Any
+
+import pytest
+
+from litefs_django._litefs.config.parse import parse_settings
+from litefs_django._litefs.diagnosis.in_sync_report import (
+    alone_since,
+    find_standbys,
+    in_sync_problems,
+    out_of_sync_times,
+)
+from litefs_django._litefs.raft.rules.in_sync import InSync
+from tests.support.machine import SECRET
+from tests.unit._litefs.raft.test_lease_status import FIRST, state_json
+
+TIME = datetime(2026, 3, 14, 9, 26, 53, tzinfo=UTC)
+SINCE = TIME.timestamp()
+
+
+def settings(count: int, **changes: Any) -> Any:
+    nodes = {f"web{number}": {"ADDRESS": f"10.0.0.{number}"} for number in range(1, count + 1)}
+    return parse_settings({"LEADER_ELECTION": "raft", "SECRET": SECRET, "NODE": "web1", "NODES": nodes, **changes}, {})
+
+
+def supervisors(record: InSync, holder: str | None = "web1", **answer: Any) -> dict[str, dict[str, Any]]:
+    """Return the answer of web1, which is connected only to itself."""
+    lease = {
+        **FIRST,
+        "members": ["web1", "web2", "web3"],
+        "reachable": ["web1"],
+        "state": state_json(holder),
+        "in_sync": asdict(record),
+    }
+    return {"web1": {"lease": lease, **answer}}
+
+
+def messages(record: InSync, *, count: int = 3, **options: Any) -> list[str]:
+    problems = list(in_sync_problems(settings(count), supervisors(record, **options)))
+    assert all(problem.hint for problem in problems)
+    return [problem.message for problem in problems]
+
+
+def test_third_replica_is_in_sync() -> None:
+    """Only one replica is the standby."""
+    record = InSync(nodes=("web1", "web2"), receivers={"web2": "07"})
+    found = supervisors(record)
+    assert out_of_sync_times(settings(3), found) == dict.fromkeys(("web1", "web2", "web3"))
+    assert find_standbys(settings(3), found) == ("web2",)
+    assert messages(record) == []
+
+
+def test_no_standby_without_a_primary() -> None:
+    """Then the record names the last one, which may lack writes."""
+    record = InSync(nodes=("web1", "web2"), receivers={"web2": "07"})
+    assert find_standbys(settings(3), supervisors(record, holder=None)) == ()
+
+
+def test_replica_that_lags() -> None:
+    record = InSync(nodes=("web1", "web2"), out_of_sync_since={"web3": SINCE})
+    assert out_of_sync_times(settings(3), supervisors(record)) == {"web1": None, "web2": None, "web3": TIME}
+
+
+def test_unknown_record() -> None:
+    for found in (supervisors(InSync()), {"web1": {"lease": None}}, {"web1": {"error": "No answer."}}):
+        assert out_of_sync_times(settings(3), found) == {}
+        assert find_standbys(settings(3), found) == ()
+        assert alone_since(settings(3), found) is None
+        assert list(in_sync_problems(settings(3), found)) == []
+
+
+def test_primary_writes_alone() -> None:
+    record = InSync(nodes=("web1",), alone_since=SINCE)
+    assert out_of_sync_times(settings(2), supervisors(record)) == {"web1": None, "web2": TIME}
+    (message,) = messages(record)
+    assert message.startswith("Since 2026-03-14 09:26:53 UTC, only web1 has each write.")
+
+
+def test_only_node_with_data_needs_no_standby() -> None:
+    record = InSync(nodes=("web1",), alone_since=SINCE)
+    assert alone_since(settings(1), supervisors(record)) is None
+    assert messages(record, count=1) == []
+
+
+def test_refused_writes() -> None:
+    record = InSync(nodes=("web1", "web2"), receivers={"web2": "07"}, out_of_sync_since={"web2": SINCE})
+    (message,) = messages(record, refuses_writes=True)
+    assert message.startswith("web1 refuses all writes")
+    assert find_standbys(settings(3), supervisors(record, refuses_writes=True)) == ()
+
+
+@pytest.mark.parametrize(
+    ("holder", "expected"),
+    [
+        ("web1", "Only web2 is in sync, so no other node can take over if it fails."),
+        (None, "No node can become the primary: no node with the newest data can be reached (web2)."),
+    ],
+)
+def test_one_node_in_sync(holder: str | None, expected: str) -> None:
+    assert messages(InSync(nodes=("web2",), out_of_sync_since={"web1": SINCE}), holder=holder) == [expected]
+
+
+@pytest.mark.parametrize(("candidates", "expected"), [(5, ["web1 has 1 of 2 standbys."]), (2, [])])
+def test_too_few_standbys(candidates: int, expected: list[str]) -> None:
+    """Other nodes cannot become the primary, for example because of their LITEFS_YML."""
+    names = [f"web{number}" for number in range(1, 6)]
+    found = supervisors(InSync(nodes=("web1", "web2"), receivers={"web2": "07"}))
+    layout = {"members": names, "candidates": names[:candidates]}
+    found["web1"]["lease"] |= {"members": names, "reachable": names, "layout": layout}
+    assert [problem.message[:25] for problem in in_sync_problems(settings(5), found)] == expected
+
+
+def test_a_node_that_only_reads_is_not_reported() -> None:
+    """It never sends the positions from which the primary concludes that a node is in sync."""
+    nodes = {f"web{number}": {"ADDRESS": f"10.0.0.{number}", "PRIORITY": int(number < 3)} for number in (1, 2, 3)}
+    record = InSync(nodes=("web1", "web2"), receivers={"web2": "07"}, out_of_sync_since={"web3": SINCE})
+    assert out_of_sync_times(settings(3, NODES=nodes), supervisors(record)) == {"web1": None, "web2": None}

@@ -1,0 +1,190 @@
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from litefs_django._litefs.config.parse import parse_settings
+from litefs_django._litefs.databases.positions import Position
+from litefs_django._litefs.diagnosis.problems import cluster_problems, member_problems, node_problems
+from litefs_django._litefs.diagnosis.results import Lease, NodeStatus
+from litefs_django._litefs.peers.litefs_api import NodeInfo
+from litefs_django._litefs.peers.peers import NodeReport
+from litefs_django._litefs.system.node_file import NodeFileWriter
+from tests.support.machine import SECRET
+from tests.unit.configuring import TWO_NODES
+
+CHECKSUM = "8f2a60e1c0d3b4a5"
+AT_10 = Position(10, CHECKSUM)
+PRIMARY_INFO = NodeInfo(is_primary=True, candidate=True, primary="a", cluster_id="LFSC1", path="/data")
+REPLICA_INFO = replace(PRIMARY_INFO, is_primary=False)
+PRIMARY = NodeReport(name="a", info=PRIMARY_INFO, lag=0.0, positions={"db": AT_10})
+REPLICA = NodeReport(name="b", info=REPLICA_INFO, lag=0.5, positions={"db": AT_10})
+DOWN = NodeReport(name="c", error="http://c:1/info did not answer: Connection refused.")
+
+
+def reasons(*reports: NodeReport, max_lag: float = 10.0, databases: tuple[str, ...] = ("db",)) -> tuple[str, ...]:
+    settings = parse_settings({"MAX_LAG": max_lag}, {name: name for name in databases})
+    problems = list(cluster_problems(settings, reports))
+    assert all(problem.hint or "run `manage.py migrate`" in problem.message for problem in problems)
+    return tuple(problem.message for problem in problems)
+
+
+@pytest.mark.parametrize(
+    "replica",
+    [
+        REPLICA,
+        replace(REPLICA, lag=10.0),
+        # The replica's clock is behind the primary's.
+        replace(REPLICA, lag=-3.0),
+        # One transaction behind.
+        replace(REPLICA, positions={"db": Position(9, "0" * 16)}),
+    ],
+)
+def test_healthy_cluster(replica: NodeReport) -> None:
+    assert not reasons(PRIMARY, replica, replace(replica, name="c"))
+
+
+def test_single_node() -> None:
+    assert not reasons(PRIMARY)
+
+
+def without_info(report: NodeReport, **changes: Any) -> NodeReport:
+    assert report.info is not None
+    return replace(report, info=replace(report.info, **changes))
+
+
+@pytest.mark.parametrize(
+    ("replica", "expected"),
+    [
+        (without_info(REPLICA, primary=None), "b is not connected to a primary."),
+        (without_info(REPLICA, primary="c"), "b follows c, but a is primary."),
+        (without_info(REPLICA, cluster_id="LFSC2"), "The nodes belong to different clusters: LFSC1, LFSC2."),
+        (replace(REPLICA, lag=None), "b has not been in sync since its LiteFS started."),
+        (replace(REPLICA, lag=10.1), "b lags 10.1 s behind (MAX_LAG is 10 s)."),
+        (replace(REPLICA, positions={}), "db is missing on b."),
+        (
+            replace(REPLICA, positions={"db": AT_10, "other": AT_10}),
+            "other exists on b, but not on a, which is primary.",
+        ),
+        (
+            replace(REPLICA, positions={"db": Position(11, CHECKSUM)}),
+            f"db on b differs from the primary's: position {11:016x}/{CHECKSUM}, on a {AT_10}.",
+        ),
+        (
+            replace(REPLICA, positions={"db": Position(10, "0" * 16)}),
+            f"db on b differs from the primary's: position {10:016x}/{'0' * 16}, on a {AT_10}.",
+        ),
+        (DOWN, "c: http://c:1/info did not answer: Connection refused."),
+    ],
+)
+def test_problems_of_a_replica(replica: NodeReport, expected: str) -> None:
+    assert reasons(PRIMARY, replica) == (expected,)
+
+
+def test_no_primary() -> None:
+    assert reasons(REPLICA, replace(REPLICA, name="c")) == ("No node is primary.",)
+
+
+@pytest.mark.parametrize(
+    ("litefs", "hint"),
+    [
+        ({"PRIMARY": "a"}, 'LITEFS["PRIMARY"]'),
+        ({"LEADER_ELECTION": "raft", "SECRET": SECRET}, "RELAY_PORT"),
+        ({"LEADER_ELECTION": "consul", "CONSUL": {"URL": "http://10.0.0.9:8500", "KEY": "k"}}, "Consul"),
+    ],
+)
+def test_hints_without_a_primary(litefs: dict[str, Any], hint: str) -> None:
+    settings = parse_settings({"NODE": "a", "NODES": TWO_NODES["NODES"], **litefs}, {})
+    (problem,) = cluster_problems(settings, [REPLICA])
+    assert hint in problem.hint
+
+
+STATIC = {"PRIMARY": "a"}
+RAFT = {"LEADER_ELECTION": "raft", "SECRET": SECRET}
+CONSUL = {"LEADER_ELECTION": "consul", "CONSUL": {"URL": "http://10.0.0.9:8500", "KEY": "k"}}
+BUSY = NodeReport(name="a", error="Timeout.", has_timed_out=True)
+ENDED = NodeReport(name="a", error="Connection refused.", is_down=True)
+ALONE = without_info(REPLICA, primary=None)
+HELD = Lease(holder="a", expires_in=2.0, term=1, leader="b", voters={}, votes=True, vote_status="")
+LATE, NONE = "The primary, a, does not answer in time.", "No node is primary."
+UNKNOWN = "The primary is unknown: no node that answers is primary, and there is no answer from a."
+
+
+@pytest.mark.parametrize(
+    ("litefs", "reports", "lease", "expected"),
+    [
+        (STATIC, [BUSY, ALONE], None, LATE),
+        (STATIC, [replace(BUSY, has_timed_out=False), ALONE], None, "The primary, a, does not answer."),
+        (STATIC, [ENDED, REPLICA], None, NONE),
+        (STATIC, [ENDED, replace(BUSY, name="b")], None, NONE),
+        (CONSUL, [BUSY, REPLICA], None, LATE),
+        (CONSUL, [BUSY, ALONE], None, UNKNOWN),
+        (CONSUL, [ENDED, REPLICA], None, NONE),
+        (RAFT, [BUSY, ALONE], HELD, LATE),
+        (RAFT, [BUSY, REPLICA], None, LATE),
+        (RAFT, [BUSY, REPLICA], replace(HELD, leader=None), LATE),
+        (RAFT, [BUSY, REPLICA], replace(HELD, leader=None, expires_in=0.0), UNKNOWN),
+        (RAFT, [BUSY, REPLICA], replace(HELD, holder=None, expires_in=None), NONE),
+        (RAFT, [ENDED, REPLICA], HELD, NONE),
+    ],
+)
+def test_primary_that_does_not_answer(
+    litefs: dict[str, Any], reports: list[NodeReport], lease: Lease | None, expected: str
+) -> None:
+    settings = parse_settings({"NODE": "a", "NODES": TWO_NODES["NODES"], **litefs}, {})
+    *_, problem = cluster_problems(settings, reports, lease)
+    assert problem.message == expected
+
+
+def test_two_primaries() -> None:
+    assert reasons(PRIMARY, replace(PRIMARY, name="b")) == ("More than one node is primary: a, b.",)
+
+
+def test_missing_database() -> None:
+    expected = ("new does not exist yet: run `manage.py migrate` on a.",)
+    assert reasons(PRIMARY, REPLICA, databases=("db", "new")) == expected
+
+
+def test_cluster_without_id() -> None:
+    primary, replica = (without_info(report, cluster_id=None) for report in (PRIMARY, REPLICA))
+    assert not reasons(primary, replica)
+
+
+def test_all_reasons_are_reported() -> None:
+    replica = without_info(replace(REPLICA, lag=99.0, positions={}), primary=None)
+    assert len(reasons(PRIMARY, replica, DOWN)) == 4
+
+
+def test_node_that_is_not_a_member() -> None:
+    settings = parse_settings(TWO_NODES, {})
+    first, second = (node.name for node in settings.cluster.nodes)
+    assert not list(member_problems(settings, [first, second]))
+    assert not list(member_problems(settings, []))  # a new cluster
+    (problem,) = member_problems(settings, [first])
+    assert problem.node == second
+    assert f"litefs_members --add {second}" in problem.hint
+
+
+FOLLOWING = NodeStatus(name="b", role="replica", primary="a", lag=0.5, free_space=1 << 30)
+
+
+@pytest.mark.parametrize(
+    ("status", "expected"),
+    [
+        (FOLLOWING, []),
+        (replace(FOLLOWING, role="primary", primary="b", lag=0.0), []),
+        (replace(FOLLOWING, primary=None), ["b is not connected to a primary."]),
+        (replace(FOLLOWING, lag=10.1), ["b lags 10.1 s behind (MAX_LAG is 10 s)."]),
+        (replace(FOLLOWING, free_space=0), ["b: the disk is full."]),
+        (NodeStatus(name="b", error="LiteFS does not respond."), ["b: LiteFS does not respond."]),
+    ],
+)
+def test_problems_of_this_node(tmp_path: Path, status: NodeStatus, expected: list[str]) -> None:
+    settings = parse_settings({"RUN_PATH": tmp_path}, {})
+    node_file = NodeFileWriter(tmp_path)
+    assert [problem.message for problem in node_problems(settings, status)] == expected
+    node_file.close()
+    assert next(node_problems(settings, status)).message == "b: litefs_run is not running."

@@ -1,0 +1,526 @@
+"""The lease when Raft does not answer. The Raft member is fake: a real one cannot be stopped at such moments."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import json
+import threading
+from base64 import b64decode
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
+from typing import cast
+from unittest.mock import AsyncMock
+
+import pytest
+from aiohttp.test_utils import make_mocked_request
+
+from litefs_django._litefs.databases.positions import Position, Txids
+from litefs_django._litefs.election import candidacy
+from litefs_django._litefs.election import lease as lease_module
+from litefs_django._litefs.election.candidacy import Candidacy
+from litefs_django._litefs.election.consul_api import ConsulApi
+from litefs_django._litefs.election.lease import LeaseService, Outcome
+from litefs_django._litefs.raft import proposals
+from litefs_django._litefs.raft.links.hello import Hello
+from litefs_django._litefs.raft.local_member import LocalMember
+from litefs_django._litefs.raft.rules import state as states
+from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync
+from litefs_django._litefs.raft.rules.layout import Layout
+from litefs_django._litefs.raft.rules.member_list import MemberList
+from litefs_django._litefs.raft.rules.state import Acquire, Barrier, Command, CommandResult, Release, State
+from litefs_django._litefs.raft.rules.timing import LeaseTimes
+from tests.unit._litefs.election.test_candidacy import hello
+from tests.unit.simulated_time import JumpingLoop, now, runner
+
+__all__ = ["runner"]  # a fixture
+
+TTL = 1.5
+DONE, REFUSED, UNKNOWN = Outcome.DONE, Outcome.REFUSED, Outcome.UNKNOWN
+
+
+class FakeMember:
+    """Applies commands at once. While it is cut off, they wait, and there are no results."""
+
+    def __init__(self) -> None:
+        self.name = "web1"
+        self.times = LeaseTimes(TTL)
+        self.state = State()
+        self.raft_leader: str | None = self.name
+        self.cluster_id = ""
+        self.peers: Mapping[str, Hello] = {}
+        self.is_cut_off = False
+        self.waiting: list[Command] = []
+        self.published: list[float] = []
+        self.is_member = True
+        self.member_list = MemberList(names=("web1", "web2"))
+        self.in_sync = NO_RECORD
+        self.lost_records: list[str] = []
+        self.copies: Mapping[str, str] | None = None
+        self.is_disk_full = False
+        self.gives_way = False
+        self.layout = Layout()
+        self.commit_time = 0.0
+        self.is_incomplete = False
+        self.positions: dict[str, Position] = {}
+        self.starts: list[int] = []
+        self.was_cut: list[str] = []
+        self.api: ConsulApi
+        self.on_change: Callable[[], None] = lambda: None
+
+    def propose(self, command: Command, done: Callable[[CommandResult | None], None]) -> None:
+        if self.is_cut_off:
+            self.waiting.append(command)
+        else:
+            done(self.apply(command))
+
+    def apply(self, command: Command) -> CommandResult:
+        applied = states.apply(self.state, states.encode(command))
+        self.state = applied.state
+        self.on_change()
+        return applied
+
+    def store_start(self, grants: int) -> None:
+        if self.is_disk_full:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        self.starts.append(grants)
+
+    def heal(self) -> None:
+        self.is_cut_off = False
+        for command in self.waiting:
+            self.apply(command)
+
+    def announce(self, positions: Txids | None, grants: int, *, is_allowed: bool) -> None:
+        pass
+
+
+@pytest.fixture
+def member() -> FakeMember:
+    return FakeMember()
+
+
+@pytest.fixture
+def lease(member: FakeMember, runner: asyncio.Runner, monkeypatch: pytest.MonkeyPatch) -> Iterator[LeaseService]:
+    for module in (lease_module, candidacy, proposals):
+        monkeypatch.setattr(module, "now", now)
+
+    async def start() -> LeaseService:
+        local = cast("LocalMember", member)
+        candidacy = Candidacy(
+            local, read_positions=lambda: member.positions, is_incomplete=lambda: member.is_incomplete
+        )
+        lease = LeaseService(
+            local,
+            candidacy,
+            read_last=dict,
+            store_start=lambda grants, positions: member.store_start(grants),
+            publish_deadline=member.published.append,
+            cut_replication=member.was_cut.append,
+        )
+        member.on_change = lease.on_change
+        member.api = ConsulApi(local, candidacy, lease, key="litefs", relays={"web2": ("127.1.2.3", 4321)})
+        return lease
+
+    service = runner.run(start())
+
+    async def finish() -> None:
+        await asyncio.gather(*service._tasks, *member.api._candidacy._tasks)
+
+    yield service
+    runner.run(finish())
+
+
+def acquired_by_web2(session: str = "s9", after: int = 0) -> Acquire:
+    return Acquire(session=session, node="web2", value="", ttl=TTL, after=after, cluster_id="")
+
+
+async def test_unconfirmed_acquire_is_released_later(lease: LeaseService, member: FakeMember) -> None:
+    member.is_cut_off = True
+    asked = now()
+    assert await lease.acquire("s1", "") is UNKNOWN
+    assert now() - asked < 1
+    assert lease.local_lease is None
+    member.heal()
+    await asyncio.gather(*lease._tasks)
+    assert member.state.grants == 1
+    assert member.state.lease is None
+    assert await lease.acquire("s1", "") is REFUSED
+    assert await lease.acquire("s2", "") is DONE
+
+
+async def test_unconfirmed_renewal_is_refused_before_the_deadline(lease: LeaseService, member: FakeMember) -> None:
+    assert await lease.acquire("s1", "") is DONE
+    local_lease = lease.local_lease
+    assert local_lease is not None
+    member.is_cut_off = True
+    assert await lease.renew("s1") is REFUSED
+    assert local_lease.deadline - 2 * member.times.margin <= now() < local_lease.deadline - member.times.margin
+    member.heal()
+    await asyncio.gather(*lease._tasks)
+    assert await lease.renew("s1") is REFUSED
+    # LiteFS may still acknowledge writes, and releases the lease itself.
+    assert member.state.lease is not None
+    assert await lease.release("s1") is DONE
+    assert member.state.lease is None
+
+
+async def test_a_lease_that_took_long_to_confirm_is_renewed_at_once(lease: LeaseService, member: FakeMember) -> None:
+    propose = member.propose
+
+    def propose_slowly(command: Command, done: Callable[[CommandResult | None], None]) -> None:
+        asyncio.get_running_loop().call_later(0.1, propose, command, done)
+
+    member.propose = propose_slowly  # type: ignore[method-assign]
+    assert await lease.acquire("s1", "") is DONE
+    answered = now()
+    await asyncio.gather(*lease._tasks)
+    assert lease.local_lease is not None
+    assert lease.local_lease.deadline >= answered + TTL
+
+
+async def test_new_process_does_not_refuse_a_renewal_before_it_is_current(
+    lease: LeaseService, member: FakeMember
+) -> None:
+    member.is_cut_off = True
+    assert await lease.renew("s1") is UNKNOWN
+    member.is_cut_off = False
+    assert await lease.renew("s1") is REFUSED
+
+
+async def test_unconfirmed_release_is_an_error(lease: LeaseService, member: FakeMember) -> None:
+    assert await lease.acquire("s1", "") is DONE
+    member.is_cut_off = True
+    assert await lease.release("s1") is UNKNOWN
+    assert [command.session for command in member.waiting if isinstance(command, Release)] == ["s1"]
+    assert await lease.renew("s1") is REFUSED
+    member.heal()
+
+
+async def test_a_release_that_was_lost_is_proposed_again(lease: LeaseService, member: FakeMember) -> None:
+    assert await lease.acquire("s1", "") is DONE
+    member.is_cut_off = True
+    assert await lease.release("s1") is UNKNOWN
+    member.waiting.clear()
+    member.heal()
+    healed = now()
+    await asyncio.gather(*lease._tasks)
+    assert member.state.lease is None
+    assert now() - healed < 1
+
+
+async def test_litefs_ends_while_it_acquires_the_lease(lease: LeaseService, member: FakeMember) -> None:
+    member.is_cut_off = True
+    asking = asyncio.ensure_future(lease.acquire("s1", ""))
+    while not member.waiting:
+        await asyncio.sleep(0)
+    assert await lease.on_litefs_exit(now() + 1) is UNKNOWN
+    member.heal()
+    await asyncio.gather(*lease._tasks)
+    assert member.state.lease is None
+    assert await asking is not DONE
+
+
+async def test_litefs_ends_while_the_start_is_stored(lease: LeaseService, member: FakeMember) -> None:
+    loop, has_left = asyncio.get_running_loop(), threading.Event()
+
+    def leave() -> None:
+        asyncio.ensure_future(lease.on_litefs_exit(now() + 1)).add_done_callback(lambda _: has_left.set())
+
+    def store_start(grants: int) -> None:
+        loop.call_soon_threadsafe(leave)
+        assert has_left.wait(30)
+
+    member.store_start = store_start  # type: ignore[method-assign]
+    assert await lease.acquire("s1", "") is not DONE
+    assert member.published == []
+    assert member.state.lease is None
+
+
+async def test_no_lease_if_storing_the_start_takes_too_long(lease: LeaseService, member: FakeMember) -> None:
+    clock = cast("JumpingLoop", asyncio.get_running_loop()).clock
+
+    def store_start(grants: int) -> None:
+        clock.now += 2 * TTL
+
+    member.store_start = store_start  # type: ignore[method-assign]
+    assert await lease.acquire("s1", "") is UNKNOWN
+    assert await lease.renew("s1") is REFUSED
+    assert member.published == []
+    # After a handoff LiteFS does not release the lease itself (LiteFS v0.5.14, consul.go, AcquireExisting).
+    await asyncio.gather(*lease._tasks)
+    assert member.state.lease is None
+
+
+async def test_node_with_a_full_disk_lets_the_others_try_first(lease: LeaseService, member: FakeMember) -> None:
+    member.gives_way = True
+    assert await lease.acquire("s1", "") is REFUSED
+    assert member.state.grants == 0
+    await asyncio.sleep(candidacy.FULL_DISK_WAIT)
+    assert await lease.acquire("s2", "") is DONE
+
+
+async def test_acquire_needs_the_cluster_id(lease: LeaseService, member: FakeMember) -> None:
+    member.cluster_id = "LFSC1"
+    assert await lease.acquire("s1", "") is REFUSED
+    assert member.state.grants == 0
+
+
+async def test_reason_of_a_refusal(lease: LeaseService, member: FakeMember, caplog: pytest.LogCaptureFixture) -> None:
+    def refusal() -> tuple[str, bool] | None:
+        found = member.api._candidacy.refusal
+        return None if found is None else (found.reason.partition(".")[0], found.has_old_data)
+
+    member.is_incomplete = True
+    assert [await lease.acquire("s1", "") for _ in range(2)] == [REFUSED, REFUSED]
+    assert refusal() == ("it has not copied all databases yet", False)
+    member.is_incomplete = False
+    member.in_sync = InSync(nodes=("web2",))
+    assert await lease.acquire("s1", "") is REFUSED
+    assert refusal() == ("it lacks transactions that web2 has written", True)
+    member.in_sync, member.lost_records = NO_RECORD, ["web3"]
+    assert await lease.acquire("s1", "") is REFUSED
+    assert refusal() == ("web3 may have newer data, but cannot be reached or has a new disk", True)
+    member.apply(acquired_by_web2())
+    assert refusal() is None
+    assert len(caplog.records) == 3, "each reason is logged once"
+
+
+@pytest.mark.parametrize("wins", [True, False])
+async def test_acquire_waits_for_a_better_candidate(lease: LeaseService, member: FakeMember, wins: bool) -> None:
+    member.positions = {"db": Position(7, "ab")}
+    member.peers = {"web2": hello({"db": 8}, grants=0)}
+    asked = now()
+    asking = asyncio.ensure_future(lease.acquire("s1", ""))
+    await asyncio.sleep(0)
+    assert member.state.grants == 0
+    if wins:
+        member.apply(acquired_by_web2())
+    assert await asking is (REFUSED if wins else DONE)
+    assert (now() - asked >= 0.2) is not wins
+    assert member.state.lease is not None
+    assert member.state.lease.node == ("web2" if wins else "web1")
+
+
+async def test_the_standby_does_not_wait_for_a_node_that_cannot_win(lease: LeaseService, member: FakeMember) -> None:
+    member.in_sync = InSync(version=1, nodes=("web1", "web3"))
+    member.positions = {"db": Position(7, "ab")}
+    member.peers = {"web2": hello({"db": 8}, grants=0)}
+    asked = now()
+    await member.api._candidacy.wait_for_better()
+    assert now() == asked
+
+
+async def test_a_node_that_cannot_win_follows_the_winner_at_once(lease: LeaseService, member: FakeMember) -> None:
+    member.in_sync = InSync(version=1, nodes=("web2", "web3"))
+    asking = asyncio.ensure_future(lease.acquire("s1", ""))
+    await asyncio.sleep(0.01)
+    member.apply(acquired_by_web2())
+    granted = now()
+    assert await asking is REFUSED
+    assert now() == granted
+
+
+async def test_handoff_of_a_session_that_ended_here(lease: LeaseService, member: FakeMember) -> None:
+    assert await lease.release("s9") is REFUSED
+    member.apply(acquired_by_web2())
+    assert await lease.renew("s9") is DONE
+    assert await lease.acquire("s9", "") is DONE
+    assert await lease.renew("s9") is DONE
+
+
+async def test_deadline_is_published(lease: LeaseService, member: FakeMember) -> None:
+    asked = now()
+    assert await lease.acquire("s1", "") is DONE
+    assert lease.local_lease is not None
+    assert member.published == [lease.local_lease.deadline]
+    assert asked + TTL <= member.published[-1] <= now() + TTL
+    await asyncio.sleep(TTL / 2)
+    assert await lease.renew("s1") is DONE
+    assert len(member.published) == 3, "the lease process has renewed it once"
+    assert member.published[1] < member.published[2] == lease.local_lease.deadline
+    assert await lease.release("s1") is DONE
+    assert member.published[3:] == [0.0]
+
+
+async def test_deadline_is_not_extended_by_unconfirmed_requests(lease: LeaseService, member: FakeMember) -> None:
+    member.is_cut_off = True
+    assert await lease.acquire("s1", "") is UNKNOWN
+    assert member.published == []
+    member.heal()
+    await asyncio.gather(*lease._tasks)
+    assert member.published == []
+    assert await lease.acquire("s2", "") is DONE
+    until = member.published[-1]
+    member.is_cut_off = True
+    assert await lease.renew("s2") is REFUSED
+    assert member.published[-1] == until
+    member.heal()
+
+
+async def test_no_deadline_if_the_lease_ends_right_after_its_renewal(lease: LeaseService, member: FakeMember) -> None:
+    assert await lease.acquire("s1", "") is DONE
+    await asyncio.gather(*lease._tasks)
+    propose = member.propose
+
+    def propose_and_release(command: Command, done: Callable[[CommandResult | None], None]) -> None:
+        propose(command, done)
+        if isinstance(command, Barrier):
+            member.apply(Release(session="s1", grant=1))
+
+    member.propose = propose_and_release  # type: ignore[method-assign]
+    await lease.renew("s1")
+    assert member.published[-1] == 0.0
+
+
+async def test_replication_is_cut_when_the_holder_changes(lease: LeaseService, member: FakeMember) -> None:
+    assert await lease.acquire("s1", "") is DONE
+    assert await lease.renew("s1") is DONE
+    assert member.was_cut == []
+    assert await lease.release("s1") is DONE
+    assert member.was_cut == ["web1"]
+    member.apply(acquired_by_web2(after=1))
+    # A handoff within the session.
+    assert await lease.acquire("s9", "") is DONE
+    assert member.was_cut == ["web1", "web2"]
+
+
+async def put_left(member: FakeMember, until: float) -> tuple[int, str]:
+    """Report that LiteFS has ended. Returns status and body."""
+    path = f"/litefs_django/left?until={int(until * 1e9)}"
+    answer = await member.api._handle(make_mocked_request("PUT", path))
+    return answer.status, answer.text or ""
+
+
+async def test_left_releases_the_lease(lease: LeaseService, member: FakeMember) -> None:
+    assert await put_left(member, now() + 5) == (200, "false")
+    assert await lease.acquire("s1", "") is DONE
+    assert await put_left(member, now() + 5) == (200, "true")
+    assert member.state.lease is None
+
+
+async def test_only_an_orderly_stop_requires_the_last_transactions(
+    lease: LeaseService, member: FakeMember, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A LiteFS that has died may not be able to start again. Then others take over as if its machine had failed."""
+    stopped = InSync(version=9, nodes=("web1",), final={})
+    monkeypatch.setattr(lease, "_stopped_record", AsyncMock(return_value=stopped))
+    assert await lease.acquire("s1", "") is DONE
+    assert await put_left(member, now() + 5) == (200, "true")
+    assert member.state.in_sync == NO_RECORD
+    assert await lease.acquire("s2", "") is DONE
+    member.is_cut_off = True
+    assert await lease.renew("s2") is REFUSED
+    member.is_cut_off = False
+    assert await lease.release("s2") is DONE
+    assert member.state.in_sync == NO_RECORD
+    assert await lease.acquire("s3", "") is DONE
+    assert await lease.release("s3") is DONE
+    assert member.state.in_sync == stopped
+
+
+async def test_only_member_becomes_the_primary_with_a_disk_that_was_restored(
+    lease: LeaseService, member: FakeMember
+) -> None:
+    """No other node can have newer data."""
+    member.in_sync = InSync(version=3, nodes=("web1",), settled={"db": f"{5:016x}/{'a' * 16}"})
+    assert await lease.acquire("s1", "") is REFUSED
+    member.member_list = MemberList(names=("web1",))
+    restored, member.in_sync = member.in_sync, replace(member.in_sync, nodes=("web2",))
+    assert await lease.acquire("s1", "") is REFUSED, "web2 was removed, and had newer data"
+    member.in_sync = restored
+    assert await lease.acquire("s1", "") is DONE
+    assert member.state.in_sync.nodes == ("web1",)
+    assert not member.state.in_sync.settled
+
+
+async def test_left_keeps_the_lease_of_another_machine_with_the_same_name(
+    lease: LeaseService, member: FakeMember
+) -> None:
+    member.apply(replace(acquired_by_web2(), node="web1"))
+    assert await put_left(member, now() + 5) == (200, "false")
+    assert member.state.lease is not None
+
+
+async def test_late_left_request_is_ignored(lease: LeaseService, member: FakeMember) -> None:
+    """The supervisor may have started another LiteFS, which holds the lease."""
+    assert await lease.acquire("s1", "") is DONE
+    status, _ = await put_left(member, now() - 0.001)
+    assert status == 500
+    assert member.state.holds("s1", 1)
+    assert await lease.renew("s1") is DONE
+
+
+async def test_left_request_is_ignored_if_the_state_is_current_too_late(
+    lease: LeaseService, member: FakeMember
+) -> None:
+    assert await lease.acquire("s1", "") is DONE
+    member.raft_leader = None
+    leaving = asyncio.ensure_future(lease.on_litefs_exit(now() + 0.2))
+    await asyncio.sleep(0.3)
+    member.raft_leader = member.name
+    assert await leaving is UNKNOWN
+    assert member.state.lease is not None
+
+
+async def test_new_process_keeps_the_deadline_until_it_is_current(lease: LeaseService, member: FakeMember) -> None:
+    """It first applies all past grants, and this node may still be the primary."""
+    member.apply(acquired_by_web2())
+    assert member.published == []
+    await lease.wait_until_current()
+    assert member.published == [0.0]
+
+
+async def test_address_of_the_primary_is_a_port_of_the_relay(lease: LeaseService, member: FakeMember) -> None:
+    member.apply(acquired_by_web2())
+    answer = await member.api._handle(make_mocked_request("GET", "/v1/kv/litefs"))
+    (entry,) = json.loads(answer.text or "")
+    assert json.loads(b64decode(entry["Value"])) == {
+        "hostname": "web2",
+        "advertise-url": "http://127.1.2.3:4321",
+    }
+
+
+async def test_only_the_first_attempts_of_litefs_are_fast(lease: LeaseService, member: FakeMember) -> None:
+    async def delay() -> float:
+        asked = now()
+        await member.api._handle(make_mocked_request("GET", "/v1/kv/litefs/clusterid"))
+        return round(now() - asked, 3)
+
+    for _ in range(2):
+        await asyncio.sleep(60)
+        assert [await delay() for _ in range(13)] == [0.0] * 10 + [0.1] * 3
+    assert await lease.acquire("s1", "") is DONE
+    assert [await delay() for _ in range(8)] == [0.0] * 8
+
+
+async def test_past_lease_is_not_returned(lease: LeaseService, member: FakeMember) -> None:
+    """A new process first applies all past grants."""
+    member.apply(acquired_by_web2())
+    member.raft_leader = None
+    reading = asyncio.get_running_loop().create_task(member.api._handle(make_mocked_request("GET", "/v1/kv/litefs")))
+    await asyncio.sleep(0.1)
+    member.apply(Release(session="s9", grant=1))
+    member.raft_leader = "web2"
+    assert (await reading).status == 404
+
+
+async def test_no_lease_if_the_start_cannot_be_stored(lease: LeaseService, member: FakeMember) -> None:
+    member.is_disk_full = True
+    assert await lease.acquire("s1", "") is UNKNOWN
+    assert member.published == []
+    member.on_change()
+    await asyncio.gather(*lease._tasks)
+    assert member.state.lease is None, "the lease is released"
+    member.is_disk_full = False
+    assert await lease.acquire("s2", "") is DONE
+
+
+async def test_left_request_without_a_majority_is_an_error(lease: LeaseService, member: FakeMember) -> None:
+    """The supervisor has to repeat it."""
+    assert await lease.acquire("s1", "") is DONE
+    member.is_cut_off = True
+    assert (await put_left(member, now() + 60))[0] == 500
+    assert member.state.lease is not None
+    member.heal()
+    assert (await put_left(member, now() + 60))[0] == 200
+    assert member.state.lease is None

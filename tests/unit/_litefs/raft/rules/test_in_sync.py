@@ -1,0 +1,183 @@
+"""The record of the in-sync nodes: its rules, its file, and the comparison of positions."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from dataclasses import asdict, replace
+from pathlib import Path
+
+import pytest
+
+from litefs_django._litefs.databases.positions import Position, parse_positions
+from litefs_django._litefs.raft.in_sync_tracker import MAX_LAG, FollowerWatch, InSyncFile, InSyncTracker
+from litefs_django._litefs.raft.local_member import LocalMember
+from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync, newest
+from litefs_django._litefs.raft.rules.member_list import MemberList
+from tests.unit._litefs.raft.in_sync_model import MISTAKES, Limits, search
+
+SETTLED = {"db": f"{5:016x}/{'a' * 16}"}
+
+
+def at(txid: int, letter: str = "a") -> dict[str, Position]:
+    """Return the positions of one database."""
+    return {"db": Position(txid, letter * 16)}
+
+
+RECORD = InSync(version=3, nodes=("web1", "web2"), settled=SETTLED, out_of_sync_since={"web3": 1.0})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limits", [Limits(transactions=2, grants=2, lost_disks=0), Limits(witness=True, grants=2)])
+def test_no_order_of_events_loses_an_agreed_transaction(limits: Limits) -> None:
+    count, way = search(limits)
+    assert not way
+    assert count > 10_000
+
+
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_the_search_notices_each_mistake(mistake: str) -> None:
+    assert search(Limits(transactions=2, grants=2), mistake)[1]
+
+
+def test_who_may_become_the_primary() -> None:
+    assert NO_RECORD.allows("web3", None), "a new cluster"
+    assert RECORD.allows("web1", at(5))
+    assert RECORD.allows("web2", at(7, "c"))
+    assert not RECORD.allows("web2", at(4)), "its disk was restored from an older copy"
+    assert not RECORD.allows("web2", at(5, "b")), "it has another history"
+    assert not RECORD.allows("web2", {}), "its disk was emptied"
+    assert not RECORD.allows("web2", None), "LiteFS has not reported its positions yet"
+    assert not RECORD.allows("web3", at(7))
+
+
+def test_after_an_orderly_stop_only_nodes_with_everything_may_become_the_primary() -> None:
+    stopped = RECORD.stopped("web1", {"db": str(at(7)["db"])})
+    assert stopped.allows("web1", at(8)), "a last commit ended while the positions were read"
+    assert not stopped.allows("web1", at(6))
+    assert not stopped.allows("web2", at(6))
+    assert stopped.allows("web3", at(7))
+    granted = stopped.granted("web3")
+    assert granted.nodes == ("web1", "web3")
+    assert not granted.allows("web2", at(7))
+    assert granted.version > stopped.version > RECORD.version
+
+
+def test_refusal_names_the_node_to_start() -> None:
+    assert "has written since 1970-01-01 00:00:01 UTC. Start web1 or web2." in RECORD.refusal("web3")
+    assert "litefs_promote web3 --accept-data-loss" in RECORD.refusal("web3")
+
+
+def test_newest_record_is_valid() -> None:
+    other = InSync(version=3, nodes=("web3",))
+    assert newest(NO_RECORD, RECORD, other) is RECORD
+
+
+def test_a_majority_of_those_that_stored_the_record_must_be_known(tmp_path: Path) -> None:
+    """A node with a new disk connects, but does not know the newest record."""
+    names = ("web1", "web2", "web3")
+    member = LocalMember("web1", names, ttl=3.0, directory=tmp_path)
+    try:
+        new = replace(member.hello(), in_sync=NO_RECORD, member_list=MemberList(names=names, version=1))
+        member.on_hello("web2", new)
+        assert member.lost_records == [], "a new cluster"
+        member.stored_in_sync = replace(RECORD, stored_by=names)
+        assert member.lost_records == ["web2", "web3"]
+        newer = replace(RECORD, version=4, stored_by=names)
+        member.on_hello("web3", replace(new, in_sync=newer))
+        assert member.lost_records == []
+        assert member.in_sync == newer
+        assert member.find_storing(NO_RECORD) == names
+        member.on_hello("web2", replace(new, in_sync=None))
+        assert member.find_storing(NO_RECORD) == ("web1", "web3"), "web2 has an older release"
+    finally:
+        member.stop()
+        member.run()
+
+
+def test_file_survives_a_restart(tmp_path: Path) -> None:
+    file = InSyncFile(tmp_path)
+    assert file.record == NO_RECORD
+    file.write(RECORD)
+    assert InSyncFile(tmp_path).record == RECORD
+    assert InSync.read(json.loads(json.dumps(asdict(RECORD)))) == RECORD
+
+
+@pytest.mark.parametrize("content", ["", "[]", "{}", '{"version": 1, "nodes": 1}'])
+def test_damaged_file_counts_as_none(tmp_path: Path, content: str, caplog: pytest.LogCaptureFixture) -> None:
+    file = InSyncFile(tmp_path)
+    file.path.write_text(content)
+    assert InSyncFile(tmp_path).record == NO_RECORD
+    assert f"Cannot read {file.path}" in caplog.text
+
+
+def test_lag_is_the_age_of_the_newest_position_that_a_node_has(tmp_path: Path) -> None:
+    watch = FollowerWatch(tmp_path, 100.0)
+    watch.observe(at(5), {"web2": at(5)}, 100.0)
+    assert watch.lag("web2") == watch.lag("web3") == 0.0
+    watch.observe(at(6), {}, 101.0)
+    watch.observe(at(7), {"web3": at(7)}, 102.0)
+    assert (watch.lag("web2"), watch.lag("web3")) == (2.0, 0.0)
+    assert watch.common(["web2", "web3"], parse_positions(SETTLED)) == at(5)
+    assert watch.common(["web3"], parse_positions(SETTLED)) == at(7)
+    # Nothing is written any more, so the node that is away has everything again once it is back.
+    watch.observe(at(7), {"web2": at(7)}, 102.0 + 2 * MAX_LAG)
+    assert watch.lag("web2") == 0.0
+
+
+def test_a_new_primary_gives_the_others_time_to_report_its_first_position(tmp_path: Path) -> None:
+    """Their reports are up to a second old, and each failover would leave a busy cluster with one node in sync."""
+    ltx = tmp_path / "dbs" / "db" / "ltx" / f"{5:016x}-{5:016x}.ltx"
+    ltx.parent.mkdir(parents=True)
+    ltx.write_bytes(bytes.fromhex("a" * 16) + bytes(8))  # LiteFS's trailer
+    watch = FollowerWatch(tmp_path, 100.0)
+    watch.observe(at(6), {"web2": at(5)}, 100.0)
+    assert not watch.is_current("web2")
+    watch.observe(at(7), {"web2": at(5)}, 101.0)
+    assert watch.lag("web2") == 1.0
+    assert watch.common(["web2"], parse_positions(SETTLED)) == at(5), (
+        "it has not reached any of this primary's positions yet"
+    )
+
+
+def test_position_of_another_history_does_not_count(tmp_path: Path) -> None:
+    watch = FollowerWatch(tmp_path, 100.0)
+    watch.observe(at(5), {"web2": at(6, "b"), "web3": {}}, 101.0)
+    assert not watch.is_current("web2")
+    assert not watch.is_current("web3")
+    assert watch.lag("web2") == 1.0
+
+
+def test_record_after_synchronous_mode_was_switched_off(tmp_path: Path) -> None:
+    member = LocalMember("web1", ("web1",), ttl=3.0, directory=tmp_path)
+    records = []
+
+    async def update(record: InSync) -> bool:
+        records.append(record)
+        return True
+
+    keeper = InSyncTracker(
+        member,
+        member.nodes,
+        directory=tmp_path,
+        data_path=tmp_path,
+        read_positions=lambda name: at(5),
+        is_primary=lambda: True,
+        update=update,
+    )
+    try:
+        member.stored_in_sync = InSync(version=3, nodes=("web1", "web2"), receivers={"web2": "07"}, alone_since=1.0)
+        asyncio.run(asyncio.wait_for(keeper.run(), 0.5))
+    except TimeoutError:
+        pass
+    finally:
+        member.stop()
+        member.run()
+    assert (records[0].nodes, records[0].receivers, records[0].alone_since) == (("web1",), {}, 0.0)
+
+
+def test_refusal_with_connected_nodes() -> None:
+    """They run already, and have newer data."""
+    refusal = InSync(nodes=("web1", "web2")).refusal("web3", ["web2", "web4"])
+    assert "Start web1. If" in refusal
+    assert "litefs_promote web2 --accept-data-loss" in refusal

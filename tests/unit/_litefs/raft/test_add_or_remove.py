@@ -1,0 +1,179 @@
+"""Changes of the members with lost messages, restarts and elections, on a simulated network."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import asdict
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from litefs_django._litefs.raft.links.connections import Message
+from litefs_django._litefs.raft.rules.state import Barrier
+from tests.unit._litefs.raft.simulation import SimulatedCluster
+
+Start = Callable[..., SimulatedCluster]
+
+
+@pytest.fixture
+def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
+    clusters: list[SimulatedCluster] = []
+
+    def start(*members: str, nodes: int, seed: int = 1) -> SimulatedCluster:
+        clusters.append(SimulatedCluster(nodes, members, tmp_path, Random(seed), monkeypatch))
+        return clusters[0]
+
+    yield start
+    for cluster in clusters:
+        cluster.kill_all()
+
+
+def test_former_leader_keeps_the_newer_list(start: Start) -> None:
+    cluster = start("web1", "web2", "web3", nodes=3)
+    old = cluster.leader()
+    new = min(cluster.nodes.keys() - {old})
+    cluster.connect(old, new, is_possible=False)
+    cluster.run_until(lambda: cluster.leader() != old)
+    cluster.run_until(lambda: len({node.member_list for node in cluster.nodes.values()}) == 1, 1.0)
+
+
+def test_former_leader_changes_nothing(start: Start) -> None:
+    """Other members have elected a new leader. If the former one changed its list, two lists could have a majority."""
+    cluster = start("web1", "web2", "web3", nodes=5)
+    old = cluster.leader()
+    follower, new = sorted({"web1", "web2", "web3"} - {old})
+    cluster.loses = lambda _, receiver, message: message["type"] == "hello" and receiver in (follower, new)
+    cluster.run_until(lambda: cluster.change(old, add="web4") or "web4" in cluster.nodes[old].member_list.names)
+    cluster.run_for(0.2)
+    for name in (old, "web4", "web5"):
+        cluster.connect(name, new, is_possible=False)
+    cluster.run_until(lambda: cluster.leader() == new)
+    cluster.loses = lambda sender, _, message: message["type"] == "hello" and sender == new
+    cluster.run_for(0.5, lambda: cluster.change(old, add="web5"))
+    cluster.loses = lambda *_: False
+    cluster.split({old, "web4", "web5"}, {follower, new})
+    cluster.run_for(10, cluster.use_leases)
+
+
+def test_removed_node_does_not_get_the_lease(start: Start) -> None:
+    """The node requests the lease while it is removed."""
+    cluster = start("web1", "web2", "web3", nodes=3)
+    leader = cluster.leader()
+    removed = min(cluster.nodes.keys() - {leader})
+    cluster.run_for(0.5)
+
+    def remove_now(sender: str, _: str, message: Message) -> bool:
+        if sender == removed and message["type"] == "apply_command":
+            cluster.change(leader, remove=removed)
+        return False
+
+    cluster.loses = remove_now
+    cluster.use_lease(removed)
+    cluster.run_for(0.5)
+    node = cluster.nodes[leader]
+    assert node.holder != removed or removed in node.member_list.names
+
+
+def test_votes_of_a_removed_node_do_not_count(start: Start) -> None:
+    """The candidate gets the new list while it waits for votes."""
+    cluster = start("web1", "web2", "web3", "web4", nodes=4)
+    leader = cluster.leader()
+    voter, *late = sorted(cluster.nodes.keys() - {leader})
+    cluster.loses = lambda _, receiver, message: message["type"] == "hello" and receiver in late
+    cluster.run_until(lambda: "done" in cluster.change(leader, remove=late[0]))
+    cluster.split({leader, voter}, late)
+    newer = asdict(cluster.nodes[voter].hello())
+
+    def deliver_list_first(_: str, receiver: str, message: Message) -> bool:
+        if message["type"] == "response_vote":
+            cluster.nodes[receiver].connections.received.append((voter, newer))
+        return False
+
+    cluster.loses = deliver_list_first
+    cluster.run_for(3, lambda: cluster.leader(late) and pytest.fail("elected by one member"))
+
+
+def test_removed_node_in_a_higher_term_still_has_a_leader(start: Start) -> None:
+    """The node campaigned while it was disconnected. In a higher term, it would ignore the leader."""
+    cluster = start("web1", "web2", "web3", nodes=3)
+    leader = cluster.leader()
+    other, removed = sorted(cluster.nodes.keys() - {leader})
+    cluster.split({leader, other}, {removed})
+    cluster.run_for(2)
+    cluster.run_until(lambda: "done" in cluster.change(leader, remove=removed))
+    cluster.split()
+    cluster.run_for(2)
+    assert cluster.nodes[removed].raft_leader == cluster.leader()
+
+
+def test_majority_remains_connected(start: Start) -> None:
+    cluster = start("web1", "web2", "web3", nodes=3)
+    leader = cluster.leader()
+    dead, other = sorted(cluster.nodes.keys() - {leader})
+    cluster.kill(dead)
+    cluster.run_for(0.5)
+    assert f"First start or remove {dead}." in cluster.change(leader, remove=other)["waiting"]
+    cluster.run_until(lambda: "done" in cluster.change(leader, remove=dead))
+    cluster.run_until(lambda: "done" in cluster.change(leader, remove=other))
+    assert cluster.nodes[leader].member_list.names == (leader,)
+
+
+def test_bootstrap_after_the_loss_of_all_members(start: Start) -> None:
+    cluster = start("web1", nodes=3)
+    cluster.kill_all()
+    for name in ("web2", "web3"):
+        cluster.start(name, ["web2", "web3"], is_bootstrap=True)
+    cluster.run_until(cluster.leader)
+    assert cluster.nodes["web2"].member_list.names == ("web2", "web3")
+
+
+def test_node_without_its_raft_file_may_get_an_old_list(start: Start) -> None:
+    """web4 was down when web2 and web3 became members, so its list contains only web1."""
+    cluster = start("web1", nodes=4)
+    cluster.kill("web4")
+    for name in ("web2", "web3"):
+        cluster.run_until(lambda name=name: "done" in cluster.change("web1", add=name))  # type: ignore[misc]
+    cluster.run_for(2)
+    cluster.kill("web1", loses_disk=True)
+    cluster.split({"web1", "web4"}, {"web2", "web3"})
+    cluster.start("web4")
+    cluster.start("web1")
+    cluster.run_for(10, cluster.use_leases)
+    cluster.split()
+    cluster.run_until(lambda: cluster.nodes["web1"].status().votes)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_random_faults_and_changes(start: Start, seed: int) -> None:
+    cluster = start("web1", "web2", "web3", nodes=5, seed=seed)
+    cluster.run_for(30, lambda: disturb(cluster, cluster.random))
+    cluster.split()
+    for name in sorted(cluster.names - cluster.nodes.keys()):
+        cluster.start(name)
+    results: dict[str, object] = {}
+
+    def all_commit() -> bool:
+        for name, node in cluster.nodes.items():
+            node.propose(Barrier(), lambda result, name=name: results.update({name: result}))  # type: ignore[misc]
+        return results.keys() == cluster.names and all(results.values())
+
+    cluster.run_until(all_commit)
+    cluster.run_until(lambda: len({node.member_list for node in cluster.nodes.values()}) == 1)
+
+
+def disturb(cluster: SimulatedCluster, random: Random) -> None:
+    """Use the lease, kill and restart nodes, cut and repair connections, and change the members."""
+    for name in sorted(cluster.names):
+        if name not in cluster.nodes:
+            if random.random() < 0.03:
+                cluster.start(name)
+        elif random.random() < 0.1:
+            cluster.use_lease(name)
+        elif random.random() < 0.002:
+            cluster.kill(name)
+    one, other = random.sample(sorted(cluster.names), 2)
+    if random.random() < 0.03:
+        cluster.connect(one, other, is_possible=random.random() < 0.6)
+    if random.random() < 0.2 and one in cluster.nodes:
+        cluster.change(one, **{random.choice(("add", "remove")): other})

@@ -1,0 +1,112 @@
+"""Waiting transactions, found from fake events: real ones do not arrive in a chosen order."""
+
+from __future__ import annotations
+
+import json
+import socket
+from collections.abc import Iterator
+
+import pytest
+
+from litefs_django._litefs.replication.pending_transactions import PendingTransactions
+from litefs_django._litefs.system.node_file import NOT_WAITING
+from tests.support.machine import wait_until
+
+
+class FakeEvents:
+    """The /events of one LiteFS."""
+
+    def __init__(self) -> None:
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self._connection: socket.socket | None = None
+        self.url = f"http://127.0.0.1:{self._listener.getsockname()[1]}"
+
+    def connect(self) -> None:
+        """Accept the next client, and send the first event."""
+        self.accept()
+        self._send({"type": "init", "data": {}})
+
+    def accept(self) -> None:
+        if self._connection is not None:
+            self._connection.close()
+        self._connection, _ = self._listener.accept()
+        self._connection.recv(100)
+
+    def transaction(self, txid: int) -> None:
+        self._send({"type": "tx", "db": "db.sqlite3", "data": {"txID": f"{txid:016x}"}})
+
+    def _send(self, event: object) -> None:
+        assert self._connection is not None
+        self._connection.sendall(json.dumps(event).encode() + b"\n")
+
+    def close(self) -> None:
+        self._listener.close()
+        if self._connection is not None:
+            self._connection.close()
+
+
+class FakeCluster:
+    """A replica and its primary."""
+
+    def __init__(self) -> None:
+        self.published: list[int] = []
+        self.replica, self.primary = FakeEvents(), FakeEvents()
+        PendingTransactions(self.published.append, self.replica.url, lambda: self.primary.url)
+        self.replica.connect()
+        self.primary.connect()
+        self.primary.transaction(1)
+        wait_until(lambda: any(since > NOT_WAITING for since in self.published), "the primary is followed")
+        self.replica.transaction(1)
+        self.wait(is_waiting=False)
+
+    def wait(self, *, is_waiting: bool) -> None:
+        """Wait until this has been published."""
+        wait_until(lambda: self.published and (self.published[-1] > NOT_WAITING) == is_waiting, "it is published")
+
+
+@pytest.fixture
+def cluster() -> Iterator[FakeCluster]:
+    cluster = FakeCluster()
+    yield cluster
+    cluster.replica.close()
+    cluster.primary.close()
+
+
+def test_a_transaction_waits(cluster: FakeCluster) -> None:
+    cluster.primary.transaction(5)
+    cluster.wait(is_waiting=True)
+    cluster.replica.transaction(5)
+    cluster.wait(is_waiting=False)
+
+
+def test_litefs_is_faster_than_the_event(cluster: FakeCluster) -> None:
+    cluster.primary.transaction(5)
+    cluster.wait(is_waiting=True)
+    for txid in (5, 6, 7):
+        cluster.replica.transaction(txid)
+    cluster.wait(is_waiting=False)
+    for txid in (6, 7):
+        cluster.primary.transaction(txid)
+    cluster.primary.transaction(8)
+    cluster.wait(is_waiting=True)
+    cluster.replica.transaction(8)
+    cluster.wait(is_waiting=False)
+
+
+def test_lost_events(cluster: FakeCluster) -> None:
+    """LiteFS has applied the transaction before a client connected to its events again."""
+    cluster.primary.transaction(5)
+    cluster.wait(is_waiting=True)
+    cluster.replica.connect()
+    cluster.wait(is_waiting=False)
+
+
+def test_the_primary_does_not_answer() -> None:
+    """Readers must not keep their lock then: LiteFS needs it to follow the next primary."""
+    published: list[int] = []
+    replica, primary = FakeEvents(), FakeEvents()
+    PendingTransactions(published.append, replica.url, lambda: primary.url)
+    primary.accept()
+    assert NOT_WAITING not in published
+    replica.close()
+    primary.close()

@@ -1,0 +1,56 @@
+"""Transactions in LiteFS's stream, whatever the parts are in which its data arrives."""
+
+from __future__ import annotations
+
+import random
+
+from litefs_django._litefs.databases.positions import Position
+from litefs_django._litefs.replication.stream import StreamParser
+from tests.unit._litefs.replication.frames import HANDOFF, HEARTBEAT, READY, frame, transaction
+
+
+class Recorder:
+    """Records what the parser reports for one response."""
+
+    def __init__(self, events: list[object]) -> None:
+        self.events = events
+
+    def on_begin(self, database: str, txid: int) -> None:
+        self.events.append((database, txid))
+
+    def on_transaction(self, database: str, position: Position) -> None:
+        self.events.append((database, position))
+
+    def on_ready(self) -> None:
+        self.events.append("ready")
+
+
+def test_all_kinds_of_frames_in_any_parts() -> None:
+    first, second = Position(7, "a" * 16), Position(8, "b" * 16)
+    body = transaction("db.sqlite3", 7, "a" * 16) + READY + HEARTBEAT + transaction("é", 8, "b" * 16, 1) + HANDOFF
+    data = frame(0, b"settings", kind=4) + frame(1, b"headers", kind=1)
+    data += b"".join(frame(1, body[at : at + 16384]) for at in range(0, len(body), 16384))
+    expected = [("db.sqlite3", 7), ("db.sqlite3", first), "ready", ("é", 8), ("é", second)]
+    chance = random.Random(1)
+    for most in (1, 9, 1000, len(data)):
+        events: list[object] = []
+        parser, at = StreamParser(lambda events=events: Recorder(events)), 0  # type: ignore[misc]
+        while at < len(data):
+            size = chance.randint(1, most)
+            parser.feed(data[at : at + size])
+            at += size
+        assert events == expected
+
+
+def test_each_response_has_an_observer() -> None:
+    """LiteFS uses its connection again. Other requests return no frames, like this JSON."""
+    found: list[list[object]] = []
+
+    def observe() -> Recorder:
+        found.append([])
+        return Recorder(found[-1])
+
+    parser = StreamParser(observe)
+    part = transaction("db", 7, "a" * 16)
+    parser.feed(frame(1, part[:20]) + frame(3, b'{"id": 1}') + frame(1, part[20:]) + frame(3, READY) + frame(5, READY))
+    assert found == [[("db", 7), ("db", Position(7, "a" * 16))], [], ["ready"]]

@@ -1,0 +1,51 @@
+"""When files of RUN_PATH cannot be restored. On real nodes: tests/faults/test_run_files.py."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from litefs_django._litefs.errors import SupervisorError
+from litefs_django._litefs.supervisor.run_files import RunFiles
+from litefs_django._litefs.synchronous.received_file import NAME, ReceivedFile, ReceivedFileWriter
+
+
+@pytest.fixture
+def run_path(tmp_path: Path) -> Path:
+    (path := tmp_path / "parent" / "run").mkdir(parents=True)
+    (path / "litefs.yml").write_text("own")
+    return path
+
+
+def test_an_error_is_reported_until_it_ends(run_path: Path) -> None:
+    files = RunFiles(run_path, {})
+    shutil.rmtree(run_path.parent)
+    run_path.parent.write_text("in the way")
+    files.restore()
+    assert "cannot be created (Not a directory)" in files.problems()[0][0]
+    run_path.parent.unlink()
+    files.restore()
+    assert not files.problems()
+    assert (run_path / "litefs.yml").read_text() == "own"
+
+
+def test_a_directory_that_others_can_change_is_refused(run_path: Path) -> None:
+    received = ReceivedFileWriter(run_path)
+    files = RunFiles(run_path, {NAME: received.create_again})
+    shutil.rmtree(run_path)
+    run_path.mkdir()
+    run_path.chmod(0o777)
+    (run_path / "litefs.yml").write_text("foreign")
+    with pytest.raises(SupervisorError, match="is not safe"):
+        files.restore()
+
+
+def test_commits_still_wait_with_a_new_file(run_path: Path) -> None:
+    received = ReceivedFileWriter(run_path)
+    received.begin(7)
+    files = RunFiles(run_path, {NAME: received.create_again})
+    (run_path / NAME).unlink()
+    files.restore()
+    assert ReceivedFile(run_path).grant() == 7

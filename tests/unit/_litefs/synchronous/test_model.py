@@ -1,0 +1,39 @@
+"""The rules of synchronous replication, in every order of events."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit._litefs.synchronous.model import MISTAKES, MISTAKES_OF_FIVE, Limits, search, walk
+
+# Small enough for seconds. "confirms another history" needs three nodes with data, and hours (CONTRIBUTING.md).
+LIMITS = Limits(witnesses=1, transactions=1, failures=1)
+
+
+def test_no_order_of_events_loses_an_acknowledged_transaction() -> None:
+    count, way = search(LIMITS)
+    assert not way
+    assert count > 10_000
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mistake", [mistake for mistake in MISTAKES if mistake != "confirms another history"])
+def test_the_search_notices_each_mistake(mistake: str) -> None:
+    failures = 2 if mistake == "keeps the id after a restart" else 1
+    assert search(LIMITS._replace(failures=failures), mistake)[1]
+
+
+FIVE = Limits(nodes=5, transactions=3, grants=3, failures=3)
+
+
+@pytest.mark.slow
+def test_random_orders_with_five_nodes() -> None:
+    count, way = walk(FIVE, "", walks=500, seed=1)
+    assert not way
+    assert count > 10_000
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mistake", MISTAKES_OF_FIVE)
+def test_random_orders_notice_mistakes_with_five_nodes(mistake: str) -> None:
+    assert walk(FIVE, mistake, walks=5000, seed=1)[1]

@@ -1,0 +1,274 @@
+"""The primary's choice of its standby, and what commits wait for."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from litefs_django._litefs.databases.positions import Position
+from litefs_django._litefs.raft.local_member import LocalMember
+from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync
+from litefs_django._litefs.raft.rules.member_list import MemberList
+from litefs_django._litefs.synchronous import standby
+from litefs_django._litefs.synchronous.received_file import ReceivedFile, ReceivedFileWriter, State
+from litefs_django._litefs.synchronous.standby import Standby
+from tests.unit.simulated_time import now, runner
+
+__all__ = ["runner"]  # a fixture
+
+NAMES = ("web1", "web2", "web3")
+FIVE = (*NAMES, "web4", "web5")
+TTL = 1.3
+
+
+@pytest.fixture(autouse=True)
+def _simulated_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(standby, "monotonic", now)
+
+
+class Primary:
+    """web1 as the primary with grant 1, without LiteFS: the test sets its position and the other nodes' messages."""
+
+    def __init__(self, directory: Path, *, is_strict: bool = False, names: Sequence[str] = NAMES) -> None:
+        self.names = tuple(names)
+        self.member = LocalMember("web1", names, ttl=TTL, directory=directory / "raft")
+        self.record = NO_RECORD
+        self.txid = 5
+        self.lags: dict[str, float] = {}
+        writer = ReceivedFileWriter(directory)
+        self.file = ReceivedFile(directory)
+        self.standby = Standby(
+            self.member,
+            names,
+            writer,
+            is_strict=is_strict,
+            records=lambda: [self.record],
+            update=self._update,
+            read_positions=lambda: {"db": Position(self.txid, "a" * 16)} if self.txid else {},
+            lag=lambda name: self.lags.get(name, 0.0),
+        )
+        self.standby.begin(1)
+
+    async def _update(self, record: InSync) -> bool:
+        assert record.version > self.record.version
+        self.record = record
+        return True
+
+    def connect(self, *names: str) -> None:
+        """Connect exactly these nodes."""
+        for name in self.names[1:]:
+            if name in names:
+                member_list = MemberList(names=self.names, version=1)
+                hello = replace(self.member.hello(), member_list=member_list, in_sync=NO_RECORD, copies={})
+                self.member.on_hello(name, hello)
+            else:
+                self.member.on_disconnect(name)
+        self.standby.on_change()
+
+    def confirm(self, name: str, txid: int, *, id: str = "x", grant: int = 1) -> None:
+        positions = {"db": str(Position(txid, "a" * 16))} if txid else {}
+        self.standby.on_message(name, {"id": id, "grant": grant, "positions": positions})
+
+    async def wait(self, condition: Callable[[], bool]) -> None:
+        async with asyncio.timeout(30):
+            while not condition():
+                await asyncio.sleep(0.01)
+
+    async def wait_for_record(self, *nodes: str) -> None:
+        await self.wait(lambda: self.record.nodes == nodes)
+
+
+@asynccontextmanager
+async def primary(directory: Path, connected: Sequence[str] = NAMES[1:], **options: Any) -> AsyncIterator[Primary]:
+    made = Primary(directory, **options)
+    task = asyncio.create_task(made.standby.run())
+    try:
+        made.connect(*connected)
+        yield made
+    finally:
+        task.cancel()
+        with suppress(asyncio.CancelledError):
+            await task
+        made.member._raft.destroy()
+
+
+async def test_a_commit_waits_for_the_standby(tmp_path: Path) -> None:
+    async with primary(tmp_path) as web1:
+        assert not web1.file.has_received("db", 5), "any node may become the primary, and none has it"
+        web1.confirm("web2", 5)
+        await web1.wait_for_record("web1", "web2")
+        assert web1.record.receivers == {"web2": "x"}
+        assert web1.file.has_received("db", 5)
+        web1.confirm("web3", 6)
+        assert not web1.file.has_received("db", 6), "web3 is not the standby"
+        web1.confirm("web2", 6)
+        assert web1.file.has_received("db", 6)
+        assert not web1.file.has_received("other", 1)
+
+
+async def test_a_cluster_without_databases_has_a_standby(tmp_path: Path) -> None:
+    async with primary(tmp_path) as web1:
+        web1.txid = 0
+        web1.confirm("web2", 0)
+        await web1.wait_for_record("web1", "web2")
+
+
+async def test_a_node_that_lacks_transactions_does_not_become_the_standby(tmp_path: Path) -> None:
+    async with primary(tmp_path, ["web2"]) as web1:
+        web1.confirm("web2", 4)
+        await asyncio.sleep(0.7)
+        assert web1.record == NO_RECORD
+        assert web1.file.state() is State.WAITING
+        web1.confirm("web2", 5)
+        await web1.wait_for_record("web1", "web2")
+
+
+async def test_the_standby_fails(tmp_path: Path) -> None:
+    async with primary(tmp_path) as web1:
+        web1.confirm("web2", 5)
+        await web1.wait_for_record("web1", "web2")
+        web1.confirm("web3", 5)
+        web1.connect("web3")
+        await web1.wait_for_record("web1", "web3")
+        web1.txid = 6
+        web1.confirm("web2", 6)
+        assert not web1.file.has_received("db", 6)
+        web1.connect()
+        await web1.wait_for_record("web1")
+        assert web1.record.alone_since
+        await web1.wait(lambda: web1.file.has_received("db", 6))
+        web1.connect("web2")
+        web1.confirm("web2", 6)
+        await web1.wait_for_record("web1", "web2")
+        assert not web1.record.alone_since
+        assert not web1.file.has_received("db", 7)
+
+
+async def test_the_standby_is_silent(tmp_path: Path) -> None:
+    """Its connection is open, but LiteFS there does not read."""
+    async with primary(tmp_path, ["web2"]) as web1:
+        web1.confirm("web2", 5)
+        await web1.wait_for_record("web1", "web2")
+        await web1.wait_for_record("web1")
+        assert web1.file.state() is State.ALONE
+
+
+async def test_a_long_read_on_the_standby(tmp_path: Path) -> None:
+    async with primary(tmp_path) as web1:
+        web1.confirm("web2", 5)
+        await web1.wait_for_record("web1", "web2")
+        web1.lags["web2"] = 10.0
+        await asyncio.sleep(0.5)
+        assert web1.record.nodes == ("web1", "web2"), "there is no better one"
+        web1.confirm("web3", 5)
+        await web1.wait_for_record("web1", "web3")
+        web1.confirm("web2", 5)
+        web1.lags.clear()
+        await asyncio.sleep(0.5)
+        assert web1.record.nodes == ("web1", "web3")
+
+
+async def test_the_standby_remains_if_a_better_one_cannot_enter(tmp_path: Path) -> None:
+    async with primary(tmp_path) as web1:
+        web1.confirm("web2", 5)
+        await web1.wait_for_record("web1", "web2")
+        web1.lags["web2"] = 10.0
+        for _ in range(25):
+            web1.confirm("web2", 5)
+            web1.confirm("web3", 4)
+            await asyncio.sleep(TTL / 10)
+            assert web1.record.nodes == ("web1", "web2")
+
+
+async def test_a_node_that_never_has_everything_does_not_block_writes(tmp_path: Path) -> None:
+    async with primary(tmp_path, ["web2"]) as web1:
+        async with asyncio.timeout(30):
+            while web1.record.nodes != ("web1",):
+                web1.confirm("web2", 4)
+                await asyncio.sleep(0.1)
+        assert web1.file.state() is State.ALONE
+
+
+async def test_strict(tmp_path: Path) -> None:
+    async with primary(tmp_path, ["web2"], is_strict=True) as web1:
+        web1.confirm("web2", 5)
+        await web1.wait_for_record("web1", "web2")
+        web1.connect()
+        await web1.wait(lambda: web1.file.state() is State.REFUSING)
+        assert web1.record.nodes == ("web1", "web2"), "web2 may take over"
+        web1.connect("web2")
+        web1.confirm("web2", 5, id="y")
+        await web1.wait(lambda: web1.record.receivers == {"web2": "y"})
+        await web1.wait(lambda: web1.file.state() is State.WAITING)
+
+
+async def test_a_node_that_has_lost_data_does_not_count(tmp_path: Path) -> None:
+    async with primary(tmp_path) as web1:
+        web1.confirm("web2", 5)
+        await web1.wait_for_record("web1", "web2")
+        web1.txid = 7
+        web1.confirm("web2", 7, id="y")
+        assert not web1.file.has_received("db", 7), "it could not become the primary now"
+        await web1.wait(lambda: web1.record.receivers == {"web2": "y"})
+        await web1.wait(lambda: web1.file.has_received("db", 7))
+
+
+async def test_confirmations_belong_to_a_grant(tmp_path: Path) -> None:
+    async with primary(tmp_path) as web1:
+        web1.confirm("web2", 5)
+        await web1.wait_for_record("web1", "web2")
+        web1.standby.begin(0)
+        assert web1.file.has_received("db", 5), "a commit that still waits learns it"
+        assert web1.file.grant() == 1
+        web1.standby.begin(3)
+        assert web1.file.grant() == 3
+        assert not web1.file.has_received("db", 5)
+        web1.confirm("web2", 5, grant=1)
+        assert not web1.file.has_received("db", 5)
+        web1.confirm("web2", 5, grant=3)
+        assert web1.file.has_received("db", 5)
+
+
+async def test_strict_after_the_last_primary_has_stopped(tmp_path: Path) -> None:
+    """Only this node may become the primary. It still needs another one."""
+    async with primary(tmp_path, ["web2"], is_strict=True) as web1:
+        web1.record = InSync(version=3, nodes=("web1",))
+        await asyncio.sleep(0.3)
+        assert web1.file.state() is State.WAITING
+        await web1.wait(lambda: web1.file.state() is State.REFUSING)
+
+
+async def test_the_primary_starts_alone(tmp_path: Path) -> None:
+    async with primary(tmp_path, []) as web1:
+        web1.record = InSync(version=3, nodes=("web1",), out_of_sync_since={"web2": 1.0, "web3": 2.0})
+        await web1.wait(lambda: web1.record.alone_since > 0)
+        web1.connect("web2")
+        web1.confirm("web2", 5)
+        await web1.wait_for_record("web1", "web2")
+        assert web1.record.out_of_sync_since == {"web3": 2.0}
+
+
+async def test_five_nodes_have_two_standbys(tmp_path: Path) -> None:
+    async with primary(tmp_path, FIVE[1:], names=FIVE) as web1:
+        for name in ("web2", "web3"):
+            web1.confirm(name, 5)
+        await web1.wait_for_record("web1", "web2", "web3")
+        web1.txid = 7
+        for name, txid in (("web2", 6), ("web3", 7), ("web4", 7)):
+            web1.confirm(name, txid)
+        assert web1.file.has_received("db", 6)
+        assert not web1.file.has_received("db", 7)
+        # A standby that remains need not have what has not been acknowledged.
+        web1.connect("web2", "web4")
+        await web1.wait_for_record("web1", "web2", "web4")
+        assert web1.record.settled == {"db": str(Position(6, "a" * 16))}
+        assert not web1.file.has_received("db", 7)
+        web1.connect("web4")
+        await web1.wait_for_record("web1", "web4")
+        await web1.wait(lambda: web1.file.has_received("db", 7))

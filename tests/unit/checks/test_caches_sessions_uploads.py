@@ -1,0 +1,205 @@
+from __future__ import annotations
+
+import sys
+from types import ModuleType
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+from django.contrib.sessions.backends import cached_db
+from django.core.cache.backends.locmem import LocMemCache
+from django.core.files.storage import FileSystemStorage, storages
+from django.db import models
+from django.test import override_settings
+from django.test.utils import isolate_apps
+
+from litefs_django.checks import caches_sessions_uploads
+from tests.unit.configuring import ONE_NODE, TWO_NODES, Configure, ids, run
+
+LOCMEM = "django.core.cache.backends.locmem.LocMemCache"
+FILES = "django.core.cache.backends.filebased.FileBasedCache"
+
+
+class OwnLocMem(LocMemCache):
+    pass
+
+
+class TestCaches:
+    @pytest.mark.parametrize("backend", [LOCMEM, FILES, "tests.unit.checks.test_caches_sessions_uploads.OwnLocMem"])
+    def test_local_cache(self, configure: Configure, backend: str) -> None:
+        configure(TWO_NODES)
+        with override_settings(CACHES={"default": {"BACKEND": backend, "LOCATION": "x"}}):
+            (message,) = caches_sessions_uploads.check_caches(None)
+            configure(ONE_NODE)
+            assert caches_sessions_uploads.check_caches(None) == []
+        assert ids([message]) == ["W004"]
+        assert message.msg.startswith(f'CACHES["default"]["BACKEND"]: \'{backend}\' ')
+
+    @pytest.mark.parametrize(
+        "backend",
+        [
+            "django.core.cache.backends.dummy.DummyCache",
+            "django.core.cache.backends.db.DatabaseCache",
+            "django.core.cache.backends.redis.RedisCache",
+            "django.core.cache.backends.memcached.PyMemcacheCache",
+            "no.such.Cache",
+        ],
+    )
+    def test_shared_cache(self, configure: Configure, backend: str) -> None:
+        configure(TWO_NODES)
+        with override_settings(CACHES={"default": {"BACKEND": backend, "LOCATION": "x"}}):
+            assert caches_sessions_uploads.check_caches(None) == []
+
+    def test_default_cache(self, configure: Configure) -> None:
+        configure(TWO_NODES)
+        assert ids(caches_sessions_uploads.check_caches(None)) == ["W004"]
+
+
+class OwnSessions(cached_db.SessionStore):
+    pass
+
+
+class TestSessions:
+    BACKENDS = "django.contrib.sessions.backends"
+
+    @pytest.mark.parametrize(
+        ("engine", "ending"),
+        [
+            ("cached_db", "users who log out can stay logged in."),
+            ("cache", "users are logged in on one node only."),
+            ("file", "users are logged in on one node only."),
+        ],
+    )
+    def test_local_sessions(self, configure: Configure, engine: str, ending: str) -> None:
+        configure(TWO_NODES)
+        with override_settings(SESSION_ENGINE=f"{self.BACKENDS}.{engine}"):
+            (message,) = caches_sessions_uploads.check_sessions(None)
+            configure(ONE_NODE)
+            assert caches_sessions_uploads.check_sessions(None) == []
+        assert ids([message]) == ["W005"]
+        assert message.msg.endswith(ending)
+
+    def test_subclass_of_local_sessions(self, configure: Configure, monkeypatch: pytest.MonkeyPatch) -> None:
+        module = ModuleType("own_sessions")
+        module.SessionStore = OwnSessions  # type: ignore[attr-defined]
+        monkeypatch.setitem(sys.modules, "own_sessions", module)
+        configure(TWO_NODES)
+        with override_settings(SESSION_ENGINE="own_sessions"):
+            assert ids(caches_sessions_uploads.check_sessions(None)) == ["W005"]
+
+    @pytest.mark.parametrize(("engine", "expected"), [("cached_db", ["W005"]), ("cache", [])])
+    @pytest.mark.parametrize("alias", ["shared", "missing"])
+    def test_sessions_in_shared_cache(self, configure: Configure, engine: str, expected: list[str], alias: str) -> None:
+        configure(TWO_NODES)
+        shared = {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": "redis://x"}
+        with override_settings(
+            SESSION_ENGINE=f"{self.BACKENDS}.{engine}",
+            SESSION_CACHE_ALIAS=alias,
+            CACHES={"default": {"BACKEND": LOCMEM}, "shared": shared},
+        ):
+            assert ids(caches_sessions_uploads.check_sessions(None)) == expected
+
+    @pytest.mark.parametrize("engine", [f"{BACKENDS}.db", f"{BACKENDS}.signed_cookies", "no.such.engine"])
+    def test_sessions_without_cache(self, configure: Configure, engine: str) -> None:
+        configure(TWO_NODES)
+        with override_settings(SESSION_ENGINE=engine):
+            assert caches_sessions_uploads.check_sessions(None) == []
+
+    def test_sessions_app_not_installed(self, configure: Configure) -> None:
+        configure(TWO_NODES)
+        with override_settings(SESSION_ENGINE=f"{self.BACKENDS}.file", INSTALLED_APPS=["litefs_django"]):
+            assert caches_sessions_uploads.check_sessions(None) == []
+
+
+class OwnFiles(FileSystemStorage):
+    pass
+
+
+def test_only_deploy_repeats_them(configure: Configure) -> None:
+    """Other commands do not: a project that has its own cache on each node would see W004 with every command."""
+    configure(TWO_NODES)
+    with override_settings(MEDIA_ROOT="/srv/media"):
+        assert {"W004", "W006"}.isdisjoint(ids(run()))
+        assert {"W004", "W006"} <= set(ids(run(deploy=True)))
+
+
+class TestUploads:
+    FILES = "django.core.files.storage.FileSystemStorage"
+
+    @pytest.mark.parametrize("backend", [FILES, "tests.unit.checks.test_caches_sessions_uploads.OwnFiles"])
+    @pytest.mark.parametrize("where", ["root", "location"])
+    def test_local_uploads(self, configure: Configure, backend: str, where: str) -> None:
+        configure(TWO_NODES)
+        options = {"OPTIONS": {"location": "/srv/media"}} if where == "location" else {}
+        with override_settings(
+            MEDIA_ROOT="/srv/media" if where == "root" else "", STORAGES={"default": {"BACKEND": backend, **options}}
+        ):
+            (message,) = caches_sessions_uploads.check_uploads(None)
+            configure(ONE_NODE)
+            assert caches_sessions_uploads.check_uploads(None) == []
+        assert ids([message]) == ["W006"]
+        assert message.msg.startswith('STORAGES["default"]: ')
+
+    def test_model_with_file_field(self, configure: Configure) -> None:
+        configure(TWO_NODES)
+        with isolate_apps("tests.support.project"):
+
+            class Upload(models.Model):
+                file = models.FileField()
+
+                class Meta:
+                    app_label = "cluster"
+
+                def __str__(self) -> str:
+                    return str(self.file)
+
+            with patch("litefs_django.checks.caches_sessions_uploads.apps", Upload._meta.apps):
+                (message,) = caches_sessions_uploads.check_uploads(None)
+        assert message.msg.startswith('STORAGES["default"]: ')
+
+    def test_no_uploads_expected(self, configure: Configure) -> None:
+        configure(TWO_NODES)
+        assert caches_sessions_uploads.check_uploads(None) == []
+
+    def test_storages_of_single_fields_and_packages(self, configure: Configure) -> None:
+        configure(TWO_NODES)
+        memory = {"BACKEND": "django.core.files.storage.InMemoryStorage"}
+        local = {"BACKEND": self.FILES}
+        with (
+            override_settings(
+                MEDIA_ROOT="/srv/media",
+                STORAGES={"default": memory, "thumbnails": local, "other": memory, "staticfiles": local},
+            ),
+            isolate_apps("tests.support.project"),
+        ):
+
+            class Scan(models.Model):
+                picture = models.FileField()
+                page = models.FileField(storage=OwnFiles())
+                preview = models.FileField(storage=storages["thumbnails"])
+                copy = models.FileField(storage=storages["other"])
+
+                class Meta:
+                    app_label = "cluster"
+
+                def __str__(self) -> str:
+                    return str(self.page)
+
+            with patch("litefs_django.checks.caches_sessions_uploads.apps", Scan._meta.apps):
+                messages = caches_sessions_uploads.check_uploads(None)
+        assert [message.msg.partition(": ")[0] for message in messages] == [
+            'STORAGES["thumbnails"]',
+            "cluster.Scan.page",
+        ]
+
+    @pytest.mark.parametrize("backend", ["django.core.files.storage.InMemoryStorage", "no.such.Storage"])
+    def test_storage_elsewhere(self, configure: Configure, backend: str) -> None:
+        configure(TWO_NODES)
+        with override_settings(MEDIA_ROOT="/srv/media", STORAGES={"default": {"BACKEND": backend}}):
+            assert caches_sessions_uploads.check_uploads(None) == []
+
+    @pytest.mark.parametrize("storages", [{}, {"default": {}}])
+    def test_no_default_storage(self, configure: Configure, storages: dict[str, Any]) -> None:
+        configure(TWO_NODES)
+        with override_settings(STORAGES=storages):
+            assert caches_sessions_uploads.check_uploads(None) == []

@@ -1,0 +1,277 @@
+from __future__ import annotations
+
+import os
+import shutil
+import socket
+import sys
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from django.core.checks import CheckMessage
+
+from litefs_django._litefs.config import directories
+from litefs_django._litefs.install import requirements
+from litefs_django._litefs.install.requirements import Requirement
+from litefs_django._litefs.start import listening
+from litefs_django.checks import machine
+from litefs_django.checks.machine import check_volume
+from tests.support.machine import free_ports
+from tests.unit.configuring import ONE_NODE, OURS, Configure, ids, run
+
+
+class TestExposure:
+    @pytest.mark.parametrize(
+        "address",
+        [
+            *("8.8.8.8", "172.32.0.1", "100.128.0.1", "192.169.0.1", "203.0.113.7", "2001:4860:4860::8888"),
+            "::ffff:8.8.8.8",
+        ],
+    )
+    def test_public_address(self, configure: Configure, address: str) -> None:
+        configure({"NODE": "a", "NODES": {"a": {"ADDRESS": address}}})
+        (message,) = machine.check_exposure(None)
+        assert ids([message]) == ["W003"]
+        assert "a public address (port 20202)" in message.msg
+
+    @pytest.mark.parametrize(
+        "address",
+        [
+            *("10.1.2.3", "172.16.0.1", "172.31.255.255", "192.168.1.1", "127.0.0.1", "169.254.1.1", "100.64.0.1"),
+            *("100.127.255.255", "fd00::1", "fe80::1", "::1", "::ffff:10.0.0.1", "localhost"),
+            "no-such-host.invalid",
+        ],
+    )
+    def test_private_address(self, configure: Configure, address: str) -> None:
+        configure({"NODE": "a", "NODES": {"a": {"ADDRESS": address}}})
+        assert machine.check_exposure(None) == []
+
+    @pytest.mark.parametrize("host", ["", "0.0.0.0", "[::]"])
+    def test_every_interface(self, configure: Configure, host: str) -> None:
+        configure({**ONE_NODE, "LITEFS_YML": {"http": {"addr": f"{host}:20202"}}})
+        (message,) = machine.check_exposure(None)
+        assert "listens on every interface of this machine" in message.msg
+
+    def test_address_in_litefs_yml(self, configure: Configure) -> None:
+        """Behind NAT, ADDRESS belongs to another machine."""
+        nodes = {"a": {"ADDRESS": "8.8.8.8"}}
+        configure({"NODE": "a", "NODES": nodes, "LITEFS_YML": {"http": {"addr": "10.0.0.1:20202"}}})
+        assert machine.check_exposure(None) == []
+
+    def test_addresses_of_other_nodes_are_ignored(self, configure: Configure) -> None:
+        configure({"NODE": "a", "PRIMARY": "a", "NODES": {"a": {"ADDRESS": "10.0.0.1"}, "b": {"ADDRESS": "8.8.8.8"}}})
+        assert machine.check_exposure(None) == []
+
+    @pytest.mark.parametrize("answer", ["8.8.8.8", None], ids=["public", "none"])
+    def test_host_name(self, configure: Configure, monkeypatch: pytest.MonkeyPatch, answer: str | None) -> None:
+        """Replace the system's resolver: no name in tests resolves to a public address, or hangs."""
+        over = threading.Event()
+
+        def resolve(*args: Any, **kwargs: Any) -> list[Any]:
+            if answer is None:
+                over.wait(60)
+            return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (answer or "8.8.8.8", 0))]
+
+        monkeypatch.setattr(socket, "getaddrinfo", resolve)
+        if answer is None:
+            monkeypatch.setattr(listening, "_DNS_TIMEOUT", 0.1)
+        configure({"NODE": "a", "NODES": {"a": {"ADDRESS": "web1.example.com"}}})
+        assert ids(machine.check_exposure(None)) == ([] if answer is None else ["W003"])
+        over.set()
+
+
+class TestPort:
+    def check(self, configure: Configure, address: str, port: int, **litefs: Any) -> list[CheckMessage]:
+        configure({"NODE": "a", "NODES": {"a": {"ADDRESS": address, "HTTP_PORT": port}}, **litefs})
+        return machine.check_port(None)
+
+    @pytest.mark.parametrize("address", ["127.0.0.1", "localhost"])
+    def test_free_port(self, configure: Configure, address: str) -> None:
+        (port,) = free_ports(1)
+        for _ in range(2):
+            assert self.check(configure, address, port) == []
+        with socket.create_server(("127.0.0.1", port)):
+            pass  # The check has released the port.
+
+    def test_port_in_use(self, configure: Configure) -> None:
+        with socket.create_server(("127.0.0.1", 0)) as other:
+            port = other.getsockname()[1]
+            (message,) = self.check(configure, "127.0.0.1", port)
+            assert ids([message]) == ["E019"]
+            assert f"port {port}: another process ({os.getpid()}, " in message.msg
+            # Every interface includes that one.
+            every = {"LITEFS_YML": {"http": {"addr": f":{port}"}}}
+            assert ids(self.check(configure, "127.0.0.1", port, **every)) == ["E019"]
+
+    def test_address_of_another_machine(self, configure: Configure) -> None:
+        (message,) = self.check(configure, "203.0.113.7", 20202)
+        assert ids([message]) == ["E019"]
+        assert "this machine has no such address" in message.msg
+        assert message.hint is not None
+        assert '{"http": {"addr": ":20202"}}' in message.hint
+
+    def test_unknown_host_name(self, configure: Configure) -> None:
+        (message,) = self.check(configure, "no-such-host.invalid", 20202)
+        assert ids([message]) == ["E019"]
+
+
+class TestDirectories:
+    def paths(self, directory: Path, **changed: Path) -> dict[str, str]:
+        paths = {key: directory / key for key in ("MOUNT_PATH", "DATA_PATH", "RUN_PATH")} | changed
+        return {key: str(path) for key, path in paths.items()}
+
+    @pytest.mark.parametrize("key", ["MOUNT_PATH", "DATA_PATH", "RUN_PATH"])
+    def test_directory_can_be_created(self, configure: Configure, tmp_path: Path, key: str) -> None:
+        (tmp_path / key).mkdir()
+        configure({**ONE_NODE, **self.paths(tmp_path, **{key: tmp_path / key / "a/b"})})
+        assert machine.check_directories(None) == []
+        assert [path.name for path in tmp_path.rglob("*")] == [key]
+
+    @pytest.mark.parametrize("key", ["MOUNT_PATH", "DATA_PATH", "RUN_PATH"])
+    @pytest.mark.parametrize(
+        ("path", "problem"),
+        [
+            ("file", "is not a directory"),
+            ("file/below", "is not accessible (Not a directory)"),
+            ("dangling", "is a symbolic link"),
+            ("dangling/below", "cannot be created: {}/dangling is not a directory"),
+            ("/proc/1/below", "does not exist, and user 0 cannot create it in /proc/1"),
+        ],
+    )
+    def test_unusable_directory(self, configure: Configure, tmp_path: Path, key: str, path: str, problem: str) -> None:
+        (tmp_path / "file").touch()
+        (tmp_path / "dangling").symlink_to("gone")
+        configure({**ONE_NODE, **self.paths(tmp_path, **{key: tmp_path / path})})
+        messages = machine.check_directories(None)
+        if path.startswith("/proc") and os.geteuid():
+            return
+        (message,) = messages
+        assert ids([message]) == ["E018"]
+        assert message.msg.startswith(f"LITEFS[\"{key}\"]: '{tmp_path / path}' {problem.format(tmp_path)}")
+
+    def test_link_to_directory(self, configure: Configure, tmp_path: Path) -> None:
+        """MOUNT_PATH itself must not be a link: the kernel lists mounts by their real paths."""
+        (tmp_path / "real").mkdir()
+        for key in self.paths(tmp_path):
+            (tmp_path / key).symlink_to("real")
+        configure({**ONE_NODE, **self.paths(tmp_path)})
+        (message,) = machine.check_directories(None)
+        assert message.msg.startswith('LITEFS["MOUNT_PATH"]: ')
+        assert message.msg.endswith(" is a symbolic link, not a directory.")
+
+    def test_directory_writable_by_others(self, configure: Configure, tmp_path: Path) -> None:
+        configured = self.paths(tmp_path)
+        for path in configured.values():
+            Path(path).mkdir()
+            Path(path).chmod(0o777)
+        configure({**ONE_NODE, **configured})
+        assert [message.msg for message in machine.check_directories(None)] == [
+            f"LITEFS[\"{key}\"]: '{configured[key]}' is not safe: other users can write to {configured[key]}. "
+            f"Run: chmod go-w {configured[key]}."
+            for key in ("RUN_PATH", "DATA_PATH", "MOUNT_PATH")
+        ]
+
+    def test_temporary_files(self, configure: Configure, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        configure(ONE_NODE)
+        monkeypatch.delenv("TMPDIR", raising=False)
+        assert machine.check_temporary_directory(None) == []
+        # A test cannot make them read-only.
+        monkeypatch.setattr(directories, "_TEMPORARY", (str(tmp_path / "gone"),))
+        assert ids(machine.check_temporary_directory(None)) == ["W010"]
+        monkeypatch.setenv("TMPDIR", str(tmp_path))
+        assert machine.check_temporary_directory(None) == []
+
+
+class TestDeployment:
+    """Tests cannot remove FUSE from the machine, so they patch binary.py."""
+
+    def test_only_with_deploy(self, configure: Configure, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(
+            requirements, "missing_requirements", lambda *args: [Requirement("E012", "any words", "apt-get")]
+        )
+        node = {"ADDRESS": "127.0.0.1", "HTTP_PORT": free_ports(1)[0]}
+        configure({"NODE": "a", "NODES": {"a": node}, "BINARY": "/nonexistent"}, default=OURS)
+        assert run() == []
+        assert sorted(ids(run(deploy=True))) == ["E012", "E014"]
+
+    def test_each_requirement_has_an_id(self, configure: Configure, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(os, "geteuid", lambda: 1000)
+        monkeypatch.setattr(shutil, "which", lambda program: None)
+        monkeypatch.setattr(
+            requirements, "_fuse_device_error", lambda: FileNotFoundError(2, "No such file or directory")
+        )
+        monkeypatch.setattr(requirements, "_may_mount", lambda: False)
+        monkeypatch.setattr(requirements, "_has_user_allow_other", lambda: False)
+        monkeypatch.setattr(requirements, "_has_name", lambda: False)
+        configure({**ONE_NODE, "ALLOW_OTHER": True})
+        messages = machine.check_machine(None)
+        assert ids(messages) == ["E010", "E011", "E012", "E040", "E013"]
+        assert messages[0].msg.startswith("This machine lacks /dev/fuse (No such file or directory)")
+        assert all(message.hint for message in messages)
+
+    def test_operating_system(self, configure: Configure, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+        """Mounts and /dev/fuse exist only on Linux."""
+        (tmp_path / "db.sqlite3").touch()
+        configure({**ONE_NODE, "MOUNT_PATH": str(tmp_path)}, default=OURS)
+        monkeypatch.setattr(sys, "platform", "darwin")
+        assert run() == []
+        (message,) = machine.check_machine(None)
+        assert ids([message]) == ["E016"]
+        assert "darwin" in message.msg
+
+    @pytest.mark.parametrize("user", [0, 1000])
+    def test_requirements_of_user(self, configure: Configure, monkeypatch: pytest.MonkeyPatch, user: int) -> None:
+        asked: list[tuple[bool, bool]] = []
+
+        def missing(is_root: bool, allow_other: bool) -> list[Requirement]:
+            asked.append((is_root, allow_other))
+            return []
+
+        monkeypatch.setattr(os, "geteuid", lambda: user)
+        monkeypatch.setattr(requirements, "missing_requirements", missing)
+        for allow_other in (True, False):
+            configure({**ONE_NODE, "ALLOW_OTHER": allow_other})
+            assert machine.check_machine(None) == []
+        assert asked == [(user == 0, True), (user == 0, False)]
+
+    def test_valid_binary(self, configure: Configure, litefs_binary: Path, tmp_path: Path) -> None:
+        configure({**ONE_NODE, "BINARY": str(litefs_binary)})
+        assert machine.check_binary(None) == []
+
+    def test_missing_binary(self, configure: Configure, monkeypatch: pytest.MonkeyPatch) -> None:
+        configure({**ONE_NODE, "BINARY": "/nonexistent/litefs"})
+        (message,) = machine.check_binary(None)
+        assert ids([message]) == ["E014"]
+        assert "/nonexistent/litefs" in message.msg
+
+    def test_wrong_version(self, configure: Configure, tmp_path: Path) -> None:
+        other = tmp_path / "litefs"
+        other.write_text("#!/bin/sh\necho LiteFS v0.5.11, commit=x\n")
+        other.chmod(0o755)
+        configure({**ONE_NODE, "BINARY": str(other)})
+        (message,) = machine.check_binary(None)
+        assert ids([message]) == ["E015"]
+        assert "v0.5.11" in message.msg
+
+
+@pytest.mark.parametrize(
+    ("mounts", "warns"),
+    [
+        ({"/": "overlay"}, True),
+        ({"/": "overlay", "/data": "ext4"}, False),
+        ({"/": "overlay", "/data/other": "ext4"}, True),
+        ({"/": "ext4"}, False),
+    ],
+)
+def test_volume(
+    configure: Callable[..., None], monkeypatch: pytest.MonkeyPatch, tmp_path: Path, mounts: dict[str, str], warns: bool
+) -> None:
+    """A file stands in for the mount table. tests/system/deploy/test_containers.py has Docker's."""
+    (tmp_path / "mounts").write_text(
+        "".join(f"1 1 0:1 / {path} rw - {kind} none rw\n" for path, kind in mounts.items())
+    )
+    monkeypatch.setattr("litefs_django._litefs.system.mount_table.MOUNTINFO", tmp_path / "mounts")
+    configure({"DATA_PATH": "/data/litefs"})
+    assert [message.id for message in check_volume(None)] == ["litefs_django.W013"] * warns

@@ -1,0 +1,264 @@
+"""System checks and litefs_check with Raft. On real nodes: tests/cluster/raft/test_raft_check.py."""
+
+from __future__ import annotations
+
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+from django.core.management import CommandError, call_command
+
+from litefs_django import conf
+from litefs_django._litefs.config.parse import parse_settings
+from litefs_django._litefs.diagnosis.lease_checkup import check_lease
+from litefs_django._litefs.diagnosis.local_checkup import LocalState, check_supervisor
+from litefs_django._litefs.diagnosis.status import ask_supervisors
+from litefs_django._litefs.peers import peers
+from litefs_django._litefs.peers.control import ControlServer
+from litefs_django.checks import caches_sessions_uploads, configuration, machine
+from tests.support.machine import ROOT, SECRET, free_ports
+from tests.unit._litefs.raft.test_lease_status import state_json
+from tests.unit._litefs.replication.test_unreplicated import save, write_ltx
+from tests.unit.configuring import OURS, Configure, ids, run
+
+
+def raft(count: int, **this: Any) -> dict[str, Any]:
+    """Return LITEFS for `count` nodes; `this` updates the first one, which is this node."""
+    nodes: dict[str, dict[str, Any]] = {
+        f"web{number}": {"ADDRESS": f"10.0.0.{number}"} for number in range(1, count + 1)
+    }
+    nodes["web1"].update(this)
+    return {"LEADER_ELECTION": "raft", "SECRET": SECRET, "NODE": "web1", "NODES": nodes, "FORWARDING": "replay"}
+
+
+class TestExtra:
+    """Missing packages are reported by name, without an ImportError."""
+
+    @pytest.fixture(autouse=True)
+    def _not_installed(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        def find(name: str) -> object:
+            return None if name in ("pysyncobj", "aiohttp") else object()
+
+        monkeypatch.setattr(peers, "find_spec", find)
+
+    def test_system_check(self, configure: Configure) -> None:
+        configure(raft(3))
+        (message,) = run()
+        assert ids([message]) == ["E050"]
+        assert message.msg == (
+            "LITEFS[\"LEADER_ELECTION\"]: 'raft' needs aiohttp and pysyncobj, which are not installed here."
+        )
+        assert message.hint == 'Run: pip install "litefs-django[raft]"'
+
+    @pytest.mark.parametrize(
+        "command", [["litefs_run", "true"], ["litefs_status"], ["litefs_migrate", "--check"], ["litefs_config"]]
+    )
+    def test_commands(self, configure: Configure, command: list[str]) -> None:
+        configure(raft(3))
+        with pytest.raises(CommandError, match=r'pip install "litefs-django\[raft\]"'):
+            call_command(*command)
+
+    @pytest.mark.parametrize("litefs", [{}, {"ENABLED": False, "LEADER_ELECTION": "raft"}])
+    def test_not_needed_without_raft(self, configure: Configure, litefs: dict[str, Any]) -> None:
+        configure(litefs)
+        assert "E050" not in ids(run())
+
+
+@pytest.mark.parametrize(
+    ("missing", "fix"), [(("aiohttp", "cryptography", "pysyncobj"), "litefs-django[raft]"), (("lz4",), "lz4>=4.3")]
+)
+def test_missing_packages_cause_no_traceback(tmp_path: Path, missing: tuple[str, ...], fix: str) -> None:
+    (tmp_path / "project.py").write_text(
+        f"SECRET_KEY = 'x'\nINSTALLED_APPS = ['litefs_django']\nLITEFS = {raft(3)!r}\n"
+        f"DATABASES = {{'default': {OURS!r}}}\n"
+    )
+    code = (
+        "import sys\n"
+        f"for name in {missing}: sys.modules[name] = None\n"
+        "from django.core.management import execute_from_command_line\n"
+        "execute_from_command_line(['manage.py', 'litefs_run', '--', 'true'])"
+    )
+    done = subprocess.run(
+        [sys.executable, "-P", "-c", code],  # the fork server has imported these packages, and refuses -P
+        env={"DJANGO_SETTINGS_MODULE": "project", "PYTHONPATH": f"{tmp_path}:{ROOT}"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 1
+    assert "Traceback" not in done.stderr
+    assert f'pip install "{fix}"' in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("count", "warning"),
+    [
+        (1, None),
+        (2, "2 nodes tolerate no more failures (0) than 1."),
+        (3, None),
+        (4, "4 nodes tolerate no more failures (1) than 3."),
+        (5, None),
+    ],
+)
+def test_even_number_of_voters(configure: Configure, count: int, warning: str | None) -> None:
+    configure(raft(count))
+    found = configuration.check_voters(None)
+    assert [message.msg.partition("majority, so ")[2] for message in found] == ([warning] if warning else [])
+    configure({**raft(count), "LEADER_ELECTION": "static", "PRIMARY": "web1"})
+    assert configuration.check_voters(None) == []
+
+
+@pytest.mark.parametrize(("readers", "is_warned"), [(0, False), (1, False), (2, True)])
+def test_only_one_candidate(configure: Configure, readers: int, is_warned: bool) -> None:
+    litefs = raft(3)
+    for name in ["web2", "web3"][:readers]:
+        litefs["NODES"][name]["PRIORITY"] = 0
+    configure(litefs)
+    assert ["except 'web1'" in message.msg for message in configuration.check_candidates(None)] == [True] * is_warned
+
+
+def test_witness_counts_as_voter(configure: Configure) -> None:
+    litefs = raft(3)
+    litefs["NODES"]["web3"]["WITNESS"] = True
+    configure(litefs)
+    assert configuration.check_voters(None) == []
+
+
+def test_single_data_node_needs_no_shared_cache(configure: Configure) -> None:
+    litefs = raft(3)
+    configure(litefs)
+    assert ids(caches_sessions_uploads.check_caches(None)) == ["W004"]
+    for name in ("web2", "web3"):
+        litefs["NODES"][name]["WITNESS"] = True
+    configure(litefs)
+    assert caches_sessions_uploads.check_caches(None) == []
+
+
+def test_witness_needs_no_litefs(configure: Configure, tmp_path: Path) -> None:
+    paths = {"DATA_PATH": str(tmp_path / "data"), "RUN_PATH": str(tmp_path / "run")}
+    nowhere = {"MOUNT_PATH": "/proc/nowhere", "BINARY": "/nonexistent"}
+    configure({**raft(3, WITNESS=True), **paths, **nowhere})
+    for check in (machine.check_machine, machine.check_binary, machine.check_directories):
+        assert check(None) == [], check
+    configure({**raft(3), **paths, **nowhere})
+    assert ids(machine.check_binary(None)) == ["E014"]
+
+
+def test_litefs_run_options_for_witness(configure: Configure) -> None:
+    configure(raft(3, WITNESS=True))
+    with pytest.raises(CommandError, match=r'a witness \("WITNESS": True\)\. Start it with: litefs_run --witness$'):
+        call_command("litefs_run", "true")
+    finding = check_supervisor(conf.read(), LocalState(None, "none", None))
+    assert finding.level == "warning"
+    assert "mount" not in finding.message
+    assert finding.hint == "Run: manage.py litefs_run --witness"
+    configure(raft(3))
+    with pytest.raises(CommandError, match=r'Start it without --witness, or set "WITNESS": True\.'):
+        call_command("litefs_run", "--witness")
+
+
+@pytest.mark.parametrize("arguments", [[], ["web1"]])
+def test_witness_cannot_become_primary(configure: Configure, arguments: list[str]) -> None:
+    configure(raft(3, WITNESS=True))
+    with pytest.raises(CommandError, match="'web1' is a witness and cannot be the primary"):
+        call_command("litefs_promote", *arguments)
+
+
+STATUS: dict[str, Any] = {
+    "leader": "web2",
+    "term": 7,
+    "members": ["web1", "web2", "web3"],
+    "reachable": ["web1", "web2", "web3"],
+    "votes": True,
+    "vote_status": "Any words.",
+    "state": state_json("web3"),
+}
+
+
+@contextmanager
+def node(run_path: Path, status: Mapping[str, Any], *, listens: bool = True) -> Iterator[Any]:
+    """Yield the settings of a node whose supervisor reports this status of its lease process. The others are down."""
+    http, relay, *others = free_ports(4)
+    with ExitStack() as stack:
+        server = ControlServer(run_path, {"status": lambda request, say: {"lease": status}})
+        stack.enter_context(closing(server))
+        if listens:
+            stack.enter_context(socket.create_server(("127.0.0.1", relay)))
+        this = {"ADDRESS": "127.0.0.1", "HTTP_PORT": http, "RELAY_PORT": relay}
+        litefs = raft(3, **this)
+        for name, port in zip(("web2", "web3"), others, strict=True):
+            litefs["NODES"][name] = {"ADDRESS": "127.0.0.1", "RELAY_PORT": port}
+        yield parse_settings({**litefs, "RUN_PATH": str(run_path)}, {})
+
+
+def found(settings: Any, *, is_supervised: bool = True) -> list[tuple[str, str, str]]:
+    findings = list(
+        check_lease(
+            settings, ask_supervisors(settings, peers.peers_from_settings(settings)), is_supervised=is_supervised
+        )
+    )
+    assert all(finding.hint for finding in findings if finding.level != "ok")
+    return [(finding.level, finding.subject, finding.message) for finding in findings]
+
+
+def test_healthy_cluster(tmp_path: Path) -> None:
+    with node(tmp_path, STATUS) as settings:
+        port, lease, voters = found(settings)
+    assert (*port[:2], port[2].partition(" on ")[0]) == ("ok", "port", "the lease process listens")
+    assert lease == ("ok", "lease", "web3 holds the lease, web2 is the Raft leader (term 7).")
+    assert voters == ("ok", "voters", "connected to all 3 nodes")
+
+
+def test_node_without_vote(tmp_path: Path) -> None:
+    with node(tmp_path, {**STATUS, "votes": False}) as settings:
+        *_, lease, _ = found(settings)
+    assert lease == ("ok", "lease", "web3 holds the lease, web2 is the Raft leader (term 7). Any words.")
+
+
+@pytest.mark.parametrize(
+    ("reachable", "level"), [(["web1", "web2"], "warning"), (["web1"], "error")], ids=["one", "two"]
+)
+def test_unreachable_voters(reachable: list[str], level: str, tmp_path: Path) -> None:
+    with node(tmp_path, {**STATUS, "reachable": reachable}) as settings:
+        *_, voters = found(settings)
+    assert voters[:2] == (level, "voters")
+    assert "Of 3 nodes, 1 may be down." in voters[2]
+
+
+def test_no_leader(tmp_path: Path) -> None:
+    status = {**STATUS, "leader": None, "state": state_json(None), "votes": False}
+    with node(tmp_path, status) as settings:
+        assert ("error", "lease") in {(level, subject) for level, subject, _ in found(settings)}
+
+
+def test_dead_lease_process(tmp_path: Path) -> None:
+    with node(tmp_path, {}, listens=False) as settings:
+        findings = found(settings)
+    assert [level for level, _, _ in findings] == ["error"] * 2
+    assert findings[-1] == ("error", "lease", "The lease process of this node does not respond.")
+
+
+def test_stopped_node(tmp_path: Path) -> None:
+    with node(tmp_path, STATUS, listens=False) as settings:
+        ((level, _, message),) = found(settings, is_supervised=False)
+        assert (level, message.endswith("is free")) == ("ok", True)
+    with node(tmp_path, STATUS) as settings:
+        assert [level for level, _, _ in found(settings, is_supervised=False)] == ["error"]
+
+
+def test_unreplicated_transactions(tmp_path: Path) -> None:
+    write_ltx(tmp_path, "db.sqlite3", 26)
+    save(tmp_path, {"db.sqlite3": 25})
+    settings = parse_settings({**raft(3), "DATA_PATH": str(tmp_path), "RUN_PATH": "/run/web1"}, {})
+    (kept,) = (it for it in found(settings, is_supervised=False) if it[1] == "unreplicated")
+    assert kept[0] == "warning"
+    assert kept[2].startswith("Only this node has 1 transaction of db.sqlite3 (TXID 1a to 1a, 20")
+
+
+def test_no_findings_without_raft() -> None:
+    assert list(check_lease(parse_settings({}, {}), {}, is_supervised=True)) == []

@@ -1,0 +1,29 @@
+"""Runs tests that are coroutine functions."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Iterator
+
+import pytest
+
+from tests.unit.simulated_time import JumpingLoop
+
+
+@pytest.fixture
+def runner() -> Iterator[asyncio.Runner]:
+    """The event loop of an `async def` test. simulated_time.py has one that does not wait."""
+    with asyncio.Runner() as runner:
+        yield runner
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
+    if not inspect.iscoroutinefunction(test := pyfuncitem.obj):
+        return None
+    runner: asyncio.Runner = pyfuncitem._request.getfixturevalue("runner")
+    arguments = {name: pyfuncitem.funcargs[name] for name in inspect.signature(test).parameters}
+    timeout = None if isinstance(runner.get_loop(), JumpingLoop) else 60
+    runner.run(asyncio.wait_for(test(**arguments), timeout))
+    return True

@@ -1,0 +1,87 @@
+"""A machine's releases in a temporary directory, handled by the real machine.sh.
+
+Stubs replace the programs that need root. tests/system/deploy/test_upgrade.py runs without them.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import shlex
+import shutil
+import sys
+import tarfile
+from collections.abc import Mapping
+from pathlib import Path
+
+from litefs_django.deploy.machine import Machine
+from litefs_django.deploy.written_files import Survey
+from tests.support.machine import wait_until
+
+_PYTHON = shutil.which("/usr/bin/python3") or sys.executable  # the one that machine.sh uses
+_STUBS = """
+locked() { "${@:2}"; }
+setpriv() { "$PYTHON" "${@:5}"; }
+install() { local words=("${@/#litefs-site/$(id -g)}"); command install "${words[@]}"; }
+chgrp() { :; }; chown() { :; }; sync() { :; }
+node_name() { echo web1; }
+"""
+# Inserts $0 between the functions of machine.sh and the call.
+_READ_SCRIPT = r"""
+LC_ALL=C; IFS= read -r -d "" script
+[[ $script =~ $'\n'locked\ .* ]] || exit 1
+call=$BASH_REMATCH
+eval "${script::-${#call}}"; eval "$0"; cat | eval "$call"
+"""
+
+
+def write(directory: Path, files: Mapping[str, str]) -> None:
+    for name, text in files.items():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text(text)
+
+
+def read(directory: Path) -> dict[str, str]:
+    return {str(path.relative_to(directory)): path.read_text() for path in directory.rglob("*") if path.is_file()}
+
+
+class Disk(Machine):
+    def __init__(self, root: Path, state: Path) -> None:
+        super().__init__(root.name, "nowhere", is_witness=False)
+        self.root, self.state = root, state
+        self.limit = ""  # a command of the shell
+        write(root, {"venvs/v.installed": ""})
+        (root / "venvs/v").mkdir()
+        state.mkdir(exist_ok=True)
+
+    def command(self, *remote: str, options: tuple[str, ...] = ()) -> list[str]:
+        paths = {"SITE": self.root, "STATE": self.state, "RUN": self.root / "run", "PYTHON": _PYTHON}
+        variables = " ".join(f"{name}={shlex.quote(str(path))}" for name, path in paths.items())
+        return ["bash", "-c", _READ_SCRIPT, f"{variables}{_STUBS}{self.limit}"]
+
+    def install(self, id: str, files: Mapping[str, str] = {}, build: str = "", **fields: object) -> Path:
+        """Return the release's directory site/. `fields` are those of release.json."""
+        contents = {f"site/{name}": text for name, text in {"manage.py": "", **files}.items()}
+        contents |= {"release.json": json.dumps(fields), "environment": "", "web1/Caddyfile": ""}
+        contents |= {"run": '#!/bin/sh\ncd -P "${0%/*}/site" && exec "$@"', "build": f"#!/bin/sh -e\n{build}"}
+        archive = io.BytesIO()
+        with tarfile.open(fileobj=archive, mode="w:gz") as tar:
+            for name, text in contents.items():
+                entry = tarfile.TarInfo(name)
+                entry.size, entry.mode = len(text), 0o755
+                tar.addfile(entry, io.BytesIO(text.encode()))
+        self.change_files("install_release", id, "v", data=archive.getvalue())
+        return self.root / "releases" / id / "site"
+
+    def make_old(self, id: str) -> None:
+        """Make a release look as if an earlier version had installed it some time ago."""
+        release, clock = self.root / "releases" / id, self.root / "clock"
+        (release / "files.json").unlink()
+        ended = (release / "installed").stat().st_mtime_ns
+        wait_until(lambda: clock.write_text("tick") and clock.stat().st_ctime_ns > ended, "the clock has advanced")
+
+    def switch(self, current: str, previous: str = "none") -> Survey:
+        for name, id in {"current": current, "previous": previous}.items():
+            (self.root / name).unlink(missing_ok=True)
+            (self.root / name).symlink_to(f"releases/{id}")
+        return Survey(self.change_files("clean"))

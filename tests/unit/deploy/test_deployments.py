@@ -1,0 +1,104 @@
+"""Which site a command reaches, and with which secrets."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from litefs_django.deploy.deployed_secrets import DeployedSecrets
+from tests.unit.deploy.checkout import FIRST, Checkout
+
+
+def test_staging(checkout: Checkout) -> None:
+    checkout.add({"shop/staging.py": "from .settings import *", ".env.production": "LIVE=1", ".env.staging": "TEST=1"})
+    assert checkout.deploy(*FIRST).has_begun
+    (checkout.machine / "calls").unlink()
+    flush = ("--manage", "flush", "--noinput")
+    assert "runs with shop.staging, but" in checkout.deploy("--settings=shop.staging", *flush).refusal
+    assert "runs with shop.staging, but" in checkout.deploy(*flush, DJANGO_SETTINGS_MODULE="shop.staging").refusal
+    assert "before --manage" in checkout.deploy(*flush, "--deployment=staging").refusal
+    assert "before --manage" in checkout.deploy(*flush, "--setting=shop.staging").refusal
+    assert "Write --settings in full" in checkout.deploy("--setting=shop.staging", *flush).refusal
+    assert "There is no litefs_settings_staging.py" in checkout.deploy("--deployment=staging", *flush).refusal
+    checkout.add({"litefs_settings_copy.py": (checkout.path / "litefs_settings.py").read_text()})
+    assert 'shares LITEFS_DEPLOY["DOMAINS"] and' in checkout.deploy("--deployment=copy", *flush).refusal
+    assert not (checkout.machine / "calls").exists()
+
+    result = checkout.deploy("staging.test", "staging@127.0.0.1", "--balancer", "--deployment=staging", "--dry-run")
+    assert result.stderr == "Site: staging.test (litefs_settings_staging.py)\n"
+    assert result.file("environment (without the values)").split() == ["TEST"]
+    checkout.add({"litefs_settings_staging.py": result.file("litefs_settings_staging.py")})
+    assert checkout.deploy("--settings=shop.staging", *flush).stderr.startswith("Site: staging.test ")
+    assert "root@" not in (checkout.machine / "calls").read_text()
+    assert checkout.deploy(*flush).stderr.startswith("Site: site.test ")
+
+
+def test_a_variable_names_another_deployment(checkout: Checkout) -> None:
+    checkout.add({"shop/settings.py": 'STAGE = os.environ.get("SHOP_ENV")'})
+    assert checkout.deploy(*FIRST).has_begun
+    (checkout.machine / "calls").unlink()
+    assert "SHOP_ENV=Staging does not select one" in checkout.deploy("--manage", "flush", SHOP_ENV="Staging").refusal
+    assert not (checkout.machine / "calls").exists()
+    assert checkout.deploy("--status", BRANCH="staging").stderr.startswith("Site: site.test ")
+    assert checkout.deploy("--status", "--deployment=production", SHOP_ENV="staging").stderr.startswith("Site: ")
+
+
+def test_copy_of_a_deployment_that_does_not_load_here(checkout: Checkout) -> None:
+    checkout.add({f"shop/{name}.py": "from .settings import *" for name in ("production", "staging")})
+    assert checkout.deploy(*FIRST, "--backup=s3://bucket/live").has_begun
+    checkout.add({"shop/production.py": "import only_for_production"})
+    text = (checkout.path / "litefs_settings.py").read_text()
+    checkout.add({"litefs_settings_staging.py": text.replace("production", "staging")})
+    assert (
+        'shares LITEFS_DEPLOY["DOMAINS"] and LITEFS["BACKUP"] with' in checkout.deploy("--deployment=staging").refusal
+    )
+    checkout.add({"litefs_settings_staging.py": 'LITEFS_DEPLOY["DOMAINS"] = ["staging.test"]\nLITEFS["BACKUP"] += "2"'})
+    assert checkout.deploy("--deployment=staging").has_begun
+
+
+def test_environment_file_that_lacks_secrets(checkout: Checkout) -> None:
+    checkout.deploy(*FIRST)
+    checkout.add({"litefs_settings.py": 'API_KEY = os.environ["API_KEY"]'})
+    checkout.pretend_deployed("export API_KEY=hunter2\nexport SECRET_KEY=hunter2")
+    assert checkout.deploy("--dry-run").file("environment (without the values)").split() == ["API_KEY", "SECRET_KEY"]
+
+    checkout.add({".env.production": "API_KEY=new"})
+    result = checkout.deploy("--noinput")
+    assert result.refusal.startswith(".env.production may be an old file. It would remove SECRET_KEY.")
+    assert "changes these variables: API_KEY, SECRET_KEY" in result.stdout
+    assert "hunter2" not in result.stdout + result.stderr
+    assert checkout.deploy(answers="y\n").has_begun
+    assert checkout.deploy("--noinput", "--replace-secrets").has_begun
+
+
+def test_new_key_while_this_computer_has_its_own(checkout: Checkout) -> None:
+    """Like load_dotenv(override=True)."""
+    checkout.deploy(*FIRST)
+    checkout.add({"shop/settings.py": 'if os.path.exists(".env"): os.environ["SECRET_KEY"] = open(".env").read()'})
+    checkout.add({".env": "local", ".env.production": "SECRET_KEY=other"})
+    checkout.pretend_deployed("export SECRET_KEY=live")
+    assert "It would change SECRET_KEY" in checkout.deploy("--noinput").refusal
+
+
+def test_empty_key(checkout: Checkout) -> None:
+    checkout.add({".env.production": "SECRET_KEY="})
+    assert checkout.deploy(*FIRST).refusal.startswith("SECRET_KEY is empty.")
+
+
+@pytest.mark.parametrize(
+    ("new", "losses"),
+    [
+        ({"A": "third", "B": "added"}, []),
+        ({"A": "second", "KEY": "generated"}, []),
+        ({}, ["remove A"]),
+        ({"A": ""}, ["remove A"]),
+        ({"A": "first"}, ["return A to an earlier value"]),
+        ({"A": "second", "KEY": "own"}, ["change KEY"]),
+    ],
+)
+def test_changes_that_need_consent(new: dict[str, str], losses: list[str]) -> None:
+    deployed = DeployedSecrets({"A": "first"}, [], "generated", "salt")
+    for _ in range(2):
+        deployed = replace(deployed, variables={"A": "second"}, replaced=deployed.replaced_after({"A": "second"}))
+    assert [text.partition(",")[0] for text in deployed.losses(new, ["KEY"])] == losses

@@ -1,0 +1,95 @@
+"""Visits over real TLS on the loopback interface. A mock answers in place of ssh."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from litefs_django._litefs.peers.certificates import issue_for_https
+from litefs_django.deploy import health, public_side
+from litefs_django.deploy.cluster import Cluster
+from litefs_django.deploy.configuration import DeploySettings
+from litefs_django.deploy.errors import DeployError
+from tests.support.local_server import LocalServer
+
+IDENTITY = issue_for_https("web1", ("secret",), "localhost")
+RELEASE = Mock(domain="localhost", other_domains=[], check_path="/")
+CLOSED = "127.0.0.2"
+
+
+class Site(BaseHTTPRequestHandler):
+    def do_GET(self) -> None:
+        self.send_response(200 if self.headers["Host"] == "localhost" else 400)
+        self.send_header("Content-Type", "text/html; charset=utf-8")
+        self.end_headers()
+        self.wfile.write(b'<script src="http://other.test/a.js">' if self.path == "/flawed" else b"")
+
+
+@pytest.fixture(autouse=True)
+def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """This computer has no authorities."""
+    (tmp_path / "key.pem").write_text(IDENTITY.key_and_certificate)
+    context, server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), LocalServer(Site)
+    context.load_cert_chain(tmp_path / "key.pem")
+    server._server.socket = context.wrap_socket(server._server.socket, server_side=True)
+    monkeypatch.setattr(public_side, "PORT", server._server.server_port)
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "none"))
+    with server:
+        yield
+
+
+def cluster(address: str = "127.0.0.1", *, balancer: bool = False, tls: str = "", caddy: bytes = b"active") -> Cluster:
+    """With a `tls` block, the machine lacks the authority, too."""
+    machine = Mock(address=address, facts={"addresses": ""}, is_witness=False, generation=1)
+    machine.name, machine.call.return_value, machine.ask.return_value = "web1", caddy, tls or IDENTITY.authorities
+    found = Cluster(DeploySettings(domains=["localhost"], machines={}, balancer=balancer), Mock())
+    found.machines, found.status = [machine], {"nodes": [{"name": "web1", "role": "primary"}]}
+    return found
+
+
+def test_authorities_of_the_machine() -> None:
+    assert health.visit_site(cluster(), RELEASE) == ([], [])
+
+
+@pytest.mark.parametrize("tls", ["tls internal", "issuer acme {\n dir https://authority.test/"])
+def test_own_authority(tls: str) -> None:
+    problems, (warning,) = health.visit_site(cluster(tls=tls), RELEASE)
+    assert not problems
+    assert "was not verified" in warning
+
+
+@pytest.mark.parametrize("tls", ["issuer acme {", "issuer acme {\n dir https://acme-staging.test/"])
+def test_unknown_authority(tls: str) -> None:
+    assert "is not valid" in health.visit_site(cluster(tls=tls), RELEASE)[0][0]
+
+
+def test_closed_port() -> None:
+    port, records = health.visit_site(cluster(CLOSED), RELEASE)[0]
+    assert "firewall" in port
+    assert "points to no machine" in records
+
+
+def test_ssh_uses_a_private_address() -> None:
+    private = cluster(CLOSED)
+    private.machines[0].facts = {"addresses": "127.0.0.1"}
+    assert health.visit_site(private, RELEASE) == ([], [])
+
+
+def test_balancer() -> None:
+    problems, (warning,) = health.visit_site(cluster(CLOSED, balancer=True), RELEASE)
+    assert not problems
+    assert "through its domain" in warning
+    assert "Caddy is not running" in health.visit_site(cluster(CLOSED, balancer=True, caddy=b"inactive"), RELEASE)[0][0]
+
+
+def test_only_new_flaws_stop_a_deploy() -> None:
+    release, old = Mock(domain="localhost", other_domains=[], check_path="/flawed"), {"http://other.test/a.js": "old"}
+    health.refuse_new_flaws(cluster(), release, old)
+    health.refuse_new_flaws(cluster(CLOSED), release, {"b": "new"})
+    with pytest.raises(DeployError, match="visitors:\n- new\n\n"):
+        health.refuse_new_flaws(cluster(), release, old | {"b": "new"})

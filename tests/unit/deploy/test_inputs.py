@@ -1,0 +1,103 @@
+"""LITEFS_DEPLOY, the environment file and the files of the project."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from litefs_django.deploy.configuration import parse_deploy_settings
+from litefs_django.deploy.environment_file import as_shell, check_not_committed, from_shell, read_environment_file
+from litefs_django.deploy.errors import DeployError
+from tests.unit.deploy.disk import write
+
+VALID = {"DOMAINS": ["example.com"], "MACHINES": {"web1": "root@203.0.113.1"}}
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ({"DOMAINS": ["example.com {\nrespond 200"]}, '["DOMAINS"]: '),
+        ({"DOMAINS": ["example.com\n"]}, '["DOMAINS"]: '),
+        ({"DOMAINS": ["root@203.0.113.1"]}, '["DOMAINS"]: '),
+        ({"DOMAINS": "example.com"}, '["DOMAINS"]: '),
+        ({"DOMAINS": []}, '["DOMAINS"] is missing'),
+        ({"MACHINES": {"web1": "-oProxyCommand=x"}}, '["MACHINES"]: '),
+        ({"MACHINES": {"../web1": "host"}}, '["MACHINES"]: '),
+        ({"MACHINES": {"a": "a", "b": "b"}}, "Two machines tolerate no failure"),
+        ({"WITNESSES": ["web1"]}, "some, but not all"),
+        ({"PACKAGES": ["--purge"]}, '["PACKAGES"]: '),
+        ({"PACKAGES": ["caddy-"]}, '["PACKAGES"]: '),
+        ({"WORKERS": ["python 'manage.py"]}, '["WORKERS"]: '),
+        ({"SCHEDULE": {"a": "daily\nUnit=other"}}, '["SCHEDULE"]: '),
+        ({"PUBLIC_UPLOADS": ["avatars"]}, "that end with a slash"),
+        ({"PUBLIC_UPLOADS": "avatars/"}, '["PUBLIC_UPLOADS"]: '),
+        ({"DIRECTORIES": ["/srv/data"]}, '["DIRECTORIES"]: '),
+        ({"INCLUDE": ["."]}, '["INCLUDE"]: '),
+        ({"WORKER": []}, "Did you mean 'WORKERS'?"),
+    ],
+)
+def test_invalid_settings(change: dict[str, Any], message: str) -> None:
+    with pytest.raises(DeployError, match=re.escape(message)):
+        parse_deploy_settings(VALID | change)
+
+
+def test_environment_file(tmp_path: Path) -> None:
+    lines = ["# A comment", "", "A=a b#c ", "export B = '$x \"y\"' # why", 'C="one', 'two"', "D=", "E=a=b'c", "F=é"]
+    (tmp_path / "env").write_bytes("\r\n".join(lines).encode("utf-8-sig"))
+    expected = {"A": "a b#c", "B": '$x "y"', "C": "one\ntwo", "D": "", "E": "a=b'c", "F": "é"}
+    assert read_environment_file(tmp_path / "env") == expected
+    assert read_environment_file(tmp_path / "missing") is None
+
+
+@pytest.mark.parametrize("line", ["hunter2", "A='hunter2", "A-B=hunter2", "A='a'hunter2", "LITEFS_SECRET=hunter2"])
+def test_mistake_in_the_environment_file(tmp_path: Path, line: str) -> None:
+    (tmp_path / "env").write_text(f"FIRST=1\n{line}\n")
+    with pytest.raises(DeployError, match=r"line 2: write NAME=value|sets LITEFS_SECRET") as raised:
+        read_environment_file(tmp_path / "env")
+    assert "hunter2" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    "value",
+    ["hunter2  # since May", "# hunter2", r'"hunter2\n"', "${FIRST}hunter2", '"$FIRST/hunter2"', "1\nA=hunter2"],
+)
+def test_line_that_dotenv_libraries_read_differently(tmp_path: Path, value: str) -> None:
+    (tmp_path / "env").write_text(f"FIRST=1\nA= {value}\n")
+    with pytest.raises(DeployError, match="line 2: A ") as raised:
+        read_environment_file(tmp_path / "env", {"A": "another value"})
+    assert "hunter2" not in str(raised.value)
+
+    deployed = {"FIRST": "1", "A": value.strip('"').rpartition("=")[2]}
+    warnings: list[str] = []
+    assert read_environment_file(tmp_path / "env", deployed, warnings.append) == deployed
+    assert warnings == [str(raised.value)]
+
+
+@given(
+    st.lists(st.text(st.characters(codec="utf-8", exclude_characters="\0") | st.sampled_from("'\"$`\\\n")), min_size=20)
+)
+def test_values_stay_text(values: list[str]) -> None:
+    variables = {f"V{number}": value for number, value in enumerate(values)}
+    script = as_shell(variables) + "".join(f'printf "%s\\0" "${name}"\n' for name in variables)
+    printed = subprocess.run(["sh"], input=script.encode(), capture_output=True, check=True).stdout
+    assert printed.decode().split("\0")[:-1] == values
+    assert from_shell(as_shell(variables)) == variables
+
+
+def test_environment_file_must_be_ignored(tmp_path: Path) -> None:
+    write(tmp_path, {"secrets": "A=1"})
+    check_not_committed(tmp_path / "secrets")
+    subprocess.run(["git", "init", "--quiet", tmp_path], check=True)
+    with pytest.raises(DeployError, match="git does not ignore it"):
+        check_not_committed(tmp_path / "secrets")
+    write(tmp_path, {".gitignore": "secrets"})
+    check_not_committed(tmp_path / "secrets")
+    subprocess.run(["git", "add", "--force", "secrets"], cwd=tmp_path, check=True)
+    with pytest.raises(DeployError, match="git rm --cached"):
+        check_not_committed(tmp_path / "secrets")

@@ -1,0 +1,132 @@
+"""Lock files. uv writes its own here. The others follow those of Poetry 2.5 and Pipenv 2026."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.packing.requirements import find_requirements
+from tests.unit.deploy.test_requirements import PROJECT, create
+
+INDEX = "https://example.com/simple"
+HASH = "sha256:" + "0" * 64
+POETRY = f"""
+[[package]]
+name = "billing"
+version = "1.2"
+groups = ["main", "dev"]
+markers = {{dev = 'os_name == "nt"'}}
+files = [{{hash = "{HASH}"}}]
+source = {{type = "legacy", url = "{INDEX}"}}
+[[package]]
+name = "fork"
+version = "1"
+groups = ["prod"]
+source = {{type = "git", url = "git@example.com:fork.git", reference = "main", resolved_reference = "abc"}}
+[[package]]
+name = "lib"
+version = "1"
+groups = ["main"]
+source = {{type = "directory", url = "lib"}}
+[[package]]
+name = "sphinx"
+version = "1"
+groups = ["main"]
+markers = 'extra == "docs"'
+[[package]]
+name = "pytest"
+version = "1"
+groups = ["dev"]
+"""
+PYLOCK = f"""
+lock-version = "1.0"
+[[packages]]
+name = "billing"
+version = "1.2"
+index = "{INDEX}"
+wheels = [{{url = "{INDEX}/billing-1.2-py3-none-any.whl", hashes.sha256 = "{HASH[7:]}"}}]
+[[packages]]
+name = "fork"
+vcs = {{type = "git", url = "ssh://git@example.com/fork.git", commit-id = "abc"}}
+[[packages]]
+name = "lib"
+directory.path = "lib"
+[[packages]]
+name = "pytest"
+version = "1"
+marker = '"dev" in dependency_groups'
+"""
+PIPENV = {
+    "_meta": {"sources": [{"url": "https://example.org"}, {"url": INDEX}]},
+    "default": {
+        "billing": {"version": "==1.2", "hashes": [HASH]},
+        "fork": {"git": "git+ssh://git@example.com/fork.git", "ref": "abc"},
+        "lib": {"path": "./lib", "editable": True},
+    },
+    "develop": {"pytest": {"version": "==1"}},
+}
+UV = f"""
+version = 1
+requires-python = ">=3.11"
+[[package]]
+name = "billing"
+version = "1.2"
+source.registry = "{INDEX}"
+wheels = [{{url = "{INDEX}/billing-1.2-py3-none-any.whl", hash = "{HASH}"}}]
+[[package]]
+name = "shop"
+version = "1"
+source.virtual = "."
+dependencies = [{{name = "billing"}}]
+"""
+
+
+@pytest.fixture(autouse=True)
+def uv(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent))
+    monkeypatch.setenv("UV_CACHE_DIR", str(tmp_path / "cache"))
+    monkeypatch.setenv("UV_OFFLINE", "1")
+
+
+@pytest.mark.parametrize(
+    ("lock", "content", "name", "declaration"),
+    [
+        ("poetry.lock", POETRY, "pyproject.toml", '[tool.poetry.dependencies]\nbilling = "^1.0"'),
+        ("pylock.toml", PYLOCK, "pyproject.toml", PROJECT + 'dependencies = ["billing>=1.0"]'),
+        ("Pipfile.lock", json.dumps(PIPENV), "Pipfile", '[packages]\nBilling = ">=1.0"'),
+    ],
+    ids=["poetry", "pylock", "pipenv"],
+)
+def test_lock(tmp_path: Path, lock: str, content: str, name: str, declaration: str) -> None:
+    found = find_requirements(create(tmp_path, {lock: content, name: declaration}))
+    packages = [f"billing==1.2 --hash={HASH}", "fork @ git+ssh://git@example.com/fork.git@abc", "./lib"]
+    assert (found.source, found.lines[-4:]) == (lock, [f"--extra-index-url {INDEX}", *packages])
+    with pytest.raises(DeployError, match="out of date: it lacks billing>=2"):
+        find_requirements(create(tmp_path, {name: declaration.replace("1.0", "2")}))
+
+
+def test_private_index_of_uv(tmp_path: Path) -> None:
+    """The project does not name the index. Without a hash, only the file's URL excludes a public package."""
+    create(tmp_path, {"uv.lock": UV, "pyproject.toml": PROJECT + 'dependencies = ["billing"]'})
+    words = " ".join(find_requirements(tmp_path).lines).split()
+    assert words == ["--extra-index-url", INDEX, "billing==1.2", f"--hash={HASH}"]
+    create(tmp_path, {"uv.lock": UV.replace(f', hash = "{HASH}"', "")})
+    assert find_requirements(tmp_path).lines[1] == f"billing @ {INDEX}/billing-1.2-py3-none-any.whl"
+
+
+def test_uv_workspace(tmp_path: Path) -> None:
+    sources = "".join(f"sources.{name}.workspace = true\n" for name in "abc")
+    site = PROJECT + 'dependencies = ["a"]\n[dependency-groups]\nprod = ["b"]\ndev = ["c"]'
+    create(tmp_path, {f"all/{name}/pyproject.toml": PROJECT.replace("shop", name) for name in "abc"})
+    create(tmp_path, {"pyproject.toml": f'[tool.uv]\nworkspace.members = ["all/*"]\n{sources}'})
+    project = create(tmp_path / "all/shop", {"pyproject.toml": site})
+    subprocess.run(["uv", "lock", f"--python={sys.executable}"], cwd=tmp_path, check=True)
+    found = find_requirements(project)
+    assert (found.root, found.source, found.lines) == (tmp_path, "uv.lock", ["./all/a", "./all/b"])
+    with pytest.raises(DeployError, match=r"it lacks new\. Update it with uv lock"):
+        find_requirements(create(project, {"pyproject.toml": site.replace('"a"', '"a", "new"')}))

@@ -1,0 +1,284 @@
+"""What litefs_deploy finds in a site before it changes a machine, and whether its advice works."""
+
+from __future__ import annotations
+
+import re
+
+from tests.support.machine import ROOT
+from tests.unit.deploy.checkout import FIRST, Checkout
+
+SETTINGS = "shop/settings.py"
+MODELS = """
+    from django.db import models
+    class Invoice(models.Model):
+        pdf = models.FileField(upload_to="invoices/%Y")
+"""
+MEDIA = 'MEDIA_ROOT, MEDIA_URL = BASE_DIR / "media", "/media/"'
+GET_UPLOADS = """
+    import io
+    from django.core.files.storage import default_storage
+    from django.core.management import call_command
+    from django.test import Client
+    call_command("migrate", verbosity=0)
+    names = [default_storage.save(name, io.BytesIO(b"text")) for name in ("public/a", "invoices/a", "publication/a")]
+    print(default_storage.__class__.__name__, end="")
+    for name in (*names, "public/../invoices/a", "public/missing"):
+        response = Client(headers={"host": "site.test"}).get(f"/media/{name}", secure=True)
+        print("", response.getvalue().decode() if response.status_code == 200 else response.status_code, end="")
+"""
+
+
+def test_production_settings_with_their_variables(checkout: Checkout) -> None:
+    settings = """
+        DEBUG = bool(int(os.environ.get("SHOP_DEBUG", "1")))
+        PAYMENTS = "sandbox" if DEBUG else "live"
+    """
+    production = """
+        from .settings import *
+        SECRET_KEY, MAIL_KEY = os.environ["SHOP_SECRET"], os.environ["MAIL_KEY"]
+        DATABASES["default"] = {"ENGINE": "django.db.backends.postgresql", "OPTIONS": {"sslmode": "require"}}
+    """
+    checkout.add({SETTINGS: settings, "shop/production.py": production, ".env.production": "MAIL_KEY=a"})
+    result = checkout.deploy(*FIRST)
+    assert result.has_begun, result.refusal
+    assert "extend shop.production" in result.stdout
+    assert "the machines use SQLite like this computer" in result.stdout
+    code = "print(settings.PAYMENTS, settings.SECRET_KEY)"
+    assert checkout.printed_on_machine(code, MAIL_KEY="a") == "live generated"
+    assert checkout.printed_on_machine(code, MAIL_KEY="a", SHOP_SECRET="own") == "live own"
+
+
+def test_pythonpath_of_the_environment_file_adds_to_the_projects(checkout: Checkout) -> None:
+    checkout.add({"src/prices.py": "", "vendor/taxes.py": "", ".env.production": "PYTHONPATH=vendor"})
+    checkout.add({"shop/production.py": "from .settings import *\nimport prices, taxes"})
+    result = checkout.deploy(*FIRST, PYTHONPATH=str(checkout.path / "src"))
+    assert result.has_begun, result.refusal
+
+
+def test_one_refusal_whose_lines_are_enough(checkout: Checkout) -> None:
+    online = f"""
+        from .settings import *
+        API_KEY, API_PORT = os.environ["API_KEY"], int(os.getenv("API_PORT"))
+        REGION = os.environ.get("REGION", "")
+        SITE_URL = os.environ.get("SITE_URL", "http://localhost:8000")
+        SIMPLE_JWT = {{"SIGNING_KEY": SECRET_KEY}}
+        CELERY_BROKER_URL = "redis://:hunter2@localhost:6379/0"
+        HUEY = {{"filename": BASE_DIR / "huey.db"}}
+        EXPORTS = BASE_DIR / "var" / "exports"
+        STATIC_ROOT = BASE_DIR / "assets"
+        {MEDIA}
+        if "MAILERS" not in globals():
+            EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
+        if (BASE_DIR / "shop/closed.py").exists():
+            from .closed import *
+    """
+    scan = """
+        from django.core.files.storage import FileSystemStorage
+        class Scan(models.Model):
+            file = models.FileField(storage=FileSystemStorage("scans"))
+        def size(invoice):
+            return len(open(invoice.pdf.path).read())
+    """
+    checkout.add({"shop/online.py": online, "shop/closed.py": "REGISTRATION_OPEN = False", "shop/models.py": MODELS})
+    checkout.add({"shop/models.py": scan, ".gitignore": "closed.py\nbuilt.css\nnotes.txt", "notes.txt": ""})
+    checkout.add({"shop/static/built.css": "", "assets/site.css": "", ".env.production": "EMAIL_PASSWORD=a"})
+    checkout.add({"shop/urls.py": "from django.contrib.auth import urls\nurlpatterns += urls.urlpatterns"})
+    result = checkout.deploy(*FIRST, "--base-settings=shop.online", REGION="west")
+    assert result.errors == {"E101", "E111", "E112", "E113", "E114", "E117", "E118", "E119", "E122", "E123"}
+    assert "these settings differ: REGION, REGISTRATION_OPEN." in result.refusal
+    assert "hunter2" not in result.stdout + result.stderr
+
+    checkout.follow(result)
+    result = checkout.deploy(*FIRST, "--dry-run", REGION="west")
+    assert result.refusal == ""
+    assert result.warnings == {"W103", "W107", "W108", "W110"}
+    assert "keeps data, media, scans, var/exports." in result.stdout
+    assert "notes.txt" not in result.file("files of the project")
+    checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = ["public/"]'})
+    printed = checkout.printed_on_machine(GET_UPLOADS, API_KEY="a", API_PORT="1", EMAIL_PASSWORD="a")
+    assert printed == "FileSystemStorage text 403 403 404 404"
+
+
+def test_a_package_that_only_production_has(checkout: Checkout) -> None:
+    settings = 'STORAGES = {"default": {"BACKEND": "fastfiles.Storage"}}'
+    checkout.add({"shop/production.py": f"from .settings import *\n{settings}"})
+    checkout.add({"shop/models.py": 'from django.core.files.storage import storages\nstorages["default"]'})
+    refusal = checkout.deploy(*FIRST).refusal
+    assert "which lacks 'fastfiles'. Install the site's dependencies for production here" in refusal
+    assert not re.search("INCLUDE|File ", refusal)
+
+
+def test_development_settings_stop_only_the_first_deploy(checkout: Checkout) -> None:
+    checkout.add({SETTINGS: f'{MEDIA}\nif DEBUG:\n    INSTALLED_APPS += ["silk"]', "silk/__init__.py": ""})
+    checkout.add({"shop/prod.py": "from .settings import *", "package.json": "{}"})
+    checkout.add({"shop/templates/a.html": "{% static 'bundle.js' %}{# {% static 'old.js' %} #}"})
+    checkout.add(
+        {"shop/urls.py": 'from django.views.static import serve\nurlpatterns += [path("media/<path:path>", serve)]'}
+    )
+    checkout.add({"../machine/facts": "listeners=80:nginx", ".env.production": "A=1 # one"})
+    result = checkout.deploy(*FIRST, "--base-settings=shop.settings")
+    found = {"E113", "E115", "E116", "E120", "E121"}
+    assert result.errors == found
+    assert all(text in result.refusal for text in ("missing: bundle.js (for a.html).", "nginx listens", "line 1: A "))
+
+    checkout.add(
+        {"../machine/facts": "listeners=", "litefs_settings.py": 'SILENCED_SYSTEM_CHECKS = ["litefs_django.E120"]'}
+    )
+    checkout.pretend_deployed("export A='1 # one'")
+    result = checkout.deploy()
+    assert result.has_begun, result.refusal
+    assert result.warnings & found == found - {"E120"}
+
+
+def test_a_debugging_app_needs_one_refusal(checkout: Checkout) -> None:
+    checkout.add({SETTINGS: 'INSTALLED_APPS += ["silk"]', "silk/__init__.py": ""})
+    result = checkout.deploy(*FIRST)
+    assert result.errors == {"E120"}
+    lines = "\n".join(re.findall(r"^\t    (.*)", result.refusal, re.MULTILINE))
+    text = (checkout.path / SETTINGS).read_text().replace("DEBUG = True", lines)
+    (checkout.path / SETTINGS).write_text(
+        text.replace('INSTALLED_APPS += ["silk"]', 'if DEBUG: INSTALLED_APPS += ["silk"]')
+    )
+    assert checkout.deploy(*FIRST).has_begun
+
+
+def test_only_settings_for_development(checkout: Checkout) -> None:
+    checkout.add({"shop/development.py": "from .settings import *"})
+    assert checkout.deploy(*FIRST, "--settings=shop.development").errors == {"E115"}
+
+
+def test_uploads_that_are_added_later(checkout: Checkout) -> None:
+    assert checkout.deploy(*FIRST).has_begun
+    checkout.add({SETTINGS: MEDIA, "shop/models.py": MODELS})
+    assert checkout.printed_on_machine(GET_UPLOADS) == "DatabaseStorage 403 403 403 403 403"
+
+    like_django_cms = """
+        from django.core.handlers.exception import convert_exception_to_response
+        from django.test import RequestFactory
+        from django.urls import resolve
+        print(convert_exception_to_response(resolve("/media/$").func)(RequestFactory().get("/media/")).status_code)
+    """
+    assert checkout.printed_on_machine(like_django_cms) == "403"
+
+    # As 5aab46b wrote the file for a site without uploads.
+    module = checkout.path / "litefs_settings.py"
+    text = re.sub(r'.*"(PUBLIC_UPLOADS|DIRECTORIES|INCLUDE)".*\n|(?s:# Uploads are.*?\n\n)', "", module.read_text())
+    module.write_text(text)
+    checkout.add({SETTINGS: 'DATABASES["log"] = {**DATABASES["default"], "NAME": BASE_DIR / "log.sqlite3"}'})
+    checkout.add({"shop/static/built.css": "", "shop/templates/built.css": "", ".gitignore": "built.css"})
+    checkout.pretend_deployed(by_old_code=True)
+    result = checkout.deploy("--dry-run")
+    assert (result.refusal, result.warnings & {"E101", "W102"}) == ("", {"E101", "W102"})
+    assert '.extend(["shop/static", "shop/templates"])' in result.stdout
+    assert "shop/static/built.css" in result.file("files of the project")
+
+    checkout.pretend_deployed()
+    result = checkout.deploy("--noinput")
+    assert result.refusal.count("(litefs_django.E101)") == 2
+    checkout.follow(result)
+    checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = ["public/"]'})
+    result = checkout.deploy()
+    assert result.has_begun, result.refusal
+    assert "only superusers can read these uploads: shop.Invoice.pdf (invoices/)" in result.stdout
+    assert checkout.printed_on_machine(GET_UPLOADS) == "DatabaseStorage text 403 403 404 404"
+
+
+def test_a_lazy_storage_outside_of_the_project(checkout: Checkout) -> None:
+    """Like django-storage-url, with dj-database-url."""
+    settings = """
+        from django.core.files.storage import FileSystemStorage
+        from django.utils.functional import SimpleLazyObject
+        Storage = lambda: SimpleLazyObject(lambda: FileSystemStorage("/data/media"))
+        STORAGES = {"default": {"BACKEND": "shop.settings.Storage"}}
+        STORAGES["staticfiles"] = {"BACKEND": "django.contrib.staticfiles.storage.StaticFilesStorage"}
+        DATABASE_URL, DATABASES["default"]["NAME"] = "sqlite:///db.sqlite3", "db.sqlite3"
+    """
+    checkout.add({SETTINGS: settings, "shop/models.py": MODELS})
+    result = checkout.deploy(*FIRST)
+    assert result.errors == {"E124"}, result.refusal
+    checkout.follow(result)
+    assert checkout.printed_on_machine(GET_UPLOADS).startswith("DatabaseStorage ")
+
+
+def test_a_build_and_a_package_that_opens_uploads(checkout: Checkout) -> None:
+    views = "from django.conf import settings\ndef upload(request): open(settings.MEDIA_ROOT + '/a', 'w')"
+    checkout.add({SETTINGS: f'{MEDIA}\nINSTALLED_APPS += ["editor"]', "../packages/editor/views.py": views})
+    checkout.add({".gitignore": "dist/", "shop/static/a.css": ""})
+    checkout.add({f"shop/static/dist/{name}": "" for name in ("js/main-a1.js", ".vite/manifest.json")})
+    path = f"{checkout.path.parent}/packages:{ROOT}"
+    result = checkout.deploy(*FIRST, PYTHONPATH=path)
+    assert result.errors == {"E111", "E122"}
+    assert "by path: editor/views.py:2." in result.refusal
+    checkout.follow(result)
+    result = checkout.deploy("--dry-run", PYTHONPATH=path)
+    assert "shop/static/dist/.vite/manifest.json" in result.file("files of the project")
+
+
+def test_directories_of_upload_functions(checkout: Checkout) -> None:
+    models = """
+        from django.db import models
+        class Profile(models.Model):
+            avatar = models.FileField(upload_to=lambda it, name: f"avatars/{it.pk}/{name}")
+            cover = models.FileField(upload_to=lambda it, name: f"user_{it.pk}/{name}")
+            scan = models.FileField(upload_to=lambda it, name: it.owner.name, default="none.png")
+    """
+    checkout.add({SETTINGS: MEDIA, "shop/models.py": models})
+    names = "none.png (a field's default), shop.Profile.avatar (avatars/), shop.Profile.cover, shop.Profile.scan"
+    assert f"read these uploads: {names}. " in checkout.deploy(*FIRST).stdout
+
+    checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = ["avatars/", "none.png"]'})
+    assert "read these uploads: shop.Profile.cover, shop.Profile.scan. " in checkout.deploy().stdout
+    code = """
+        from litefs_django.files.deployed_urls import _is_public
+        print(_is_public("none.png"), _is_public("none.png.bak"))
+    """
+    assert checkout.printed_on_machine(code) == "True False"
+
+
+def test_domain_in_the_database(checkout: Checkout) -> None:
+    checkout.add({SETTINGS: 'INSTALLED_APPS += ["django.contrib.sites"]\nSITE_ID = 1'})
+    assert checkout.deploy(*FIRST).has_begun
+    code = """
+        from django.core.management import call_command
+        from litefs_django.deploy.on_machine.tasks import TASKS
+        call_command("migrate", verbosity=0)
+        print(*TASKS["check_stored_domains"]())
+        Site.objects.update(domain="site.test")
+        print(TASKS["check_stored_domains"]())
+    """
+    before, after = checkout.printed_on_machine(code).splitlines()
+    assert "lead to example.com, the domain of the Site in the database. Change it to site.test" in before
+    assert after == "[]"
+
+
+def test_package_in_src(checkout: Checkout) -> None:
+    checkout.add({"shop/urls.py": "import forgotten", "src/forgotten.py": "", ".gitignore": "forgotten.py"})
+    (checkout.path / "shop").rename(checkout.path / "src/shop")
+    path = f"{checkout.path}/src:{ROOT}"
+    assert "No module named 'forgotten'" in checkout.deploy(*FIRST, PYTHONPATH=path).refusal
+    checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["INCLUDE"] = ["src/forgotten.py", "src/*.mo"]'})
+    result = checkout.deploy("--dry-run", PYTHONPATH=path)
+    assert result.errors == {"E102"}
+    assert '="$release"/site/src:' in result.file("run")
+
+
+def test_assets_beside_the_project(checkout: Checkout) -> None:
+    checkout.add({SETTINGS: 'STATICFILES_DIRS = [BASE_DIR.parent / "frontend/dist"]', "../frontend/dist/a.js": ""})
+    checkout.add({SETTINGS: 'TEMPLATES[0]["DIRS"] = ["../frontend/pages"]', "../frontend/pages/a.html": ""})
+    checkout.add({SETTINGS: 'LOCALE_PATHS = ["/usr/share"]'})
+    assert "The site needs ../frontend/dist, ../frontend/pages, but" in checkout.deploy(*FIRST).refusal
+    checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["INCLUDE"] = ["../frontend"]'})
+    assert checkout.deploy().errors == {"E102", "E111"}
+
+    (checkout.path / "frontend").symlink_to("../frontend")
+    checkout.add({SETTINGS: 'STATICFILES_DIRS, TEMPLATES[0]["DIRS"] = ["frontend/dist"], ["frontend/pages"]'})
+    checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["INCLUDE"] = ["frontend"]'})
+    result = checkout.deploy("--dry-run")
+    assert not result.refusal
+    assert "frontend/dist/a.js" in result.file("files of the project")
+
+
+def test_every_id_is_documented() -> None:
+    sources = "".join(path.read_text() for path in (ROOT / "litefs_django/deploy").rglob("*.py"))
+    documented = re.findall(r"^``litefs_django\.(\w+)``", (ROOT / "docs/reference/deploy_checks.rst").read_text(), re.M)
+    assert documented == sorted(set(re.findall(r'"([EW]1\d\d)"', sources)))

@@ -1,0 +1,75 @@
+"""Decisions of a rollout, with mocks in place of the machines. The exhaustive tests show them on real ones."""
+
+from __future__ import annotations
+
+from functools import partial
+from unittest.mock import Mock
+
+import pytest
+
+from litefs_django.deploy.cluster import Cluster
+from litefs_django.deploy.configuration import DeploySettings
+from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.new_cluster import refuse_unless_new_site
+from litefs_django.deploy.switching import Switch, can_forward_page
+from tests.unit.deploy.checkout import FIRST, Checkout
+
+
+@pytest.mark.parametrize(
+    ("server", "caddy", "status", "can_forward"),
+    [
+        ("serving", b"active", "200", True),
+        ("waiting", b"active", "200", False),
+        ("serving", b"inactive", "200", False),
+        ("serving", b"active", "500", False),
+    ],
+)
+def test_replicas_need_the_primary_for_the_page(server: str, caddy: bytes, status: str, can_forward: bool) -> None:
+    primary = Mock(facts={"server": server}, call=Mock(return_value=caddy), ask=Mock(return_value=status))
+    cluster = Mock(primary=primary, data_nodes=[primary, Mock()])
+    assert can_forward_page(cluster, Mock(domain="site.test", check_path="/")) == can_forward
+
+
+def test_the_primary_gets_the_first_request() -> None:
+    """That one is too slow to be forwarded."""
+    has_thumbnails: list[bool] = []
+
+    def ask(is_primary: bool, function: str, *arguments: str) -> str:
+        if arguments[-1] != "/":
+            return "serving" if function == "await_server" else "200"
+        has_thumbnails.append(is_primary or any(has_thumbnails))
+        return "200" if has_thumbnails[-1] else "504"
+
+    machines = [Mock(is_witness=False, ask=partial(ask, is_primary)) for is_primary in (False, True)]
+    cluster = Mock(running=machines, primary=machines[1], newest=None, members=[each.name for each in machines])
+    cluster.each = lambda function, group, may_die: [function(each) for each in group]
+    Switch(cluster, Mock(), Mock(domain="site.test", check_path="/"), "").verify()
+    assert has_thumbnails == [True, True]
+
+
+def test_only_a_new_site_starts_without_its_backup() -> None:
+    cluster, machine = Cluster(DeploySettings(domains=["site.test"], machines={"web1": "root@a.test"}), Mock()), Mock()
+    cluster.machines, machine.ask.return_value = [machine], "yes"
+    refuse_unless_new_site(cluster, "file:///typo")
+    machine.change.assert_not_called()
+    machine.ask.return_value = ""
+    with pytest.raises(DeployError, match=r"(?s)no backup in file:///typo.*litefs_deploy site\.test root@a\.test$"):
+        refuse_unless_new_site(cluster, "file:///typo")
+
+
+def test_rollback_keeps_the_uploads(checkout: Checkout) -> None:
+    checkout.deploy(*FIRST)
+    code = """
+        import io
+        from django.core.files.storage import default_storage
+        from django.core.management import call_command
+        from litefs_django.deploy.on_machine import migrations, tasks
+        call_command("migrate", verbosity=0)
+        default_storage.save("imported", io.BytesIO(b"text"))
+        known = [it for it in migrations.known_migrations() if not it.startswith(("litefs_files", "auth.0012"))]
+        print(*(name[:9] for name in tasks.plan_way_back(known)["names"]))
+        migrations.unapply("default", migrations.later_migrations("default", known))
+        call_command("migrate", verbosity=0)
+        print(default_storage.exists("imported"))
+    """
+    assert checkout.printed_on_machine(code).split() == ["auth.0012", "True"]

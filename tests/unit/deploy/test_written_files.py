@@ -1,0 +1,148 @@
+"""Files travel from the user's computer to the machines, and from the machines into the database."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import sqlite3
+import tarfile
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+from django.core.files.storage import default_storage
+from django.core.management.base import OutputWrapper
+
+from litefs_django.deploy import installing, local_data
+from litefs_django.deploy.cluster import Cluster
+from litefs_django.deploy.configuration import DeploySettings
+from litefs_django.deploy.console import Console
+from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.layout import RESULT
+from litefs_django.deploy.on_machine.old_uploads import import_uploads
+from tests.unit.database import django_db_setup
+from tests.unit.deploy.checkout import FIRST, Checkout
+from tests.unit.deploy.disk import Disk, read, write
+
+__all__ = ["django_db_setup"]
+
+RELEASE: Any = SimpleNamespace(id="new", uploads="media", directories=["src/data"])
+DEPLOY = DeploySettings(domains=[], machines={}, directories=["data/"], env_file="data/secrets")
+
+
+class Primary(Disk):
+    """Imports into the test's database."""
+
+    def change(self, function: str, *arguments: str, data: bytes | Path = b"") -> str:
+        super().change("unpack", *arguments, data=data)
+        return RESULT + json.dumps(import_uploads(str(self.state)))
+
+
+class Disks(Cluster):
+    def __init__(self, *disks: Disk) -> None:
+        self.output = io.StringIO()
+        output = OutputWrapper(self.output)
+        self.console = Console(output, output, is_interactive=False, verbosity=1)
+        super().__init__(DEPLOY, self.console)
+        self.machines = list(disks)
+        self.status = {"nodes": [{"name": disks[0].name, "role": "primary"}]}
+
+    def wait_until_healthy(self, *arguments: object, **options: object) -> None:
+        pass
+
+    def clean(self) -> str:
+        installing.clean(self, self.console, RELEASE)
+        return self.output.getvalue()
+
+
+@pytest.mark.django_db
+def test_uploads_are_imported_once(tmp_path: Path, settings: Any) -> None:
+    settings.STORAGES = {"default": {"BACKEND": "litefs_django.files.storage.DatabaseStorage"}}
+    one, two, absent = (Primary(tmp_path / f"web{n}", tmp_path / f"state{n}") for n in (1, 2, 3))
+    site = one.install("old")
+    write(site, {"media/a": "1", "media/\udcff": "", "invoices/2026/1": ""})
+    (site / "media/link").symlink_to("../manage.py")
+    write(two.state, {"rescued/x/site/media/a": "2", "rescued/x/site/media/ä\n": "", "directories/media/b": "2"})
+    write(
+        absent.state,
+        {"directories/media/b": "2", "directories/media/private/c": "", "rescued/x/site/media/scans/d": ""},
+    )
+    for disk in (one, two, absent):
+        disk.install("new", uploads="media", directories=["media/private"], not_uploads=["scans/"])
+        disk.switch("new", "old")
+
+    output = Disks(one, two).clean()
+    assert default_storage.listdir("") == ([], ["a", "b", "ä\n"])
+    assert "did not import 1 file from media/ on web2" in output
+    assert f"web1: 3 files in {site} " in output
+    assert f"web2: 1 file in {two.state}/rescued/x/site/media " in output
+    assert 'LITEFS_DEPLOY["DIRECTORIES"] = ["data/", "invoices"]' in output
+
+    default_storage.delete("a")
+    default_storage.delete("b")
+    one.switch("new")
+    assert "Imported" not in Disks(absent, one, two).clean()
+    assert default_storage.listdir("") == ([], ["ä\n"])
+
+
+def test_uploads_that_were_not_imported_are_a_problem(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Disks(disk := Disk(tmp_path / "web1", tmp_path / "state"))
+    write(disk.install("old"), {"media/a": "1"})
+    disk.install("new", uploads="media")
+    disk.switch("new", "old")
+    monkeypatch.setattr(cluster, "wait_until_healthy", Mock(side_effect=DeployError("There is no primary.")))
+    (problem,) = installing.clean(cluster, cluster.console, RELEASE)
+    assert problem.startswith("web1: uploads of earlier releases are not in the database yet.")
+
+
+def test_other_files_are_not_copied_as_uploads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write(tmp_path / "data", dict.fromkeys(["a", "scans/b", "scans.txt", "site.db", "site.db-wal", "secrets"], ""))
+    monkeypatch.setattr(local_data, "local_databases", lambda: {"default": tmp_path / "data/site.db"})
+    site = Mock(
+        project=tmp_path, deploy=replace(DEPLOY, directories=[]), node_settings=['DATABASES["default"]["NAME"]']
+    )
+    data = local_data.LocalData({}, tmp_path / "data", local_data.LocalDirectories(site))
+    data.copy_to(Mock(), primary := Mock(), Mock(not_uploads=["scans/"]), tmp_path, Mock())
+    with tarfile.open(primary.change.call_args.kwargs["data"]) as archive:
+        assert archive.getnames() == [".", "./a", "./scans.txt"]
+
+
+def test_the_project_is_not_copied_as_uploads(checkout: Checkout) -> None:
+    checkout.add({"shop/settings.py": 'MEDIA_ROOT, MEDIA_URL = BASE_DIR, "/media/"'})
+    checkout.manage("migrate")
+    assert "code and secrets would be copied" in checkout.deploy(*FIRST, "--copy-data").refusal
+    assert checkout.deploy(*FIRST, "--no-copy-data").has_begun
+
+
+def test_copy_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    local = tmp_path / "checkout/src/data"
+    monkeypatch.setattr(local_data, "local_databases", lambda: {"default": local / "site.db"})
+    site: Any = SimpleNamespace(
+        project=local.parent, deploy=DEPLOY, stores_uploads=False, node_settings={'DATABASES["default"]["NAME"]': ""}
+    )
+    write(local, {"site.db": "", "secrets": "A=1", ".env.staging": "A=2", ".gitkeep": ""})
+    assert local_data.LocalData.find(site) is None
+
+    write(local, {"key": "local"})
+    (local / "up").symlink_to("..")
+    disks = [Disk(tmp_path / f"web{n}", tmp_path / f"state{n}") for n in (1, 2)]
+    sites = [disk.install("new", build="printf built > src/data/key", directories=["src/data"]) for disk in disks]
+    os.utime(sites[1] / "src/data/key", (0, 0))  # like the file of an earlier site
+    with closing(sqlite3.connect(local / "queue")) as queue:
+        queue.executescript("PRAGMA journal_mode = WAL; CREATE TABLE t AS SELECT 7")
+        data, cluster = local_data.LocalData.find(site), Disks(*disks)
+        assert data is not None
+        data.copy_to(cluster, disks[0], RELEASE, tmp_path, cluster.console)
+    for copy in (each / "src/data" for each in sites):
+        assert sorted(path.name for path in copy.iterdir()) == ["key", "queue"]
+        assert (copy / "key").read_text() == "local"
+        with closing(sqlite3.connect(copy / "queue")) as queue:
+            assert queue.execute("SELECT * FROM t").fetchall() == [(7,)]
+    displaced = {"before-copy-data/site/src/data/key": "built"}
+    assert [read(disk.state / "built") for disk in disks] == [displaced, {}]
+    assert [read(disk.state / "conflicts") for disk in disks] == [{}, displaced]

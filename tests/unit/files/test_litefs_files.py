@@ -1,0 +1,157 @@
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from datetime import timedelta
+from io import StringIO
+from pathlib import Path
+
+import pytest
+from django.core.files.base import ContentFile
+from django.core.management import CommandError, call_command
+from django.db.models import F
+from django.test import override_settings
+
+from litefs_django.files.models import MediaFile
+from litefs_django.files.storage import DatabaseStorage
+from tests.support.fork_server import FORKED
+
+pytestmark = pytest.mark.django_db
+storage = DatabaseStorage()
+FILES = {"a.txt": b"a", "pictures/ä b.png": b"b", "empty": b""}
+
+
+def run(*arguments: str) -> str:
+    output = StringIO()
+    call_command("litefs_files", *arguments, stdout=output)
+    return output.getvalue()
+
+
+def test_import_and_export(tmp_path: Path) -> None:
+    media, copy = tmp_path / "media", tmp_path / "copy"
+    for name, content in FILES.items():
+        path = media / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(content)
+    with override_settings(MEDIA_ROOT=str(media)):
+        assert run("import") == "Copied 3 files. 0 were there before.\n"
+    assert run("import", str(media)) == "Copied 0 files. 3 were there before.\n"
+    assert {name: storage.open(name).read() for name in FILES} == FILES
+
+    assert run("export", str(copy)) == "Copied 3 files. 0 were there before.\n"
+    # The file has been replaced since, by one of the same size.
+    (copy / "a.txt").write_bytes(b"z")
+    assert run("export", str(copy)) == "Copied 1 files. 2 were there before.\n"
+    assert {path.relative_to(copy).as_posix(): path.read_bytes() for path in copy.rglob("*") if path.is_file()} == FILES
+
+
+def test_import_of_another_file_with_the_same_name(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    storage.save("a.txt", ContentFile(b"old"))
+    (tmp_path / "a.txt").write_bytes(b"new")
+    with pytest.raises(CommandError, match="1 of 1 files were not copied"):
+        run("import", str(tmp_path))
+    assert capsys.readouterr().err.startswith("Cannot copy 'a.txt': a different file has this name. ")
+    assert [file.name for file in MediaFile.objects.all()] == ["a.txt"]
+    assert storage.open("a.txt").read() == b"old"
+
+
+def test_export_continues_after_an_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    for name in ("a", "a/b", "c"):
+        storage.save(name, ContentFile(b"content"))
+    with pytest.raises(CommandError, match="1 of 3 files were not copied"):
+        run("export", str(tmp_path))
+    assert capsys.readouterr().err.startswith("Cannot copy 'a/b': ")
+    assert (tmp_path / "c").read_bytes() == b"content"
+
+
+@pytest.mark.parametrize("directory", ["", "/nonexistent"])
+def test_nothing_to_import(directory: str) -> None:
+    with pytest.raises(
+        CommandError, match=f"'{directory}' is not a directory" if directory else "MEDIA_ROOT is not set"
+    ):
+        run("import", directory)
+
+
+def test_unused() -> None:
+    for name in ("a.txt", "thumbnails/a.txt"):
+        storage.save(name, ContentFile(b"a"))
+    MediaFile.objects.create()  # an upload that was interrupted
+    assert run("unused", "--delete") == ""
+    MediaFile.objects.update(created=F("created") - timedelta(days=1))
+    assert run("unused") == "a.txt\nthumbnails/a.txt\n(incomplete)\n"
+    assert run("unused", "--delete", "--keep", "cache/*", "--keep", "thumbnails/*") == "a.txt\n(incomplete)\n"
+    assert run("unused") == "thumbnails/a.txt\n"
+
+
+THREE_DATABASES = """
+import django
+from django.conf import settings
+from django.core.management import call_command
+from django.db import connections, models
+
+aliases = "default", "archive", "empty"
+databases = {alias: {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"} for alias in aliases}
+settings.configure(DATABASES=databases, INSTALLED_APPS=["litefs_django.files"])
+django.setup()
+call_command("migrate", verbosity=0)
+from litefs_django.files.models import MediaFile
+
+class Invoice(models.Model):
+    pdf = models.FileField()
+
+    class Meta:
+        app_label = MediaFile._meta.app_label
+
+for alias in aliases:
+    MediaFile.objects.create(name=f"{alias}.pdf", created="2020-01-01T00:00Z")
+for alias in aliases[:2]:
+    with connections[alias].schema_editor() as editor:
+        editor.create_model(Invoice)
+    Invoice.objects.using(alias).create(pdf=f"{alias}.pdf")
+call_command("litefs_files", "unused")
+"""
+
+
+def test_rows_in_any_database_keep_their_files() -> None:
+    output = subprocess.check_output([sys.executable, "-c", THREE_DATABASES], env=os.environ | FORKED, text=True)
+    assert output == "empty.pdf\n"
+
+
+def test_import_of_a_real_media_root(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    media, disk = tmp_path / "media", tmp_path / "disk"
+    for directory in (media, disk):
+        directory.mkdir()
+    copied = {
+        "videos/a.mp4": b"a",
+        "link": b"a",
+        "back\\slash.txt": b"b",
+        "..\\up": b"c",
+        "line\nbreak": b"",
+        "z": b"z",
+    }
+    links = {
+        "videos": disk,
+        "link": disk / "a.mp4",
+        "broken": "nowhere",
+        "loop": "loop",
+        "videos/up": media,
+        "root": "/",
+    }
+    for name, target in links.items():
+        (media / name).symlink_to(str(target))
+    for name, content in copied.items():
+        (media / name).write_bytes(content)
+    (media / os.fsdecode(b"latin-\xe4.txt")).touch()
+    os.mkfifo(media / "pipe")
+    (media / "unreadable").symlink_to("/proc/self/mem")  # even root gets an error
+    for result in ("Copied 6 files. 0 were", "Copied 0 files. 6 were"):
+        with pytest.raises(CommandError, match="7 of 13 files were not copied"):
+            call_command("litefs_files", "import", media)
+        output = capsys.readouterr()
+        assert result in output.out
+        named = [line.split("'")[1] for line in output.err.splitlines()]
+        assert named == ["broken", r"latin-\udce4.txt", "loop", "pipe", "root", "unreadable", "videos/up"]
+    assert {str(file): storage.open(str(file)).read() for file in MediaFile.objects.exclude(name=None)} == copied
+    run("export", str(tmp_path / "copy"))
+    assert {name: (tmp_path / "copy" / name).read_bytes() for name in copied} == copied

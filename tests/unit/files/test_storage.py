@@ -1,0 +1,197 @@
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from io import BytesIO
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+from django.core.exceptions import ImproperlyConfigured
+from django.core.files.base import ContentFile, File
+from django.core.files.uploadedfile import SimpleUploadedFile
+from django.db import connection
+from django.db.models import Model
+from django.test import override_settings
+from django.test.utils import CaptureQueriesContext
+
+from litefs_django.files.apps import FilesConfig
+from litefs_django.files.checks import check_url
+from litefs_django.files.models import Chunk, MediaFile
+from litefs_django.files.router import FilesRouter
+from litefs_django.files.storage import CHUNK_SIZE, DatabaseStorage
+
+pytestmark = pytest.mark.django_db
+storage = DatabaseStorage()
+
+
+class Interrupted(File):  # type: ignore[type-arg]
+    """A file whose second chunk cannot be read."""
+
+    def chunks(self, chunk_size: int | None = None) -> Iterator[bytes]:
+        yield bytes(CHUNK_SIZE)
+        raise OSError("The disk has failed.")
+
+
+@pytest.mark.parametrize("size", [0, 1, CHUNK_SIZE, CHUNK_SIZE + 1, 3 * CHUNK_SIZE - 1])
+def test_save_open_and_delete(size: int) -> None:
+    content = os.urandom(size)
+    name = storage.save("a/b.txt", SimpleUploadedFile("b.txt", content))
+    assert (name, storage.size(name), storage.exists(name)) == ("a/b.txt", size, True)
+    assert Chunk.objects.count() == -(-size // CHUNK_SIZE)
+    with storage.open(name) as file:
+        assert file.read() == content
+        file.seek(-5, os.SEEK_END) if size > 5 else file.seek(0)
+        assert file.read(3) == content[-5:][:3]
+        assert b"".join(file.chunks(1000)) == content
+    storage.delete(name)
+    assert not storage.exists(name)
+    assert not Chunk.objects.exists()
+
+
+def test_text() -> None:
+    assert storage.open(storage.save("a.txt", ContentFile("zażółć"))).read().decode() == "zażółć"
+    with storage.open("a.txt", "r") as file:
+        assert list(file) == ["zażółć"]
+
+
+def test_opened_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A visitor may choose the name of a file on the server."""
+    monkeypatch.chdir(tmp_path)
+    Path(".env").write_text("secret")
+    file = storage.open(storage.save(".env", ContentFile(b"upload")))
+    stream = file.file
+    file.read()
+    assert file.open().file is stream
+    for _ in range(2):
+        with file.open():
+            assert (file.size, file.read()) == (6, b"upload")
+        assert file.closed
+
+
+def test_listdir() -> None:
+    for name in ("top", "a/1", "a/b/2", "a/b/3", "A/4", "ab/5"):
+        storage.save(name, ContentFile(b""))
+    MediaFile.objects.create()  # an upload that is not complete
+    assert storage.listdir("") == storage.listdir(".") == (["A", "a", "ab"], ["top"])
+    assert storage.listdir("a") == storage.listdir("a/") == (["b"], ["1"])
+    assert storage.listdir("missing") == ([], [])
+
+
+def test_stream_of_unknown_size() -> None:
+    content = os.urandom(CHUNK_SIZE + 1)
+    stream: Any = SimpleNamespace(read=BytesIO(content).read)
+    assert storage.open(storage.save("a.bin", stream)).read() == content
+
+
+def test_one_chunk_in_memory() -> None:
+    """Reading one byte reads one chunk."""
+    storage.save("a.bin", ContentFile(bytes(3 * CHUNK_SIZE)))
+    with storage.open("a.bin") as file, CaptureQueriesContext(connection) as queries:
+        file.seek(CHUNK_SIZE)
+        file.read(1)
+    assert len(queries) == 1
+
+
+@pytest.mark.django_db(transaction=True)
+def test_large_file_appears_when_it_is_complete() -> None:
+    """Each chunk has its own transaction, so that others can write in between."""
+    seen: list[Any] = []
+
+    class Watched(ContentFile):  # type: ignore[type-arg]
+        def chunks(self, chunk_size: int | None = None) -> Iterator[bytes]:
+            for chunk in super().chunks(chunk_size):
+                seen.append((connection.in_atomic_block, Chunk.objects.count(), storage.exists("a.bin")))
+                yield chunk
+
+    storage.save("a.bin", Watched(bytes(2 * CHUNK_SIZE)))
+    assert seen == [(False, 0, False), (False, 1, False)]
+    assert storage.exists("a.bin")
+
+
+@pytest.mark.django_db(transaction=True)
+def test_interrupted_deletion() -> None:
+    """A large file disappears first, then its chunks are deleted in transactions of their own."""
+    storage.save("a.bin", ContentFile(bytes(3 * CHUNK_SIZE)))
+    with patch.object(Model, "delete", side_effect=InterruptedError), pytest.raises(InterruptedError):
+        storage.delete("a.bin")
+    assert not storage.exists("a.bin")
+    assert Chunk.objects.count() == 1
+
+
+@pytest.mark.django_db(transaction=True)
+def test_interrupted() -> None:
+    file = Interrupted(None)
+    file.size = 2 * CHUNK_SIZE
+    with pytest.raises(OSError, match="failed"):
+        storage.save("a.bin", file)
+    assert not storage.exists("a.bin")
+    assert storage.save("a.bin", ContentFile(b"again")) == "a.bin"
+
+
+def test_same_name_at_the_same_time() -> None:
+    """Another process may use the name between the check and the write. The patched `exists` simulates that."""
+    storage.save("a.txt", ContentFile(b"first"))
+    with patch.object(DatabaseStorage, "exists", side_effect=[False, True, False]):
+        name = storage.save("a.txt", ContentFile(b"second"))
+    assert name != "a.txt"
+    assert [storage.open(each).read() for each in ("a.txt", name)] == [b"first", b"second"]
+
+
+@pytest.mark.parametrize("has_ended", [True, False])
+def test_deleted_while_it_is_read(has_ended: bool) -> None:
+    storage.save("a.bin", ContentFile(bytes(2 * CHUNK_SIZE)))
+    with storage.open("a.bin") as file:
+        file.read(CHUNK_SIZE)
+        storage.delete("a.bin") if has_ended else Chunk.objects.exclude(start=0).delete()
+        with pytest.raises(FileNotFoundError, match=r"a\.bin was deleted"):
+            file.read(1)
+
+
+def test_errors() -> None:
+    with pytest.raises(FileNotFoundError, match=r"a\.txt"):
+        storage.open("a.txt")
+    with pytest.raises(FileNotFoundError, match=r"a\.txt"):
+        storage.size("a.txt")
+    with pytest.raises(ValueError, match=r"'a\.txt' cannot be opened as 'wb', only for reading"):
+        storage.open(storage.save("a.txt", ContentFile(b"")), "wb")
+    with pytest.raises(ValueError, match="must be given"):
+        storage.delete("")
+    with (
+        override_settings(ROOT_URLCONF="tests.unit.urls"),
+        pytest.raises(ImproperlyConfigured, match="Add this to url"),
+    ):
+        storage.url("a.txt")
+
+
+def test_check_of_the_url() -> None:
+    storages = {
+        "unused": {"BACKEND": "not_installed.Storage"},
+        "default": {"BACKEND": "litefs_django.files.storage.DatabaseStorage"},
+    }
+    with override_settings(STORAGES=storages, ROOT_URLCONF="tests.unit.files.urls"):
+        assert check_url(None) == []
+        with override_settings(ROOT_URLCONF="tests.unit.urls"):
+            (warning,) = check_url(None)
+    assert str(warning.hint).startswith("Add this to urlpatterns: path(")
+
+
+def test_router() -> None:
+    router = FilesRouter()
+    assert router.db_for_read(MediaFile) == router.db_for_write(Chunk) == "files"
+    label = FilesConfig.label
+    assert [router.allow_migrate(*pair) for pair in [("files", label), ("default", label), ("files", "auth")]] == [
+        True,
+        False,
+        False,
+    ]
+    assert router.allow_migrate("default", "auth") is None
+
+
+def test_each_chunk_is_fetched_once(django_assert_num_queries: Any) -> None:
+    storage, content = DatabaseStorage(), bytes(5 * CHUNK_SIZE)
+    file = storage.open(storage.save("large", ContentFile(content)))
+    with django_assert_num_queries(2):
+        assert file.read() == content

@@ -1,0 +1,215 @@
+"""The steps of a forwarded request, without a cluster. With one: tests/cluster/forwarding."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from django.db import OperationalError
+from django.http.response import HttpResponseBase
+from django.test import RequestFactory, override_settings
+
+from litefs_django import conf, current_request
+from litefs_django.current_request import StopReason
+from litefs_django.forwarding import signing, waiting
+from litefs_django.forwarding.blocking_steps import Forward, ReadBody, ReadMount, RunSync, RunView, Sleep, Step, Steps
+from litefs_django.forwarding.flow import handle
+from litefs_django.forwarding.read_your_writes import PositionCookie
+from litefs_django.forwarding.signing import HOP, REFUSAL, Signer
+from litefs_django.forwarding.transport import ConnectionLost, NotSent, PrimaryResponse
+from tests.support.machine import SECRET
+
+NODES = {name: {"ADDRESS": name, "URL": f"http://{name}:8000"} for name in ("web1", "web2", "web3")}
+
+urlpatterns: list[Any] = []
+
+
+@pytest.fixture(autouse=True)
+def _on_a_replica() -> Iterator[None]:
+    litefs = {
+        "NODE": "web1",
+        "NODES": NODES,
+        "PRIMARY": "web2",
+        "SECRET": SECRET,
+        "MOUNT_PATH": "/litefs",
+        "DATA_PATH": "/var/lib/litefs",
+    }
+    with override_settings(LITEFS=litefs, ROOT_URLCONF=__name__):
+        yield
+
+
+def begin() -> Steps[HttpResponseBase]:
+    return handle(RequestFactory().post("/", {"text": "x"}), holds_thread=True)
+
+
+def advance(steps: Steps[HttpResponseBase], result: object = None) -> Step:
+    """Send the result of a step to the generator. Return the next step, except ReadBody, which is run here."""
+    step = steps.send(result)
+    return advance(steps, step.original.body()) if isinstance(step, ReadBody) else step
+
+
+def find_primary(steps: Steps[HttpResponseBase], name: str = "web2") -> Step:
+    """Run the steps until the primary is known."""
+    assert isinstance(advance(steps), ReadMount)
+    return advance(steps, conf.get_settings().cluster.get(name))
+
+
+def forward(steps: Steps[HttpResponseBase]) -> Forward:
+    """Run the steps until the request is sent to web2, the primary."""
+    sent = find_primary(steps)
+    assert isinstance(sent, Forward)
+    return sent
+
+
+def refuse(steps: Steps[HttpResponseBase], sent: Forward, status: int = 503) -> object:
+    """Let web2 refuse the request. Return the next step, or the response."""
+    refusal = Signer((SECRET,)).sign_refusal(dict(sent.outgoing.headers)[HOP])
+    try:
+        return steps.send(PrimaryResponse(iter(()), status, "", [(REFUSAL, refusal)]))
+    except StopIteration as end:
+        return end.value
+
+
+def stopped_view() -> BaseException:
+    """Return the exception of a view that cannot write on this node."""
+    request = current_request.get()
+    assert request is not None
+    return request.stop(OperationalError(), StopReason.NODE)
+
+
+def unreachable(steps: Steps[HttpResponseBase]) -> HttpResponseBase:
+    """Return the response if the primary, web2, accepts no connection."""
+    step = advance(steps)
+    while True:
+        try:
+            if isinstance(step, Forward):
+                step = steps.throw(NotSent("Connection refused"))
+            else:
+                time.sleep(step.seconds if isinstance(step, Sleep) else 0)
+                step = advance(steps, conf.get_settings().cluster.get("web2"))
+        except StopIteration as end:
+            response: HttpResponseBase = end.value
+            return response
+
+
+def test_retry_after_refusal() -> None:
+    steps = begin()
+    assert isinstance(refuse(steps, forward(steps)), Sleep)
+    assert isinstance(steps.send(None), ReadMount)
+
+
+def test_timeout_excludes_time_in_view(settings: Any, caplog: pytest.LogCaptureFixture) -> None:
+    """The view runs for longer than FORWARDING_TIMEOUT before the node refuses its write."""
+    settings.LITEFS = {**settings.LITEFS, "FORWARDING_TIMEOUT": 0.05}
+    steps = begin()
+    sent = forward(steps)
+    time.sleep(0.1)
+    assert isinstance(refuse(steps, sent), Sleep)
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize("window", [10.0, 0.0])
+def test_refusal_of_expired_signature(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, window: float
+) -> None:
+    """Retry if the request has waited on a paused node. If it has not, the clocks differ."""
+    monkeypatch.setattr(signing, "WINDOW", window)
+    steps = begin()
+    result = refuse(steps, forward(steps), status=403)
+    if window:
+        assert isinstance(result, HttpResponseBase)
+        assert result.status_code == 503
+        assert "'web2': its clock and the clock of 'web1' differ by more than 10 s" in caplog.messages[0]
+    else:
+        assert isinstance(result, Sleep)
+
+
+def test_view_runs_with_a_body_that_was_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The primary was sent a large body to read the browser's writes, and did not respond."""
+
+    def is_behind(cookie: PositionCookie) -> Steps[bool]:
+        return False
+        yield
+
+    monkeypatch.setattr(PositionCookie, "catch_up", is_behind)
+    steps = handle(RequestFactory().generic("GET", "/", bytes(3_000_000)), holds_thread=True)
+    sent = forward(steps)
+    assert sum(map(len, sent.outgoing.body.chunks())) == 3_000_000
+    view = steps.throw(ConnectionLost("timed out"))
+    assert isinstance(view, RunView)
+    assert len(view.request.read()) == 3_000_000
+    steps.close()
+
+
+def test_body_that_a_restarted_view_has_read_is_forwarded() -> None:
+    """web2 has refused a large upload. This node becomes the primary, and loses the role while the view runs."""
+    steps = handle(RequestFactory().generic("POST", "/", bytes(3_000_000)), holds_thread=True)
+    assert isinstance(refuse(steps, forward(steps)), Sleep)
+    view = find_primary(steps, "web1")
+    assert isinstance(view, RunView)
+    assert len(view.request.read()) == 3_000_000
+    assert isinstance(steps.throw(stopped_view()), RunSync)
+    assert sum(map(len, forward(steps).outgoing.body.chunks())) == 3_000_000
+    steps.close()
+
+
+def test_large_upload_to_the_primary_is_received_first() -> None:
+    """With ATOMIC_REQUESTS, the view would keep the writer lock while a slow client sends the body."""
+    request = RequestFactory().generic("POST", "/", bytes(3_000_000))
+    steps = handle(request, holds_thread=True)
+    view = find_primary(steps, "web1")
+    assert isinstance(view, RunView)
+    assert len(view.request.read()) == 3_000_000
+    # If the node then loses the role, the request is forwarded.
+    assert isinstance(steps.throw(stopped_view()), RunSync)
+    assert isinstance(advance(steps), ReadMount)
+    steps.close()
+
+
+@pytest.mark.parametrize(("size", "status"), [(10, None), (11, 413)])
+def test_upload_limit(settings: Any, size: int, status: int | None) -> None:
+    settings.LITEFS = {**settings.LITEFS, "MAX_UPLOAD_SIZE": 10}
+    steps = handle(RequestFactory().generic("POST", "/", bytes(size)), holds_thread=True)
+    if status is None:
+        forward(steps)
+        steps.close()
+    else:
+        with pytest.raises(StopIteration) as end:
+            forward(steps)
+        assert end.value.value.status_code == status
+
+
+def test_log_unreachable_nodes(settings: Any, caplog: pytest.LogCaptureFixture) -> None:
+    settings.LITEFS = {**settings.LITEFS, "FORWARDING_TIMEOUT": 0.01}
+    assert unreachable(begin()).status_code == 503
+    assert caplog.messages[0] == (
+        "POST / found no primary within 0.01 s; cannot connect to web2 at http://web2:8000 (Connection refused)"
+    )
+
+
+def test_fixed_primary_is_tried_while_litefs_is_disconnected() -> None:
+    steps = begin()
+    assert isinstance(next(steps), ReadMount)
+    assert isinstance(advance(steps), ReadMount)
+    sent = steps.send(None)
+    assert isinstance(sent, Forward)
+    assert sent.outgoing.url == "http://web2:8000"
+    steps.close()
+
+
+def test_slow_view_on_the_primary_does_not_block_other_requests(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The primary refused a connection for a moment, and now responds slowly."""
+    settings.LITEFS = {**settings.LITEFS, "MAX_WAITING_REQUESTS": 1}
+    monkeypatch.setattr(waiting, "GRACE", 0.0)
+    slow, other = begin(), begin()
+    forward(slow)
+    assert isinstance(slow.throw(NotSent("Connection refused")), Sleep)
+    assert isinstance(slow.send(None), ReadMount)
+    sent = slow.send(conf.get_settings().cluster.get("web2"))
+    assert isinstance(sent, Forward)
+    sent.outgoing.on_connected()
+    forward(other)
+    slow.close()
+    other.close()

@@ -1,0 +1,66 @@
+"""Limits for waiting requests. With real servers: tests/faults/table.py."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+
+import pytest
+
+from litefs_django.forwarding import waiting
+from litefs_django.forwarding.waiting import OldPrimaryTimeout, Wait
+
+
+@pytest.fixture
+def waits(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Wait]]:
+    """Return three requests with a limit of two."""
+    monkeypatch.setattr(waiting, "GRACE", 0.01)
+    with ExitStack() as stack:
+        waits = [Wait(20, limit=2) for _ in range(3)]
+        for wait in waits:
+            stack.callback(wait.end)
+        yield waits
+
+
+def test_first_requests_keep_waiting(waits: list[Wait]) -> None:
+    assert [wait.join_queue() for wait in waits] == [True] * 3, "none has waited longer than GRACE"
+    time.sleep(0.02)
+    assert [wait.join_queue() for wait in waits] == [True, True, False]
+    waits[0].end()
+    assert waits[2].join_queue()
+
+
+def test_no_limit_without_threads(waits: list[Wait]) -> None:
+    assert all(wait.join_queue() for wait in waits)
+    time.sleep(0.02)
+    assert Wait(20, limit=None).join_queue()
+
+
+def test_no_pause_after_the_deadline() -> None:
+    """time.sleep() rejects negative numbers."""
+    wait = Wait(0.0, limit=None)
+    wait.start()
+    assert wait.left <= 0
+    assert wait.next_pause() == 0
+
+
+def test_new_requests_skip_unreachable_node(waits: list[Wait]) -> None:
+    first, second, _ = waits
+    first.unreachable["web2"] = "Connection refused"
+    assert first.join_queue()
+    assert second.should_skip("web2")
+    assert not second.should_skip("web3")
+    assert second.join_queue()
+    assert not second.should_skip("web2")
+
+
+def test_former_primary_has_some_time_to_respond(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(waiting, "OLD_PRIMARY_TIMEOUT", 0.05)
+    has_successor = [True, False, True, True]
+    is_over = OldPrimaryTimeout(lambda: has_successor.pop(0))
+    found = []
+    while has_successor:
+        found.append(is_over())
+        time.sleep(0.06)
+    assert found == [False, False, False, True]

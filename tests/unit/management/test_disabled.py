@@ -1,0 +1,20 @@
+"""Commands that need LiteFS, with LITEFS["ENABLED"] False."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from django.core.management import CommandError, call_command
+
+from tests.unit.configuring import OURS, Configure
+
+
+@pytest.mark.parametrize(
+    "command", [("litefs_status",), ("litefs_config",), ("litefs_promote",), ("litefs_export", "default", "x")]
+)
+def test_the_error_names_the_plain_files(command: tuple[str, ...], configure: Configure) -> None:
+    configure({"ENABLED": False}, default={**OURS, "NAME": "/srv/mysite/db.sqlite3"})
+    said = "The databases are only on this machine (default: /srv/mysite/db.sqlite3). On a server, ENABLED must be True"
+    with pytest.raises(CommandError, match=re.escape(said)):
+        call_command(*command)

@@ -1,0 +1,33 @@
+"""The containers of the example project."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+
+import yaml
+
+from tests.support.machine import ROOT, SECRET
+
+EXAMPLE = ROOT / "example_project"
+
+
+def test_compose_file() -> None:
+    """Each container has valid settings and a volume for DATA_PATH."""
+    services = yaml.safe_load((EXAMPLE / "deploy/compose.yaml").read_text())["services"]
+    for name, service in services.items():
+        assert service["volumes"] == [f"{name}:/var/lib/litefs"]
+        assert service["environment"]["NODE"] == name
+    assert json.loads(services["web1"]["environment"]["LITEFS_NODES"]).keys() == services.keys()
+
+    own = {
+        "DJANGO_SETTINGS_MODULE": "board_site.settings",
+        "SECRET_KEY": SECRET,
+        "LITEFS_SECRET": SECRET[::-1],
+        "DEBUG": "",
+    }
+    environment = os.environ | services["web1"]["environment"] | own
+    command = [sys.executable, str(EXAMPLE / "manage.py"), "check", "--tag=litefs", "--fail-level=WARNING"]
+    subprocess.run(command, env=environment, check=True)

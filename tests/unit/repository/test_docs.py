@@ -1,0 +1,97 @@
+"""The reference in docs/ is complete, and quotes the messages of the code."""
+
+from __future__ import annotations
+
+import ast
+import re
+from argparse import SUPPRESS, ArgumentParser
+from collections.abc import Iterator
+from dataclasses import fields
+from pathlib import Path
+
+import pytest
+from django.core.management import load_command_class
+from django.core.management.base import BaseCommand
+from django.dispatch import Signal
+
+import litefs_django
+from litefs_django import decorators, signals
+from litefs_django._litefs.config import settings as config
+from litefs_django.deploy.configuration import DeploySettings
+from tests.support.machine import ROOT
+
+REFERENCE = ROOT / "docs" / "reference"
+COMMANDS = sorted(path.stem for path in (ROOT / "litefs_django" / "management" / "commands").glob("litefs_*.py"))
+# Messages of SQLite and LiteFS, and some that the code assembles.
+OTHER_MESSAGES = {
+    '"consul" lease',
+    "cannot release consul key",
+    "database is locked",
+    "existing primary found",
+    "lease expired",
+    "lease not renewed in time, blocking commits",
+    "lease process not responding, blocking commits",
+    "state change recovery error ... invalid argument",
+    "waiting for a primary (...)",
+    "waiting for the first synchronisation with ...",
+    "Using Consul to determine primary",
+}
+
+
+def test_all_settings_are_documented() -> None:
+    sections = [config.Node, config.ClusterConfig, config.ConsulConfig, config.MetricsConfig, config.LiteFSSettings]
+    declarations = [(each.name, each.metadata.get("declaration")) for section in sections for each in fields(section)]
+    keys = {declared.key or name.upper() for name, declared in declarations if declared}
+    text = (REFERENCE / "settings.rst").read_text() + (REFERENCE / "without_raft.rst").read_text()
+    documented = set(re.findall(r"^(?:\.\. confval:: | +``)([A-Z_]+)(?:``)?$", text, re.MULTILINE))
+    assert keys - {"LITEFS_YML"} == documented - {"NODES", "CONSUL", "METRICS"}
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_all_options_of_commands_are_documented(name: str) -> None:
+    def options(parser: ArgumentParser) -> set[str]:
+        return {
+            action.option_strings[0] for action in parser._actions if action.option_strings and action.help != SUPPRESS
+        }
+
+    text = (REFERENCE / "commands.rst").read_text()
+    section = re.split(r"\n\n\n(litefs_\w+)\n-+\n", text)
+    command = load_command_class("litefs_django", name)
+    added = options(command.create_parser("manage.py", name)) - options(BaseCommand().create_parser("manage.py", ""))
+    assert added <= set(re.findall(r"--[a-z-]+", section[section.index(name) + 1]))
+
+
+def test_all_deploy_settings_are_documented() -> None:
+    documented = re.findall(r"^``([A-Z_]+)``$", (REFERENCE / "deploy.rst").read_text(), re.MULTILINE)
+    assert documented == [each.name.upper() for each in fields(DeploySettings)]
+
+
+def test_all_public_names_are_documented() -> None:
+    names = {*litefs_django.__all__, "writes", "reads", "handles_not_primary"}
+    names |= {name for name, value in vars(signals).items() if isinstance(value, Signal)}
+    assert all(hasattr(decorators, name) for name in ("writes", "reads", "handles_not_primary"))
+    text = (REFERENCE / "python.rst").read_text()
+    assert [name for name in sorted(names) if not re.search(rf"\b{name}\b", text)] == []
+
+
+def test_errors_quotes_real_messages() -> None:
+    """A message in errors.rst is written as in the code, with "..." for values."""
+    messages = [text for path in (ROOT / "litefs_django").rglob("*.py") for text in _texts(path)]
+    lines = re.findall(r"^(``.*``.*)\n    ", (REFERENCE / "errors.rst").read_text(), re.MULTILINE)
+    quoted = {quote for line in lines for quote in re.findall(r"``(.+?)``", line)} - OTHER_MESSAGES
+    assert len(quoted) > 60
+    unknown = {
+        quote for quote in quoted for part in quote.split("...") if not any(part.strip() in text for text in messages)
+    }
+    assert unknown == set()
+
+
+def _texts(path: Path) -> Iterator[str]:
+    """Yield the strings of a module, without the values in f-strings, and the names of its classes."""
+    for node in ast.walk(ast.parse(path.read_text())):
+        if isinstance(node, ast.Constant) and isinstance(node.value, str):
+            yield re.sub(r"%(\w|\.\w+)", "", node.value)
+        elif isinstance(node, ast.JoinedStr):
+            yield "".join(str(part.value) if isinstance(part, ast.Constant) else " " for part in node.values)
+        elif isinstance(node, ast.ClassDef):
+            yield node.name

@@ -1,0 +1,133 @@
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.test import override_settings
+
+from litefs_django import conf
+from litefs_django._litefs.errors import SettingsError
+from litefs_django.checks.configuration import check_settings
+from tests.unit.configuring import ONE_NODE, OTHER_ENGINES, Configure
+
+WRONG = {"MOUNT_PATH": "litefs", "MAX_LAG": 0}
+
+
+def database(name: Any = "db.sqlite3", engine: str = conf.ENGINE) -> dict[str, Any]:
+    return {"ENGINE": engine, "NAME": name}
+
+
+def test_settings_are_cached() -> None:
+    assert conf.read() is conf.read()
+    assert conf.get_settings() is conf.read()
+    assert conf.read().cluster.this_node.name == "node1"
+
+
+def test_overridden_settings() -> None:
+    before = conf.read()
+    with override_settings(LITEFS={"NODE": "other"}):
+        assert conf.read().cluster.this_node.name == "other"
+        with override_settings(TIME_ZONE="UTC"):
+            assert conf.read() is conf.read()
+    assert conf.read() == before
+
+
+@override_settings()
+def test_missing_settings() -> None:
+    """A misspelled LITEFS must not make each machine a primary of its own."""
+    del settings.LITEFS
+    conf.read.cache_clear()
+    with pytest.raises(ImproperlyConfigured, match=r"LITEFS: is missing\."):
+        conf.get_settings()
+    assert [message.id for message in check_settings(None)] == ["litefs_django.E005"]
+
+
+def test_databases_on_litefs() -> None:
+    databases = {
+        "default": database("/nonexistent/litefs/a"),
+        "other": database(engine="django.db.backends.postgresql"),
+        "memory": database(":memory:"),
+        "shared": database("file:memorydb_default?mode=memory&cache=shared"),
+    }
+    # Django warns about overriding DATABASES because it keeps its connections.
+    with pytest.warns(UserWarning, match="DATABASES"), override_settings(DATABASES=databases):
+        assert [(it.alias, it.name) for it in conf.read().databases] == [("default", "a")]
+
+
+@pytest.mark.parametrize("engine", OTHER_ENGINES)
+def test_engines_that_extend_ours(configure: Configure, engine: str) -> None:
+    configure(ONE_NODE, default=database("a", engine))
+    assert conf.database_files()
+    assert [(it.alias, it.name) for it in conf.read().databases] == [("default", "a")]
+
+
+@pytest.mark.parametrize("engine", ["", "django.db.backends.sqlite3", "django.db.backends.litefs", "no.such.backend"])
+def test_other_engines(engine: str) -> None:
+    assert not conf.uses_litefs(database(engine=engine))
+
+
+def test_all_problems_are_listed() -> None:
+    with override_settings(LITEFS=WRONG):
+        with pytest.raises(SettingsError) as error:
+            conf.read()
+        with pytest.raises(ImproperlyConfigured) as improper:
+            conf.get_settings()
+    assert len(error.value.problems) == 2
+    assert str(improper.value) == str(error.value)
+    assert 'LITEFS["MOUNT_PATH"]' in str(improper.value)
+    assert 'LITEFS["MAX_LAG"]' in str(improper.value)
+
+
+@pytest.mark.parametrize(
+    ("litefs", "expected"),
+    [({}, True), ({"ENABLED": True}, True), ({"ENABLED": False, **WRONG}, False), ({"ENABLED": 0}, True), (None, True)],
+)
+def test_is_enabled(litefs: Any, expected: bool) -> None:
+    """An invalid ENABLED is a mistake, not the same as False."""
+    with override_settings(LITEFS=litefs):
+        assert conf.is_enabled() is expected
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        ("db.sqlite3", "/project/db.sqlite3"),
+        (Path("db.sqlite3"), "/project/db.sqlite3"),
+        ("/srv/litefs/db.sqlite3", "/project/db.sqlite3"),
+        ("/elsewhere/db.sqlite3", "/elsewhere/db.sqlite3"),
+    ],
+)
+@override_settings(BASE_DIR="/project", LITEFS={"ENABLED": False, "MOUNT_PATH": "/srv/litefs"})
+def test_plain_file_path(name: str | Path, expected: str) -> None:
+    assert conf.plain_file_path(name) == Path(expected)
+
+
+def test_plain_file_path_without_base_dir() -> None:
+    assert conf.plain_file_path("db.sqlite3") == Path("db.sqlite3")
+
+
+@pytest.mark.parametrize(
+    ("test", "expected"),
+    [(None, False), ({}, False), ({"NAME": None}, False), ({"NAME": ":memory:"}, False), ({"NAME": "test.db"}, True)],
+)
+def test_is_enabled_in_tests(
+    configure: Configure, monkeypatch: pytest.MonkeyPatch, test: dict[str, Any] | None, expected: bool
+) -> None:
+    """LiteFS is used in tests only if a test database is on the mount."""
+    configure(ONE_NODE, default=database() | ({} if test is None else {"TEST": test}))
+    assert conf.is_enabled()
+    monkeypatch.setattr(conf, "is_test_run", lambda: True)
+    assert conf.is_enabled() is expected
+    assert conf.is_enabled_in_settings()
+
+
+def test_test_databases_are_in_memory_by_default(configure: Configure, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(conf, "_names_at_setup", {})
+    elsewhere = {"ENGINE": "django.db.backends.postgresql", "NAME": "a"}
+    configure(ONE_NODE, default=database(), mounted=database() | {"TEST": {"NAME": "b"}}, elsewhere=elsewhere)
+    conf.prepare_tests()
+    found: dict[str, Any] = {alias: each.get("TEST") for alias, each in settings.DATABASES.items()}
+    assert found == {"default": {"NAME": ":memory:"}, "mounted": {"NAME": "b"}, "elsewhere": None}
