@@ -68,6 +68,25 @@ def test_a_file_that_was_left_short(node: Node) -> None:
     assert run_python(node, TRUNCATE) == "written\n"
 
 
+# LiteFS and SQLite rarely create the file at the same moment, so the test opens it read-only on purpose.
+READ_ONLY = """
+import contextlib, sqlite3
+from django.db import OperationalError, connection
+from tests.support.project.models import Author
+with contextlib.closing(sqlite3.connect(f"file:{connection.database_file.path}?readonly_shm=1", uri=True)) as first:
+    first.execute("SELECT 1 FROM sqlite_master").fetchall()
+    with contextlib.suppress(OperationalError):
+        Author.objects.count()
+print(Author.objects.create(name="written"))
+"""
+
+
+def test_a_file_that_was_opened_read_only(node: Node, django_connection: DjangoConnections) -> None:
+    """The process could not write for as long as any of its connections stayed open."""
+    django_connection(node).ensure_connection()
+    assert run_python(node, READ_ONLY) == "written\n"
+
+
 WRITE_ELSEWHERE = """
 import django; django.setup()
 from django.db import connection

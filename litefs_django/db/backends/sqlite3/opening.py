@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import inspect
 import os
 import sqlite3
@@ -121,7 +122,7 @@ def _prepare(connection: GuardedConnection, *, is_empty: bool) -> GuardedConnect
 
 
 def _open_shm(connection: GuardedConnection, database_file: DatabaseFile) -> None:
-    """Make SQLite open the -shm file, and check that it is on LiteFS.
+    """Make SQLite open the -shm file, and check that it is on LiteFS, and writable.
 
     SQLite opens it by its path at the first read, and creates a plain file if LiteFS has stopped by then.
     """
@@ -131,6 +132,12 @@ def _open_shm(connection: GuardedConnection, database_file: DatabaseFile) -> Non
             Path(f"{database_file.path}-shm").unlink(missing_ok=True)
             _remove_plain_wal(database_file.path, connection.role.device)
         raise LiteFSUnavailable(f"LiteFS stopped while {database_file.path} was being opened.")
+    # SQLite cannot create the file while LiteFS does (v0.5.14, db.go: CreateSHM). It then opens the file read-only, for
+    # all connections of the process, until the last one closes.
+    index = connection.transaction.wal_index.find_index()
+    is_read_only = index is not None and fcntl.fcntl(index, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDONLY
+    if is_read_only and os.access(f"{database_file.path}-shm", os.W_OK):
+        raise LiteFSUnavailable(f"LiteFS changed {database_file.path}-shm while it was being opened. Try again.")
 
 
 def _remove_plain_wal(path: Path, device: int) -> None:
