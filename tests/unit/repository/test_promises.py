@@ -1,0 +1,55 @@
+"""CI tests each promise and each time of the manual, and each fault of the soak test."""
+
+from __future__ import annotations
+
+import math
+import re
+
+import pytest
+
+from tests.faults.faults import KINDS
+from tests.faults.rounds import LEASE_TTL
+from tests.faults.table import CASES, DOCUMENTED, ITS_LENGTH
+from tests.support.machine import ROOT
+
+PROMISES = (ROOT / "tests/README.md").read_text().split("## Promises")[1].split("\n## ")[0]
+
+
+@pytest.mark.parametrize(
+    ("page", "start", "end"),
+    [("README.md", "## What it guarantees", "## "), ("docs/explanation/guarantees.rst", "Guaranteed\n", "Not guar")],
+)
+def test_each_promise_is_listed(page: str, start: str, end: str) -> None:
+    section = (ROOT / page).read_text().split(start)[1].split(end)[0]
+    promises = re.findall(r"^- \*\*(.*?)\.?\*\*", section, re.MULTILINE)
+    assert promises
+    assert [promise for promise in promises if f"| {promise} " not in PROMISES] == []
+
+
+def test_ci_runs_the_listed_tests() -> None:
+    tests = re.findall(r"`(\S+)::(\w+)`", PROMISES)
+    assert tests
+    for file, name in tests:
+        head, *definitions = (ROOT / "tests" / file).read_text().split("\n\n\n")
+        found = [text for text in definitions if f"def {name}(" in text]
+        assert found, f"{file} has no {name}"
+        assert "@pytest.mark.exhaustive" not in found[0], name
+        assert not re.search("pytestmark = .*exhaustive", head), name
+
+
+def test_each_kind_of_the_soak_test_has_a_case() -> None:
+    assert {case.fault for case in CASES if isinstance(case.fault, str)} == KINDS.keys()
+
+
+def test_the_rows_are_those_of_the_manual() -> None:
+    text = (ROOT / "docs/explanation/guarantees.rst").read_text().replace("`", "")
+    tables = "".join(re.findall(r"No writes for\n[= ]+\n(.*?)^===", text, re.DOTALL | re.MULTILINE))
+    assert re.sub("  +", ": ", re.sub("\n +", " ", tables)).splitlines() == list(DOCUMENTED)
+
+
+def test_each_limit_is_a_figure_of_its_row() -> None:
+    words = {"none": [0.0], "LEASE_TTL": [LEASE_TTL], "until": [ITS_LENGTH, math.inf], "or more": [math.inf]}
+    for row, cases in DOCUMENTED.items():
+        figures = {float(figure) for figure in re.findall(r"([\d.]+) s\b", row)}
+        assert cases, row
+        assert {case.seconds for case in cases} <= figures.union(*(words[word] for word in words if word in row)), row
