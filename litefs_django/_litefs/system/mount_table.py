@@ -30,15 +30,15 @@ def unmount_command(path: Path) -> tuple[str, ...]:
 def abort(path: Path) -> None:
     """End all access to the mount with an error, even if LiteFS hangs. Raise OSError.
 
-    This starts no process, which would hang while it closes the files of the mount that it has inherited.
+    Running umount would not work: a child process inherits open files on the mount, and hangs when it closes them.
     """
+    device = dict(_litefs_mounts()).get(os.fsencode(path))
+    if device is None:
+        raise OSError(f"LiteFS is not mounted on {path}")
     try:
         system_calls.unmount_by_force(path)
     except PermissionError:
-        # The user who has mounted it owns this file.
-        for mount_point, device in _litefs_mounts():
-            if mount_point == os.fsencode(path):
-                Path(f"/sys/fs/fuse/connections/{os.minor(device)}/abort").write_text("1")
+        Path(f"/sys/fs/fuse/connections/{os.minor(device)}/abort").write_text("1")  # the mount's user owns it
 
 
 def file_system_of(path: Path) -> tuple[Path, str]:

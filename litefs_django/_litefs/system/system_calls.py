@@ -11,7 +11,7 @@ from pathlib import Path
 _MFD_CLOEXEC = 1
 _AT_FDCWD = -100
 _RENAME_EXCHANGE = 2
-_MNT_FORCE_AND_DETACH = 1 | 2
+_MNT_FORCE, _MNT_DETACH, _UMOUNT_NOFOLLOW = 1, 2, 8
 # These numbers are the same on all architectures.
 _PIDFD_SEND_SIGNAL = 424
 _PIDFD_OPEN = 434
@@ -34,7 +34,7 @@ def exchange_files(one: Path, other: Path) -> None:
 def unmount_by_force(path: Path) -> None:
     """Do what `umount --force --lazy` does. Raise OSError."""
     libc = ctypes.CDLL(None, use_errno=True)
-    _checked(libc.umount2(os.fsencode(path), _MNT_FORCE_AND_DETACH))
+    _checked(libc.umount2(os.fsencode(path), _MNT_FORCE | _MNT_DETACH | _UMOUNT_NOFOLLOW))
 
 
 def open_process(pid: int) -> int:

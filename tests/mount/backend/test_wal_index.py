@@ -70,13 +70,15 @@ def test_a_file_that_was_left_short(node: Node) -> None:
 
 # LiteFS and SQLite rarely create the file at the same moment, so the test opens it read-only on purpose.
 READ_ONLY = """
-import contextlib, sqlite3
-from django.db import OperationalError, connection
+import sqlite3, time
+from django.db import connection
 from tests.support.project.models import Author
-with contextlib.closing(sqlite3.connect(f"file:{connection.database_file.path}?readonly_shm=1", uri=True)) as first:
-    first.execute("SELECT 1 FROM sqlite_master").fetchall()
-    with contextlib.suppress(OperationalError):
-        Author.objects.count()
+first = sqlite3.connect(f"file:{connection.database_file.path}?readonly_shm=1", uri=True)
+first.execute("SELECT 1 FROM sqlite_master").fetchall()
+sleep, time.sleep = time.sleep, lambda seconds: first.close()  # as another thread would, before the second attempt
+Author.objects.count()
+time.sleep = sleep
+first.close()
 print(Author.objects.create(name="written"))
 """
 

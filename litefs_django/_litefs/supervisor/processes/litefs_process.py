@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 import signal
 import time
@@ -25,6 +26,7 @@ logger = logging.getLogger(__name__)
 
 _GRACE = 1.0  # seconds; LiteFS stops within a few ms unless its lease service hangs
 _UNMOUNT_INTERVAL = 1.0  # seconds between two attempts
+_ABORT_INTERVAL = 10.0  # seconds after an attempt that has failed
 _LOG_DELAY = 0.5  # seconds after LiteFS's exit in which its last lines arrive
 _READ_TIME = 0.1  # seconds for the last read of the mount; if LiteFS hangs, that read ends when it exits
 _FATAL = 99  # LiteFS's exit code if it fails in a transaction
@@ -59,7 +61,7 @@ class LiteFSProcess:
         self._pidfd = -1  # unlike a pid, it is never reused by another process
         self._was_killed = False
         self._suspended_until = 0.0
-        self._was_aborted = False
+        self._next_abort = 0.0
         self._unmounting: ChildProcess | None = None
         self._next_unmount = 0.0
         self._mount_watch: MountWatch | None = None
@@ -241,7 +243,7 @@ class LiteFSProcess:
         if self.lease is not None:
             self.lease.release_lease()
         litefs, self._litefs = self._litefs, None
-        self._was_aborted = False
+        self._next_abort = 0.0
         pidfd, self._pidfd = self._pidfd, -1
         if pidfd >= 0:
             os.close(pidfd)
@@ -257,13 +259,15 @@ class LiteFSProcess:
         """Abort the mount if SIGKILL does not end LiteFS: it can wait for a page that it has to write itself."""
         if self._was_killed:
             litefs.stop(0)
-        if litefs.is_gone and not self._was_aborted:
+        if litefs.is_gone and time.monotonic() >= self._next_abort:
             logger.error("LiteFS does not exit after SIGKILL, aborting its mount on %s", self._config.mount_path)
             try:
                 run_in_thread(lambda: abort(self._config.mount_path)).result(_GRACE)
             except OSError as error:
                 logger.error("cannot abort the mount: %r. If LiteFS does not exit, restart the machine", error)
-            self._was_aborted = True
+                self._next_abort = time.monotonic() + _ABORT_INTERVAL
+            else:
+                self._next_abort = math.inf
 
     def _unmount(self) -> bool:
         """Start to unmount if necessary. Return True once nothing is mounted."""

@@ -6,6 +6,7 @@ import fcntl
 import inspect
 import os
 import sqlite3
+import time
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -25,6 +26,10 @@ from litefs_django.db.backends.sqlite3.writing.group_connection import GroupConn
 
 # Bytes of the first block of SQLite's WAL index, the only one mapped at opening (sqlite.org/walformat.html).
 _SHM_SIZE = 32768
+
+
+class _ReadOnlyIndex(LiteFSUnavailable):
+    """SQLite has opened the -shm file read-only."""
 
 
 def opening_parameters(database_file: DatabaseFile) -> dict[str, Any]:
@@ -85,6 +90,10 @@ def _open_for_groups(database_file: DatabaseFile, options: dict[str, Any], *prag
 def _connect(is_empty: bool, *args: Any, **kwargs: Any) -> GuardedConnection:
     database_file: DatabaseFile = kwargs["database_file"]
     try:
+        for _ in range(3):
+            with suppress(_ReadOnlyIndex):
+                return _prepare(GuardedConnection(*args, **kwargs), is_empty=is_empty)
+            time.sleep(0.05)  # for other threads to close their new connections, too
         return _prepare(GuardedConnection(*args, **kwargs), is_empty=is_empty)
     except (sqlite3.DatabaseError, OSError) as error:
         if database_file.role(kwargs["device"]) is Role.GONE:
@@ -137,7 +146,7 @@ def _open_shm(connection: GuardedConnection, database_file: DatabaseFile) -> Non
     index = connection.transaction.wal_index.find_index()
     is_read_only = index is not None and fcntl.fcntl(index, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDONLY
     if is_read_only and os.access(f"{database_file.path}-shm", os.W_OK):
-        raise LiteFSUnavailable(f"LiteFS changed {database_file.path}-shm while it was being opened. Try again.")
+        raise _ReadOnlyIndex(f"LiteFS changed {database_file.path}-shm while it was being opened. Try again.")
 
 
 def _remove_plain_wal(path: Path, device: int) -> None:
