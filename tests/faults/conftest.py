@@ -1,4 +1,4 @@
-"""Shared clusters of three hosts with the default lease. Their network, disks and clocks can fail."""
+"""Shared clusters of three hosts with the default lease. Their network and disks can fail."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def _voting(cluster: Cluster) -> Cluster:
 
 @pytest.fixture
 def hosts(shared_cluster: MakeCluster) -> Cluster:
-    """Without clocks, so that its processes can use the fork server."""
+    """Three hosts with gunicorn. They have no `Clocks`, so that their processes can use the fork server."""
     return _voting(shared_cluster(server="gunicorn", **HOSTS | {"clocks": False}))
 
 

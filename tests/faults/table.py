@@ -1,4 +1,4 @@
-"""The faults of test_table.py: on a node with which role, until which state, and for how long nobody may write."""
+"""The faults of test_table.py: each has a node's role, an end condition, and a limit on the time without writes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,9 @@ from tests.support.visitor import Visit, Visitor, now
 PRIMARY, STANDBY, REPLICA = "primary", "standby", "replica"
 # Seconds beyond a documented time: writes are 0.1 s apart and use HTTP, and other clusters share the processor.
 ALLOWANCE = 1.0
-ITS_LENGTH = -1.0  # for `Case.seconds`: until the fault ends
+# For `Case.seconds`.
+ITS_LENGTH = -1.0  # until the fault ends
+NO_FIGURE = 2 * LEASE_TTL  # the manual has no figure. Transactions stay open in these cases, and delay other writes.
 
 
 @dataclass(frozen=True)
@@ -35,7 +37,7 @@ class Case:
     role: str
     fault: str | Callable[..., None]
     until: Callable[[Round, Node], object]
-    seconds: float = math.inf  # without a write, at most
+    seconds: float = NO_FIGURE  # without a write, at most
     options: dict[str, Any] = field(default_factory=dict)
     server: str = "gunicorn"  # only the cluster with "uvicorn" has clocks
 
@@ -148,7 +150,7 @@ def others_write(play: Round, node: Node) -> None:
 
 
 def lease_has_passed(play: Round, node: Node) -> None:
-    """A write succeeds that the lease from before the fault does not cover."""
+    """Wait for a successful write at least LEASE_TTL after the fault began."""
     _next_write(play, play.began + LEASE_TTL)
 
 
@@ -215,6 +217,17 @@ def a_write_fails(play: Round, node: Node) -> None:
     assert not play.acknowledged(since)
 
 
+def one_lease(play: Round, node: Node) -> None:
+    """The fault ends at about the time at which the lease expires."""
+    time.sleep(LEASE_TTL)
+
+
+def long_after_the_failover(play: Round, node: Node) -> None:
+    """The attempts to connect again have become rare by then."""
+    standby_takes_over(play, node)
+    _next_write(play, play.began + 4 * LEASE_TTL)
+
+
 def two_leases(play: Round, node: Node) -> None:
     """For a fault that leads to no particular state."""
     time.sleep(2 * LEASE_TTL)
@@ -239,7 +252,7 @@ DOCUMENTED = {
         Case(PRIMARY, lose_power, standby_takes_over, 3.4),
         Case(PRIMARY, lose_disk, standby_takes_over, 3.4),
         Case(PRIMARY, "pause: all", standby_takes_over, 3.4),
-        Case(PRIMARY, "network: one node cut off", standby_takes_over, 3.4, server="uvicorn"),
+        Case(PRIMARY, "network: one node cut off", long_after_the_failover, 3.4, server="uvicorn"),
         Case(PRIMARY, "network: one node sends nothing", standby_takes_over, 3.4),
     ],
     "Its LiteFS dies; the same node may continue: 0.15 s (0.23 s)": [Case(PRIMARY, "kill: litefs", others_write, 0.23)],
@@ -255,7 +268,7 @@ DOCUMENTED = {
     ],
     "Its disk or its commits hang or fail: up to 12 s": [Case(PRIMARY, "disk: hangs", another_takes_over, 12)],
     "Its disk is full: until a node with space has taken over; writes fail": [
-        Case(PRIMARY, "disk: full", another_takes_over, ITS_LENGTH)
+        Case(PRIMARY, "disk: full", another_takes_over)
     ],
     "Its processes end: 0.04 s (0.06 s)": [Case(STANDBY, "kill: all", standby_is_replaced, 0.06)],
     "Only its LiteFS ends, and it is the only replica: up to 3 s": [
@@ -279,7 +292,7 @@ DOCUMENTED = {
     "Another replica fails, or returns empty: none": [
         Case(REPLICA, lose_disk, others_write, 0),
         Case(REPLICA, "kill: litefs", others_write, 0, server="uvicorn"),
-        Case(REPLICA, "pause: application", others_write, 0),
+        Case(REPLICA, "pause: application", others_keep_writing, 0),
         Case(REPLICA, "network: one node receives nothing", stream_is_cut, 0),
     ],
     "A process is killed in its commit: none": [
@@ -296,14 +309,13 @@ DOCUMENTED = {
     "The network loses a fifth of its packets: 1 to 2 s at a time; with a round trip of 200 ms, 10 s or more. "
     "Some writes fail, and roles may change": [
         Case(PRIMARY, "network: slow and lossy", lease_has_passed, 2, {"loss": 0.2}),
-        Case(PRIMARY, "network: slow and lossy", two_leases, options=SLOW_AND_LOSSY),
+        Case(PRIMARY, "network: slow and lossy", two_leases, math.inf, SLOW_AND_LOSSY),
     ],
     # Each case checks the time from the repair until all nodes work.
     "Two of the three machines fail, or all restart: until a majority is up, including the last primary": [
-        Case(PRIMARY, kill_others, site_is_read_only),
-        Case(REPLICA, "network: all nodes cut off", site_is_read_only),
-        Case(REPLICA, RESTART, others_write),
-        Case(PRIMARY, stop_all, no_wait),
+        Case(PRIMARY, kill_others, site_is_read_only, math.inf),
+        Case(REPLICA, "network: all nodes cut off", site_is_read_only, math.inf),
+        Case(REPLICA, RESTART, others_write, math.inf),
     ],
 }
 
@@ -314,18 +326,26 @@ CASES = [
     Case(PRIMARY, "kill: application", another_takes_over),
     Case(PRIMARY, "kill: worker", others_write),
     Case(PRIMARY, "pause: lease", another_takes_over),
+    Case(PRIMARY, "pause: all", one_lease),
     Case(PRIMARY, "pause: supervisor", others_keep_writing),
     Case(PRIMARY, "clock: moved", cannot_forward, options={"seconds": -3600}, server="uvicorn"),
     Case(STANDBY, "network: two nodes cut off from each other", third_node_writes, options={"from_primary": True}),
 ]
 
 EXHAUSTIVE = [
+    Case(PRIMARY, stop_all, no_wait, math.inf),
+    Case(PRIMARY, "pause: lease", one_lease),
     Case(PRIMARY, "network: one node receives nothing", another_takes_over),
     Case(PRIMARY, "network: slow and lossy", lease_has_passed, options={"delay": 0.1}),
     Case(PRIMARY, "clock: moved", cannot_forward, options={"seconds": 3600}, server="uvicorn"),
     Case(REPLICA, "clock: moved", cannot_forward, 0, {"seconds": -3600}, server="uvicorn"),
     *(
         Case(REPLICA, kind, others_keep_writing, 0)
-        for kind in ("kill: lease", "pause: lease", "pause: supervisor", "network: one node sends nothing")
+        for kind in (
+            *(f"pause: {part}" for part in ("litefs", "lease", "supervisor", "all")),
+            "kill: lease",
+            "kill: supervisor",
+            "network: one node sends nothing",
+        )
     ),
 ]

@@ -10,7 +10,7 @@ import pytest
 
 from tests.faults.faults import KINDS
 from tests.faults.rounds import LEASE_TTL, SETTLING, Round
-from tests.faults.table import ALLOWANCE, CASES, EXHAUSTIVE, ITS_LENGTH, PRIMARY, REPLICA, STANDBY, Case
+from tests.faults.table import ALLOWANCE, CASES, EXHAUSTIVE, ITS_LENGTH, NO_FIGURE, PRIMARY, REPLICA, STANDBY, Case
 from tests.support.cluster import Cluster
 from tests.support.history import longest_pause
 from tests.support.node import Node
@@ -18,7 +18,7 @@ from tests.support.verdicts import check_duration
 
 
 def write_while_primary(play: Round, node: Node) -> None:
-    """These writes show when somebody can write. A forwarded one may still wait for the old primary then."""
+    """Write whenever this node has the lease. A forwarded write could still be waiting for the old primary."""
     visitor = play.new_visitor()
     while not play.stopping.wait(0.1):
         if node.node_file.has_valid_lease():
@@ -28,10 +28,13 @@ def write_while_primary(play: Round, node: Node) -> None:
 def check(cluster: Cluster, case: Case) -> None:
     play = Round(cluster, str(case), random.Random(0))
     fault = KINDS[case.fault] if isinstance(case.fault, str) else case.fault
-    is_timed = case.seconds < math.inf
+    is_timed = case.seconds not in (NO_FIGURE, math.inf)
     with play.playing(visitors=3, clients=3, pause=1.0, quiet=0.2, open_for=0 if is_timed else LEASE_TTL / 2):
         for node in cluster.nodes:
             play.in_thread(partial(write_while_primary, play, node))
+        if case.role == PRIMARY:
+            play.add(play.primary)  # also after it has lost the lease
+            play.add(cluster.replica)
         if is_timed:
             play.began = play.wait_working(play.primary)  # the time without a write begins with a write
         standby = cluster.node(*play.standbys)

@@ -9,7 +9,7 @@ import pytest
 
 from tests.faults.faults import KINDS
 from tests.faults.rounds import LEASE_TTL
-from tests.faults.table import CASES, DOCUMENTED, ITS_LENGTH
+from tests.faults.table import CASES, DOCUMENTED, ITS_LENGTH, NO_FIGURE
 from tests.support.machine import ROOT
 
 PROMISES = (ROOT / "tests/README.md").read_text().split("## Promises")[1].split("\n## ")[0]
@@ -48,7 +48,7 @@ def test_the_rows_are_those_of_the_manual() -> None:
 
 
 def test_each_limit_is_a_figure_of_its_row() -> None:
-    words = {"none": [0.0], "LEASE_TTL": [LEASE_TTL], "until": [ITS_LENGTH, math.inf], "or more": [math.inf]}
+    words = {"none": [0.0], "LEASE_TTL": [LEASE_TTL], "until": [ITS_LENGTH, NO_FIGURE, math.inf], "or more": [math.inf]}
     for row, cases in DOCUMENTED.items():
         figures = {float(figure) for figure in re.findall(r"([\d.]+) s\b", row)}
         assert cases, row
