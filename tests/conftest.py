@@ -46,14 +46,14 @@ def _uses_litefs(item: pytest.Item) -> bool:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
-    """Tests that share a cluster follow each other. The others keep their order."""
+    """Tests that share a cluster follow each other. They come first, because xdist moves the last tests of a worker."""
 
     def shared_cluster(item: pytest.Function) -> tuple[list[str], str]:
         fixtures = [each[-1] for each in item._fixtureinfo.name2fixturedefs.values()]
         sharing = [f"{each.func.__module__}.{each.argname}" for each in fixtures if "shared_cluster" in each.argnames]
         return sharing, str(item.callspec.params.get("server")) if sharing and hasattr(item, "callspec") else ""
 
-    items.sort(key=shared_cluster)
+    items.sort(key=shared_cluster, reverse=True)
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
@@ -62,9 +62,12 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         require(fuse_problem())
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_protocol(item: pytest.Function) -> Generator[None, object, object]:
     """A test that hangs on a mount fails soon after its timeout. Otherwise xdist would wait for its worker forever."""
+    if (_uses_litefs(item) and not fuse_problem()) or "litefs_binary" in item.fixturenames:
+        with suppress(BinaryError):  # the test reports it
+            litefs()  # a build can take minutes, so it comes before the test's timeout starts
     if not _uses_litefs(item):
         return (yield)
     marker = item.get_closest_marker("timeout")
@@ -80,16 +83,6 @@ def _collect_garbage() -> Iterator[None]:
     yield
     gc.collect()
     gc.freeze()  # keeps the next collection short
-
-
-def pytest_collection_finish(session: pytest.Session) -> None:
-    """Builds what the tests need, which takes minutes, before the time of the first one runs.
-
-    What cannot be built is the failure of the tests that need it: pytest.exit in a worker of xdist tells nobody why.
-    """
-    if any(map(_uses_litefs, session.items)) and not session.config.option.collectonly and not fuse_problem():
-        with suppress(BinaryError):
-            litefs()
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.support.cluster import Cluster
 from tests.support.fixtures import LONG_LEASE, MakeCluster
 from tests.support.visitor import Visitor
@@ -17,11 +19,14 @@ def test_a_write_survives_a_switchover(site: Cluster) -> None:
 
 
 def test_a_shared_cluster_is_reset(cluster: Cluster, shared_cluster: MakeCluster) -> None:
-    primary, replica = cluster.primary, cluster.replica
-    pid = primary.pid
-    primary.tag("left behind")
-    replica.stop()
+    cluster.wait_voting()
+    cluster.primary.tag("left behind")
     assert shared_cluster(LEASE_TTL=LONG_LEASE) is cluster
-    assert primary.pid == pid
-    assert replica.follows(primary)
     assert [node.tags() for node in cluster.nodes] == [[], [], []]
+
+
+@pytest.mark.slow
+def test_a_shared_cluster_without_all_votes_is_replaced(cluster: Cluster, shared_cluster: MakeCluster) -> None:
+    cluster.replica.stop()
+    assert shared_cluster(LEASE_TTL=LONG_LEASE) is not cluster
+    assert not cluster.answering

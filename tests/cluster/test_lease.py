@@ -83,6 +83,7 @@ def test_the_lease_is_returned_when_litefs_ends(cluster: Cluster, number: int) -
     cluster.wait_equal()
 
 
+@pytest.mark.slow
 def test_the_leader_hands_over_before_it_stops(cluster: Cluster) -> None:
     status = cluster.primary.lease_status()
     leader = cluster.node(status["leader"])

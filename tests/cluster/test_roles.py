@@ -193,6 +193,7 @@ def test_a_commit_that_waits_for_the_change_is_refused(
         assert new_names(here) == set()
 
 
+@pytest.mark.slow
 def test_atomic_blocks_that_only_read_are_never_refused(
     cluster: Cluster, here: DatabaseWrapper, there: DatabaseWrapper
 ) -> None:

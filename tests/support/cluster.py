@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, closing, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
 from copy import deepcopy
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.peers.control import ask
 from litefs_django._litefs.peers.litefs_api import LiteFSClient
 from tests.support import machine
@@ -18,9 +17,10 @@ from tests.support.bare_node import BareNode
 from tests.support.clock import Clocks
 from tests.support.consul import ConsulAgent, consul
 from tests.support.disks import loop_disk
-from tests.support.machine import SECRET, CleanedUp, free_ports, wait_until
+from tests.support.machine import SECRET, CleanedUp, free_ports
 from tests.support.network import Network
 from tests.support.node import DATABASE, Node
+from tests.support.processes import wait_for_nodes
 from tests.support.project.prepare import prepared_database
 
 T = TypeVar("T")
@@ -37,7 +37,7 @@ class Cluster(CleanedUp):
     - `disks`: each DATA_PATH is a `loop_disk` of so many megabytes, or what this function mounts. This needs root.
     - `clocks`: the nodes have `Clocks`. This needs gcc.
     - `tables`: False leaves the nodes without a database. That is the default for bare nodes without a server.
-    - `django`, `litefs`: settings.
+    - `django`: Django settings. All other keyword arguments are keys of LITEFS, such as `LEASE_TTL=30`.
     """
 
     def __init__(
@@ -199,14 +199,7 @@ class Cluster(CleanedUp):
     # Waiting. Pass `among` while a node is paused or cut off.
 
     def wait_for(self, condition: Callable[[], T], what: str | Callable[[], str], timeout: float = 100.0) -> T:
-        """Return the first true value of `condition`. A mount that does not answer yet counts as false."""
-
-        def value() -> Any:
-            with suppress(MountError, FileNotFoundError):
-                return condition()
-
-        found: T = wait_until(value, what, timeout=timeout, context=self.output)
-        return found
+        return wait_for_nodes(condition, what, timeout, self.output)
 
     def _only_primary(self, among: Sequence[Node]) -> list[Node]:
         assert among, f"No node runs.\n{self.output()}"

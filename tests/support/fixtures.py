@@ -89,6 +89,12 @@ def bare_cluster(start_cluster: MakeCluster) -> Cluster:
 # Clusters that tests share
 
 
+def _lacks_votes(cluster: Cluster) -> bool:
+    """A node does not vote for a lease after its restart. With a long lease, a new cluster is ready sooner."""
+    has_long_lease = cluster.nodes[0].litefs.get("LEASE_TTL") == LONG_LEASE
+    return has_long_lease and not all(node.is_running and node.votes() for node in cluster.nodes)
+
+
 class _Shared:
     """The last shared cluster of this process. There is only one, because idle nodes use the processor, too."""
 
@@ -98,7 +104,7 @@ class _Shared:
         self._options: object = None
 
     def get(self, count: int, options: dict[str, Any]) -> Cluster:
-        if self._cluster is not None and self._options == (count, options):
+        if self._cluster is not None and self._options == (count, options) and not _lacks_votes(self._cluster):
             self._reset(self._cluster)
             return self._cluster
         self.close()
@@ -138,7 +144,7 @@ def _end_unused_cluster(request: pytest.FixtureRequest, _shared: _Shared) -> Non
 def shared_cluster(request: pytest.FixtureRequest, _shared: _Shared) -> Iterator[MakeCluster]:
     """Like `start_cluster`, but it returns the cluster of the previous test if that had the same options, and passed.
 
-    All nodes run, and the project's models have no rows. A test may change roles and stop nodes, but no settings.
+    All nodes run, and the project's models have no rows. A test may change roles, but not settings.
     """
 
     def get(count: int = 3, **options: Any) -> Cluster:

@@ -30,6 +30,19 @@ def is_alive(process: psutil.Process) -> bool:
     return False
 
 
+def wait_for_nodes(
+    condition: Callable[[], T], what: str | Callable[[], str], timeout: float, output: Callable[[], str]
+) -> T:
+    """Return the first true value of `condition`. A mount that does not answer yet counts as false."""
+
+    def value() -> Any:
+        with suppress(MountError, FileNotFoundError):
+            return condition()
+
+    found: T = wait_until(value, what, timeout=timeout, context=output)
+    return found
+
+
 class Processes:
     """A first process, which is normally litefs_run, and its descendants. All of them write to the file `log`.
 
@@ -91,14 +104,7 @@ class Processes:
         return [line.removeprefix("app | ") for line in self.lines if line.startswith(("LOG ", "app | LOG "))]
 
     def wait_for(self, condition: Callable[[], T], what: str, timeout: float = 100.0) -> T:
-        """Return the first true value of `condition`. A mount that does not answer yet counts as false."""
-
-        def value() -> Any:
-            with suppress(MountError, FileNotFoundError):
-                return condition()
-
-        found: T = wait_until(value, what, timeout=timeout, context=self.output)
-        return found
+        return wait_for_nodes(condition, what, timeout, self.output)
 
     def wait_for_line(self, text: str, count: int = 1, timeout: float = 100.0) -> str:
         """Wait until `count` lines contain `text`, and return the last. Only for tests of the output itself."""

@@ -92,6 +92,7 @@ def test_litefs_stops_while_django_checks_the_connection_between_requests(
 # LiteFS is killed.
 
 
+@pytest.mark.slow
 def test_kill_9_of_litefs_loses_nothing_acknowledged(node: Node, connection: DatabaseWrapper, load: Load) -> None:
     """BEGIN takes up to the connection's timeout, because SQLite takes a failing lock for a busy one."""
     with Supervisor(node) as supervisor:

@@ -121,6 +121,7 @@ def test_with_another_connection_in_the_process(pair: Cluster, other: sqlite3.Co
 
 
 @pytest.mark.parametrize("is_new_log", [False, True], ids=["same log", "new log"])
+@pytest.mark.slow
 def test_interrupts_leave_the_old_content(pair: Cluster, other: sqlite3.Connection, is_new_log: bool) -> None:
     node = pair.primary
     for moment in ("Importing", "Writing"):

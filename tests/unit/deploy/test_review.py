@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from tests.support.machine import ROOT
 from tests.unit.deploy.checkout import FIRST, Checkout
 
@@ -147,6 +149,7 @@ def test_only_settings_for_development(checkout: Checkout) -> None:
     assert checkout.deploy(*FIRST, "--settings=shop.development").errors == {"E115"}
 
 
+@pytest.mark.slow
 def test_uploads_that_are_added_later(checkout: Checkout) -> None:
     assert checkout.deploy(*FIRST).has_begun
     checkout.add({SETTINGS: MEDIA, "shop/models.py": MODELS})
@@ -183,6 +186,7 @@ def test_uploads_that_are_added_later(checkout: Checkout) -> None:
     assert checkout.printed_on_machine(GET_UPLOADS) == "DatabaseStorage text 403 403 404 404"
 
 
+@pytest.mark.slow
 def test_a_lazy_storage_outside_of_the_project(checkout: Checkout) -> None:
     """Like django-storage-url, with dj-database-url."""
     settings = """
@@ -200,6 +204,7 @@ def test_a_lazy_storage_outside_of_the_project(checkout: Checkout) -> None:
     assert checkout.printed_on_machine(GET_UPLOADS).startswith("DatabaseStorage ")
 
 
+@pytest.mark.slow
 def test_a_build_and_a_package_that_opens_uploads(checkout: Checkout) -> None:
     views = "from django.conf import settings\ndef upload(request): open(settings.MEDIA_ROOT + '/a', 'w')"
     checkout.add({SETTINGS: f'{MEDIA}\nINSTALLED_APPS += ["editor"]', "../packages/editor/views.py": views})
@@ -214,6 +219,7 @@ def test_a_build_and_a_package_that_opens_uploads(checkout: Checkout) -> None:
     assert "shop/static/dist/.vite/manifest.json" in result.file("files of the project")
 
 
+@pytest.mark.slow
 def test_directories_of_upload_functions(checkout: Checkout) -> None:
     models = """
         from django.db import models
@@ -251,6 +257,7 @@ def test_domain_in_the_database(checkout: Checkout) -> None:
     assert after == "[]"
 
 
+@pytest.mark.slow
 def test_package_in_src(checkout: Checkout) -> None:
     checkout.add({"shop/urls.py": "import forgotten", "src/forgotten.py": "", ".gitignore": "forgotten.py"})
     (checkout.path / "shop").rename(checkout.path / "src/shop")
@@ -262,6 +269,7 @@ def test_package_in_src(checkout: Checkout) -> None:
     assert '="$release"/site/src:' in result.file("run")
 
 
+@pytest.mark.slow
 def test_assets_beside_the_project(checkout: Checkout) -> None:
     checkout.add({SETTINGS: 'STATICFILES_DIRS = [BASE_DIR.parent / "frontend/dist"]', "../frontend/dist/a.js": ""})
     checkout.add({SETTINGS: 'TEMPLATES[0]["DIRS"] = ["../frontend/pages"]', "../frontend/pages/a.html": ""})

@@ -6,7 +6,7 @@ import pytest
 
 from tests.unit._litefs.synchronous.model import MISTAKES, MISTAKES_OF_FIVE, Limits, search, walk
 
-# Small enough for seconds. "confirms another history" needs three nodes with data, and hours (CONTRIBUTING.md).
+# Small enough for seconds. "confirms another history" needs three nodes with data, and hours (tests/README.md).
 LIMITS = Limits(witnesses=1, transactions=1, failures=1)
 
 
