@@ -233,7 +233,7 @@ def start_python() -> Iterator[StartPython]:
     started: list[subprocess.Popen[str]] = []
 
     def start(node: Node, code: str, name: str = DATABASE, **options: Any) -> subprocess.Popen[str]:
-        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+        pipes: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
         started.append(subprocess.Popen(**python(node, code, name, **options) | pipes))
         return started[-1]
 

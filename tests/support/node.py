@@ -186,7 +186,7 @@ class Node(Processes, Endpoint):
 
     def popen(self, command: Sequence[str], **options: Any) -> subprocess.Popen[str]:
         """Start a process of the project outside of the supervisor, in its own process group."""
-        defaults = {"env": self.variables(), "stdin": subprocess.DEVNULL}
+        defaults: dict[str, Any] = {"env": self.variables(), "stdin": subprocess.DEVNULL}
         return subprocess.Popen([*self.prefix, *command], text=True, start_new_session=True, **defaults | options)
 
     def run_command(self, *arguments: str, timeout: float = 60) -> subprocess.CompletedProcess[str]:

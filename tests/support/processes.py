@@ -61,7 +61,12 @@ class Processes:
     def _spawn(self, command: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
         self.log.parent.mkdir(parents=True, exist_ok=True)
         with self.log.open("ab") as log:
-            defaults = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log, "cwd": self.log.parent}
+            defaults: dict[str, Any] = {
+                "stdin": subprocess.DEVNULL,
+                "stdout": log,
+                "stderr": log,
+                "cwd": self.log.parent,
+            }
             # Ctrl-C ends only pytest, whose fixtures end the cluster.
             return subprocess.Popen(command, start_new_session=True, **defaults | options)
 

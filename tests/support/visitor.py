@@ -113,7 +113,7 @@ class Visitor:
         except (OSError, HTTPException) as error:
             outcome = Outcome.UNSENT if isinstance(error, NotConnected) else Outcome.UNKNOWN
             return Visit(name, node.name, began, now(), outcome, visitor=self.name, kind=kind, error=repr(error))
-        found = reply.json if reply.body.startswith(b"{") else {"error": repr(reply.body[:300])}
+        found: dict[str, Any] = reply.json if reply.body.startswith(b"{") else {"error": repr(reply.body[:300])}
         return Visit(
             name,
             node.name,
