@@ -39,7 +39,8 @@ def wait_until_compared(cluster: Cluster) -> None:
     cluster.wait_for(lambda: not any(mark.exists() for mark in marks), "all replicas have finished")
 
 
-def test_planned_changes_leave_no_unreplicated_transactions(cluster: Cluster) -> None:
+def test_planned_changes_leave_no_unreplicated_transactions(start_cluster: MakeCluster) -> None:
+    cluster = start_cluster()  # after the failures of other tests, a node saves transactions as a precaution
     for node in cluster.nodes * 2:
         cluster.promote(node)
         create_tags(node, node.name)
