@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import time
 from dataclasses import dataclass
@@ -14,6 +15,8 @@ from urllib.parse import urlencode, urlsplit
 from tests.support.endpoint import Endpoint, Headers, NotConnected, Reply
 
 TIMEOUT = 25.0  # seconds for the response to a visit
+
+_numbers = itertools.count(1)
 
 
 def now() -> float:
@@ -60,8 +63,8 @@ class Visitor:
     After `calm_after`, none of its transactions stays open, not even that of a request which has waited until then.
     """
 
-    def __init__(self, name: str = "visitor", calm_after: float = math.inf) -> None:
-        self.name = name
+    def __init__(self, name: str = "", calm_after: float = math.inf) -> None:
+        self.name = name or f"visitor{next(_numbers)}"  # also the name of its counter
         self.cookies: dict[str, str] = {}
         self._calm_after = calm_after
         self._count = 0
