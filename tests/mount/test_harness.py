@@ -25,6 +25,7 @@ def test_each_node_comes_back(trio: Cluster, is_killed: bool) -> None:
         assert (str(node.mount) in mount_points()) is is_killed
         trio.start()
         write(trio.primary, f"INSERT INTO t (name) VALUES ('{node.name}')")
+        trio.wait_equal()  # LiteFS exits with 99 if it is stopped while it applies a transaction
     assert names_everywhere(trio) == ["node1", "node2", "node3"]
 
 
