@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from selenium.common import WebDriverException
 from selenium.webdriver import ActionChains, Chrome, ChromeOptions, ChromeService
 from selenium.webdriver.remote.webelement import WebElement
 from selenium.webdriver.support.expected_conditions import staleness_of
@@ -113,7 +114,8 @@ class Browser:
     def next_page(self) -> Iterator[None]:
         page = self.find("html")
         yield
-        WebDriverWait(self.chrome, SECONDS).until(staleness_of(page))
+        # While Chromium replaces the document, it can answer with an unknown error.
+        WebDriverWait(self.chrome, SECONDS, ignored_exceptions=[WebDriverException]).until(staleness_of(page))
 
     def log_in(self, node: Node) -> None:
         self.open(node, "/admin/")
