@@ -12,6 +12,7 @@ import logging
 import os
 import threading
 import time
+from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -22,10 +23,13 @@ from django.db import connections
 from django.dispatch import Signal
 
 from litefs_django import conf, node
+from litefs_django._litefs.config.directories import is_full
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.diagnosis.problems import node_problems
-from litefs_django._litefs.diagnosis.results import NodeStatus, Problem
+from litefs_django._litefs.diagnosis.results import NodeStatus
+from litefs_django._litefs.health.replication import connection_problems
+from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django._litefs.system.file_lock import FileLock, signals_path
+from litefs_django._litefs.system.node_file import NodeFile
 from litefs_django.signals import became_primary, became_replica, health_changed, primary_changed
 
 logger = logging.getLogger("litefs_django.signals")
@@ -95,6 +99,20 @@ def _send(signal: Signal, status: NodeStatus, **arguments: Any) -> None:
         signal.send_robust(sender=None, node=status, **arguments)  # logs the errors of receivers
     finally:
         connections.close_all()
+
+
+def node_problems(settings: LiteFSSettings, node: NodeStatus) -> Iterator[Problem]:
+    """Yield the problems of this node that are visible without asking another node."""
+    if NodeFile(settings.run_path).generation() is None:
+        yield Rule.SUPERVISOR_DOWN.problem(f"{node.name}: litefs_run is not running.", node.name, "Restart it.")
+    if node.error:
+        yield Rule.NODE_DOWN.problem(
+            f"{node.name}: {node.error}", node.name, "The log of litefs_run contains the reason."
+        )
+    elif not node.is_primary:
+        yield from connection_problems(settings, node.name, node.primary, node.lag)
+    if is_full(node.free_space):
+        yield Rule.DISK_FULL.problem(f"{node.name}: the disk is full.", node.name)
 
 
 def _run() -> None:

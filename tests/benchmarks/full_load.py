@@ -16,8 +16,9 @@ from statistics import median, quantiles
 from typing import Any
 
 from litefs_django._litefs.config.parse import parse_settings
-from litefs_django._litefs.diagnosis.backup_report import backup_reports
-from litefs_django._litefs.peers.control import ask
+from litefs_django._litefs.health.backup import backup_reports
+from litefs_django._litefs.health.facts import Facts
+from litefs_django._litefs.health.supervisor_status import ask_own_status
 from litefs_django._litefs.replication.pending_transactions import litefs_events
 from tests.benchmarks import commits
 from tests.support.cluster import Cluster
@@ -44,7 +45,8 @@ def _measure(side: commits.Side, cluster: Cluster, load: str) -> dict[str, Any]:
         writing = pool.submit(lambda: [side.write("create", load)[0] for _ in range(TURNS)])
         while not writing.done():
             time.sleep(0.5)
-            behind += [it.behind for it in backup_reports(settings, ask(primary.run_path, "status", timeout=30))]
+            facts = Facts(settings, supervisors={primary.name: ask_own_status(primary.run_path, 30)})
+            behind += [it.behind for it in backup_reports(facts)]
     cluster.wait_equal()
     sent = dict(events.pop(primary))
     delays = [1000 * (at - sent[txid]) for found in events.values() for txid, at in dict(found).items() if txid in sent]

@@ -111,7 +111,7 @@ def check(node: Node, **litefs: Any) -> tuple[int, Findings]:
     levels = [finding["level"] for finding in found]
     assert (answer["errors"], answer["warnings"]) == (levels.count("error"), levels.count("warning"))
     assert code == (1 if answer["errors"] else 0)
-    assert all(finding.keys() == {"level", "subject", "message", "hint", "id"} for finding in found)
+    assert all(finding.keys() == {"level", "subject", "message", "hint", "id", "rule"} for finding in found)
     assert all(finding["hint"] or finding["level"] == "ok" or finding["id"] for finding in found)
     return code, found
 

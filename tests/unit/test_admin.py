@@ -17,9 +17,10 @@ from django.utils import timezone
 
 from litefs_django import conf, node
 from litefs_django._litefs.databases.positions import Position
-from litefs_django._litefs.diagnosis.backup_report import BackupReport
-from litefs_django._litefs.diagnosis.results import NodeStatus, Problem
+from litefs_django._litefs.diagnosis.results import NodeStatus
 from litefs_django._litefs.diagnosis.status import ClusterStatus, Event
+from litefs_django._litefs.health.backup import BackupReport
+from litefs_django._litefs.health.rules import Problem
 from tests.unit.database import django_db_setup
 
 __all__ = ["django_db_setup"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -10,9 +11,12 @@ import pytest
 from django.dispatch import Signal
 
 from litefs_django import signals
-from litefs_django._litefs.diagnosis.results import NodeStatus, Problem
+from litefs_django._litefs.config.parse import parse_settings
+from litefs_django._litefs.diagnosis.results import NodeStatus
+from litefs_django._litefs.health.rules import Problem
+from litefs_django._litefs.system.node_file import NodeFileWriter
 from litefs_django.monitoring import signal_sender
-from litefs_django.monitoring.signal_sender import LastSignals, send_changes
+from litefs_django.monitoring.signal_sender import LastSignals, node_problems, send_changes
 
 NAMES = {each: name for name, each in vars(signals).items() if isinstance(each, Signal)}
 PRIMARY = NodeStatus(name="a", role="primary", primary="a")
@@ -101,3 +105,25 @@ def test_the_thread_survives_an_error(
     with pytest.raises(KeyboardInterrupt):
         signal_sender._run()
     assert "ZeroDivisionError: a bug" in caplog.text
+
+
+WITH_SPACE = NodeStatus(name="b", role="replica", primary="a", lag=0.5, free_space=1 << 30)
+
+
+@pytest.mark.parametrize(
+    ("status", "expected"),
+    [
+        (WITH_SPACE, []),
+        (replace(WITH_SPACE, role="primary", primary="b", lag=0.0), []),
+        (replace(WITH_SPACE, primary=None), ["b is not connected to a primary."]),
+        (replace(WITH_SPACE, lag=10.1), ["b lags 10.1 s behind (MAX_LAG is 10 s)."]),
+        (replace(WITH_SPACE, free_space=0), ["b: the disk is full."]),
+        (NodeStatus(name="b", error="LiteFS does not respond."), ["b: LiteFS does not respond."]),
+    ],
+)
+def test_problems_of_this_node(tmp_path: Path, status: NodeStatus, expected: list[str]) -> None:
+    settings = parse_settings({"RUN_PATH": tmp_path}, {})
+    node_file = NodeFileWriter(tmp_path)
+    assert [problem.message for problem in node_problems(settings, status)] == expected
+    node_file.close()
+    assert next(node_problems(settings, status)).message == "b: litefs_run is not running."

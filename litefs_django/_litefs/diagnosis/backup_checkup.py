@@ -20,7 +20,7 @@ from litefs_django._litefs.config.directories import directory_problem
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.config.validators import redacted
 from litefs_django._litefs.diagnosis.results import Finding
-from litefs_django._litefs.diagnosis.storage_errors import DELETION_HINT, explain
+from litefs_django._litefs.health.storage_errors import DELETION_HINT, explain
 from litefs_django._litefs.system.threads import run_in_thread
 
 _TIMEOUT = 10.0  # seconds for one step

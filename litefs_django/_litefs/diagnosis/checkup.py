@@ -10,33 +10,32 @@ import socket
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import replace
 from http.client import HTTPException
 from pathlib import Path
-from urllib.parse import urlsplit
 
 from litefs_django._litefs.config.directories import read_cluster_id
 from litefs_django._litefs.config.settings import LiteFSSettings, endpoint
 from litefs_django._litefs.config.validators import redacted
-from litefs_django._litefs.diagnosis.backup_report import backup_problems, backup_reports
-from litefs_django._litefs.diagnosis.lease_checkup import check_lease
 from litefs_django._litefs.diagnosis.local_checkup import (
     LocalState,
     check_changed_settings,
-    check_disk,
     check_http_port,
     check_mount,
+    check_relay_port,
     check_supervisor,
     mount_state,
 )
-from litefs_django._litefs.diagnosis.problems import replication_problems
-from litefs_django._litefs.diagnosis.results import Finding, Lease, Level
-from litefs_django._litefs.diagnosis.status import ask_supervisors, read_lease, supervisor_problems
+from litefs_django._litefs.diagnosis.results import Finding
 from litefs_django._litefs.errors import SupervisorError
+from litefs_django._litefs.health.disk import formatted_size
+from litefs_django._litefs.health.facts import Facts, gather_facts
+from litefs_django._litefs.health.judge import find_problems
+from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django._litefs.peers.applications import health_check, https_identity
-from litefs_django._litefs.peers.clocks import clock_offsets
 from litefs_django._litefs.peers.control import supervisor_pid
 from litefs_django._litefs.peers.identity import Identity
-from litefs_django._litefs.peers.peers import NodeReport, Peers, ask_all_nodes, peers_from_settings
+from litefs_django._litefs.peers.peers import NodeReport
 from litefs_django._litefs.start.joining import check_joining
 from litefs_django._litefs.start.listening import find_listener
 from litefs_django._litefs.system.node_file import NodeFile
@@ -44,49 +43,38 @@ from litefs_django._litefs.system.threads import call_for_each
 
 _CONNECT_TIMEOUT = 2.0  # seconds
 _MAX_ANSWER = 10_000  # bytes
-_CLOCK_TOLERANCE = 1.0  # seconds; LiteFS reports no fractions
+# Expected while a node or the whole cluster is down on purpose.
+_STOPPED = (Rule.NODE_DOWN, Rule.NO_PRIMARY, Rule.LEASE_UNKNOWN)
 
 
 def check_up(settings: LiteFSSettings) -> Iterator[Finding]:
     """Yield the state of each part of this node and of the cluster."""
-    peers, cluster = peers_from_settings(settings), settings.cluster
+    cluster = settings.cluster
     generation, mount = NodeFile(settings.run_path).generation(), mount_state(settings.mount_path)
     unresponsive_pid = supervisor_pid(settings.run_path) if generation is None else None
-    with ThreadPoolExecutor(4) as pool:
-        answers = pool.submit(ask_all_nodes, peers, [node.name for node in cluster.data_nodes])
-        listener = pool.submit(find_listener, settings)
-        joining = pool.submit(_joining_problem, settings)
-        asked = pool.submit(ask_supervisors, settings, peers)
-        state = LocalState(generation, mount, listener.result(), unresponsive_pid)
-        reports = [_without_foreign_litefs(report, settings, state) for report in answers.result()]
-        joining_problem = "" if state.is_running else joining.result()
-    supervisors = asked.result()
-    if not settings.has_relay:  # with Raft, litefs_run chooses a free port
+    with ThreadPoolExecutor(2) as pool:
+        listener, joining = pool.submit(find_listener, settings), pool.submit(_joining_problem, settings)
+        facts = gather_facts(settings)
+    state = LocalState(generation, mount, listener.result(), unresponsive_pid)
+    facts = replace(facts, reports=[_without_foreign_litefs(report, settings, state) for report in facts.reports])
+    if not settings.has_relay:  # with Raft, litefs_run chooses a free HTTP port
         yield from check_http_port(settings, state)
+    elif unresponsive_pid is None:
+        yield check_relay_port(settings, is_supervised=generation is not None)
     yield check_supervisor(settings, state)
-    for problem in supervisor_problems(supervisors):
-        yield Finding("error", "supervisor", problem.message, problem.hint)
     if generation is not None:
         yield from check_changed_settings(settings)
     if not cluster.this_node.is_witness and unresponsive_pid is None:
         yield from check_mount(settings, state)
-    if unresponsive_pid is None:
-        yield from check_lease(settings, supervisors, is_supervised=generation is not None)
-    if joining_problem:
-        yield Finding("error", "cluster", joining_problem, "litefs_run does not start this node until this is fixed.")
-    yield from _check_cluster(settings, peers, state, reports, read_lease(supervisors[cluster.this_name]))
-    running = [report.name for report in reports if report.info and report.name != cluster.this_name]
-    yield from _check_urls(settings, running)
-    yield from check_clocks(peers, running)
-    yield check_disk(settings.data_path)
+    if not state.is_running and (problem := joining.result()):
+        yield Finding("error", "cluster", problem, "litefs_run does not start this node until this is fixed.")
+    yield from check_health(facts, state)
+    yield from _check_urls(settings, [name for name in facts.answering if name != cluster.this_name])
     if settings.backup is not None and not cluster.this_node.is_witness:
         # This needs packages that only sites with a backup have.
         from litefs_django._litefs.diagnosis.backup_checkup import check_backup
 
-        yield from check_backup(settings, _cluster_id(settings.data_path, reports))
-        backups = [report for answer in supervisors.values() for report in backup_reports(settings, answer)]
-        for problem in backup_problems(backups):
-            yield Finding("error", "backup", problem.message, problem.hint)
+        yield from check_backup(settings, _cluster_id(settings.data_path, facts.reports))
 
 
 def _cluster_id(data_path: Path, reports: Sequence[NodeReport]) -> str | None:
@@ -114,30 +102,46 @@ def _joining_problem(settings: LiteFSSettings) -> str:
     return ""
 
 
-def _check_cluster(
-    settings: LiteFSSettings, peers: Peers, state: LocalState, reports: Sequence[NodeReport], lease: Lease | None
-) -> Iterator[Finding]:
-    this = settings.cluster.this_name
-    answering = [report for report in reports if report.info is not None]
-    # The whole cluster may be down on purpose.
-    level: Level = "error" if state.is_running or any(report.is_primary for report in answering) else "warning"
-    for report in reports:
-        if report.info is not None:
-            if report.name != this:
-                yield Finding("ok", report.name, _described(report))
-        elif report.name != this:
-            address = urlsplit(peers.urls[report.name]).netloc
-            hint = f"Check that litefs_run is running there with the same settings, and that {address} is reachable."
-            yield Finding(level, report.name, report.error, hint)
-        elif state.mount == "responds" and (state.listener is None or state.listener.is_ours):
-            yield Finding("error", f"{this} (here)", report.error, "LiteFS's log contains the reason.")
-    if not answering:
-        return
-    problems = list(replication_problems(settings, reports, lease))
-    for problem in problems:
-        yield Finding(level, "cluster", problem.message, problem.hint)
-    if not problems:
-        yield Finding("ok", "cluster", "the nodes that answer are in sync")
+def check_health(facts: Facts, state: LocalState) -> Iterator[Finding]:
+    """Yield the problems of the cluster, and a summary for each subject that has none."""
+    problems, this = find_problems(facts), facts.settings.cluster.this_name
+    if not state.is_running and not facts.answering:  # `check_supervisor` has said that this node is down
+        problems = [each for each in problems if each.rule not in _STOPPED or each.node not in ("", this)]
+    findings = [_as_finding(problem, facts, state) for problem in problems]
+    yield from findings
+    subjects = {finding.subject for finding in findings}
+    yield from (Finding("ok", subject, text) for subject, text in _summaries(facts) if subject not in subjects)
+
+
+def _as_finding(problem: Problem, facts: Facts, state: LocalState) -> Finding:
+    rule, is_here = problem.rule, problem.node == facts.settings.cluster.this_name
+    if is_here and rule is Rule.NODE_DOWN:  # the checks of this machine have the cause, and its level
+        is_expected = state.mount != "responds" or bool(state.listener and not state.listener.is_ours)
+    elif is_here and rule is Rule.LEASE_UNKNOWN:
+        is_expected = bool(facts.own.error)
+    else:
+        is_expected = rule in _STOPPED and not state.is_running and not any(each.is_primary for each in facts.reports)
+    subject = rule.subject or (f"{problem.node} (here)" if is_here else problem.node)
+    message = problem.message if rule.subject else problem.message.removeprefix(f"{problem.node}: ")
+    return Finding("warning" if is_expected else rule.level, subject, message, problem.hint, problem.id)
+
+
+def _summaries(facts: Facts) -> Iterator[tuple[str, str]]:
+    if lease := facts.lease:
+        text = f"{lease.holder or 'no node'} holds the lease, {lease.leader} is the Raft leader (term {lease.term})."
+        yield "lease", text if lease.votes else f"{text} {lease.vote_status}"
+        if len(lease.members) > 1 and not lease.refused:
+            yield "voters", f"connected to all {len(lease.members)} nodes"
+    for report in facts.reports:
+        if report.name != facts.settings.cluster.this_name:
+            lag = "not connected yet" if report.lag is None else f"last heard from its primary {report.lag:.1f} s ago"
+            yield report.name, "primary" if report.is_primary else f"replica, {lag}"
+    if facts.answering:
+        yield "cluster", "the nodes that answer are in sync"
+    if bounds := [abs(bound) for offset in facts.clocks.values() for bound in offset]:
+        yield "clocks", f"differ by at most {max(bounds):.1f} s (LiteFS reports whole seconds)"
+    if facts.own.free_space is not None:
+        yield "disk", f"{formatted_size(facts.own.free_space)} free for DATA_PATH {facts.settings.data_path}"
 
 
 def _check_urls(settings: LiteFSSettings, running: Sequence[str]) -> Iterator[Finding]:
@@ -193,29 +197,3 @@ def _node_at(url: str, identity: Identity | None) -> str | None:
             return "" if response.status == 404 else str(json.loads(response.read(_MAX_ANSWER))["node"])
     except (OSError, HTTPException, ValueError, LookupError, TypeError):
         return None
-
-
-def _described(report: NodeReport) -> str:
-    if report.is_primary:
-        return "primary"
-    lag = "not connected yet" if report.lag is None else f"last heard from its primary {report.lag:.1f} s ago"
-    return f"replica, {lag}"
-
-
-def check_clocks(peers: Peers, names: Sequence[str]) -> Iterator[Finding]:
-    """Compare the clocks of these nodes with this machine's, as exactly as LiteFS reports them."""
-    offsets, is_wrong = clock_offsets(peers, names), False
-    for name, (least, most) in offsets.items():
-        if least > _CLOCK_TOLERANCE or most < -_CLOCK_TOLERANCE:
-            is_wrong = True
-            nearest, furthest = sorted((abs(least), abs(most)))
-            yield Finding(
-                "warning",
-                "clocks",
-                f"The clock of {name} is {nearest:.0f} to {furthest:.0f} s {'ahead of' if least > 0 else 'behind'} "
-                "this machine's. The lag of replicas is wrong by the same amount.",
-                "Synchronise the clocks of all nodes (NTP).",
-            )
-    if offsets and not is_wrong:
-        furthest = max(abs(bound) for offset in offsets.values() for bound in offset)
-        yield Finding("ok", "clocks", f"differ by at most {furthest:.1f} s (LiteFS reports whole seconds)")

@@ -1,4 +1,4 @@
-"""Check this machine's supervisor and LiteFS: its port, its mount and the disk."""
+"""Check this machine's supervisor and LiteFS: their ports and the mount."""
 
 from __future__ import annotations
 
@@ -28,8 +28,6 @@ from litefs_django._litefs.system.threads import run_in_thread
 MountState = Literal["none", "responds", "hangs", "stale", "forbidden"]
 
 _MOUNT_TIMEOUT = 1.0  # seconds
-_MIN_SPACE = 4 << 20  # bytes
-_LOW_SPACE = 64 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +80,34 @@ def check_http_port(settings: LiteFSSettings, state: LocalState) -> Iterator[Fin
         )
     elif bind_problem(host, port) is None:
         yield Finding("ok", "port", f"{address} is free")
+
+
+def check_relay_port(settings: LiteFSSettings, *, is_supervised: bool) -> Finding:
+    this = settings.cluster.this_node
+    address = f"{settings.relay_host}, port {this.relay_port} (RELAY_PORT)"
+    problem = bind_problem(settings.relay_host, this.relay_port)
+    is_in_use = problem is not None and problem.errno == errno.EADDRINUSE
+    if is_in_use and is_supervised:
+        return Finding("ok", "port", f"the lease process listens on {address}")
+    if problem is None and is_supervised:
+        return Finding(
+            "error",
+            "port",
+            f"No process listens on {address}, but the other nodes connect to it.",
+            "If you have changed the settings, restart litefs_run.",
+        )
+    if problem is None:
+        return Finding("ok", "port", f"{address} is free")
+    if is_in_use:
+        return Finding(
+            "error", "port", f"Another process uses {address}.", 'Stop it, or set another "RELAY_PORT" for this node.'
+        )
+    return Finding(
+        "error",
+        "port",
+        f"Cannot listen on {address}: {problem.strerror}.",
+        'Set "ADDRESS" to an address of this machine, or LITEFS["BIND_ADDRESS"] to \'0.0.0.0\'.',
+    )
 
 
 def check_supervisor(settings: LiteFSSettings, state: LocalState) -> Finding:
@@ -155,40 +181,3 @@ def check_mount(settings: LiteFSSettings, state: LocalState) -> Iterator[Finding
         )
     elif is_litefs_up(state.generation):
         yield Finding("error", "mount", f"LiteFS is not mounted at {path} for this process.", NAMESPACE_HINT)
-
-
-def check_disk(data_path: Path) -> Finding:
-    """Compare the free space of DATA_PATH with the size of the databases."""
-    existing = next(path for path in (data_path, *data_path.parents) if os.path.exists(path))
-    status = os.statvfs(existing)
-    free = status.f_bavail * status.f_frsize
-    size = _databases_size(data_path)
-    message = f"{formatted_size(free)} free for DATA_PATH {data_path}"
-    if size:
-        message += f", databases use {formatted_size(size)}"
-    if free < _MIN_SPACE:
-        return Finding("error", "disk", f"{message}: commits are about to fail.", "Free some space, or move DATA_PATH.")
-    recommended = max(2 * size, _LOW_SPACE)
-    if free < recommended:
-        return Finding(
-            "warning",
-            "disk",
-            f"{message}: low disk space.",
-            f"Have {formatted_size(recommended)} free: a migration or a new copy from the primary may need twice the "
-            "database's size for as long as RETENTION.",
-        )
-    return Finding("ok", "disk", message)
-
-
-def _databases_size(data_path: Path) -> int:
-    """Return the size in bytes, or 0 without permission."""
-    with suppress(OSError):
-        return sum(path.stat().st_size for path in (data_path / "dbs").glob("*/database"))
-    return 0
-
-
-def formatted_size(size: int) -> str:
-    for unit, name in ((10**9, "GB"), (10**6, "MB")):
-        if size >= unit:
-            return f"{size / unit:,.1f} {name}"
-    return f"{size / 1000:.0f} kB"

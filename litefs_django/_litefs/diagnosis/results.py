@@ -1,4 +1,4 @@
-"""The results of a diagnosis: lines of litefs_check, problems, and the state of a node and of the lease."""
+"""The results of a diagnosis: lines of litefs_check, and the state of a node and of the lease."""
 
 from __future__ import annotations
 
@@ -35,21 +35,13 @@ class RoleReason(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A line of litefs_check: the state of one thing, and the fix if it is not "ok"."""
+    """A line of litefs_check: the state of one thing, and the fix if it is not "ok". `rule` is a Problem's id."""
 
     level: Level
     subject: str
     message: str
     hint: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class Problem:
-    """A problem of a node, or of the cluster if `node` is "". `hint` is the fix."""
-
-    message: str
-    hint: str = ""
-    node: str = ""
+    rule: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

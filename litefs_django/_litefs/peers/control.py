@@ -6,7 +6,7 @@ One request per connection, each message one line of JSON:
     <- {"progress": "waiting for web2 to catch up"}     any number of these
     <- {"done": "web2 is the primary now."}             or {"error": "..."}
 
-`status` returns a dictionary (control_requests.py), `promote` and `stop` return a sentence, `stop` before the node has
+`status` returns a SupervisorStatus as JSON, `promote` and `stop` return a sentence, `stop` before the node has
 stopped. With Raft, supervisors also ask each other, through the relays. They mark a `promote` as `forwarded`, so that
 it is not forwarded again. Unless it is `automatic`, the new primary then gets `keep_role`.
 """
@@ -213,14 +213,6 @@ def ask_node(
             return _send_request(server, {"request": request, **arguments}, report)
     except (OSError, ValueError, KeyError) as error:
         raise SupervisorError(f"litefs_run of {name} did not answer at {parts.netloc}: {error}.") from error
-
-
-def ask_status(peers: Peers, name: str, timeout: float) -> Mapping[str, Any]:
-    """Return the status of another node's supervisor; only its "error" if it does not answer."""
-    try:
-        return dict(ask_node(peers, name, "status", timeout=timeout))
-    except SupervisorError as error:
-        return {"error": str(error)}
 
 
 def ask_primary(

@@ -9,10 +9,9 @@ from litefs_django._litefs.config.directories import read_cluster_id
 from litefs_django._litefs.config.settings import ClusterConfig, LiteFSSettings
 from litefs_django._litefs.databases.transaction_files import LtxFiles
 from litefs_django._litefs.errors import SupervisorError
-from litefs_django._litefs.peers.control import ask_status
+from litefs_django._litefs.health.supervisor_status import ask_status
 from litefs_django._litefs.peers.identity import Identity
 from litefs_django._litefs.peers.peers import NodeReport, Peers, ask_all_nodes, peers_from_settings
-from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.raft.raft_file import RaftFile
 from litefs_django._litefs.system.threads import call_for_each
 
@@ -39,7 +38,7 @@ def check_name(cluster: ClusterConfig, identity: Identity) -> None:
     peers = Peers({node.name: node.relay_url for node in cluster.nodes if node.name != this}, identity)
 
     def is_connected_to(name: str) -> bool:
-        lease = _ask_lease(peers, name, _TIMEOUT)
+        lease = ask_status(peers, name, _TIMEOUT).lease
         return lease is not None and this in lease.reachable
 
     deadline = time.monotonic() + _DISCONNECT_TIMEOUT
@@ -57,7 +56,7 @@ def check_members(cluster: ClusterConfig, peers: Peers, raft_file: RaftFile) -> 
     missing = set(raft_file.record.member_list.names) - {node.name for node in cluster.nodes}
     for name in peers.urls.keys() - {cluster.this_name}:
         # They may have been removed while this node was down, so ask the others.
-        if missing and (lease := _ask_lease(peers, name, _MEMBERS_TIMEOUT)) and lease.members:
+        if missing and (lease := ask_status(peers, name, _MEMBERS_TIMEOUT).lease) and lease.members:
             missing.intersection_update(lease.members)
     if missing:
         name = min(missing)
@@ -66,10 +65,6 @@ def check_members(cluster: ClusterConfig, peers: Peers, raft_file: RaftFile) -> 
             f'first run "manage.py litefs_members --remove {name}" on a running node. If a majority of the members is '
             "lost for good, use --bootstrap."
         )
-
-
-def _ask_lease(peers: Peers, name: str, timeout: float) -> LeaseStatus | None:
-    return LeaseStatus.read(ask_status(peers, name, timeout).get("lease"))
 
 
 def _check_cluster_id(data_path: Path, reports: list[NodeReport]) -> None:

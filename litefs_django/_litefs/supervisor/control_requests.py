@@ -19,13 +19,17 @@ from litefs_django._litefs.config.directories import free_space
 from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.databases.transaction_files import last_write_time
 from litefs_django._litefs.errors import LiteFSApiError, LiteFSError, SupervisorError
+from litefs_django._litefs.health.disk import wanted_space
+from litefs_django._litefs.health.supervisor_status import SupervisorStatus
 from litefs_django._litefs.peers.control import CATCH_UP_TIMEOUT, Handler, ProgressCallback, ask_node
+from litefs_django._litefs.replication import unreplicated
 from litefs_django._litefs.supervisor.primary_change.coordinator import SwitchoverCoordinator
 from litefs_django._litefs.supervisor.processes.application import ApplicationProcess
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.processes.mount_watch import PrimaryHistory
 from litefs_django._litefs.supervisor.processes.on_primary import OnPrimaryCommands
 from litefs_django._litefs.supervisor.processes.output import Output
+from litefs_django._litefs.supervisor.reports import Reports
 from litefs_django._litefs.supervisor.run_files import RunFiles
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watches.better_primary import BetterPrimaryWatch
@@ -54,11 +58,13 @@ class ControlRequests:
     health: NodeHealth
     better_primary: BetterPrimaryWatch
     run_files: RunFiles
+    reports: Reports = field(default_factory=Reports)
     start_time: float = field(default_factory=time.monotonic)
 
     def handlers(self) -> dict[str, Handler]:
         handlers: dict[str, Handler] = {
-            "status": self._status,
+            "status": self._status_json,
+            "report": self.reports.receive,
             "promote": self._promote,
             "keep_role": lambda request, report: self.better_primary.keep_role(),
             "check": self._check,
@@ -73,41 +79,46 @@ class ControlRequests:
             }
         return handlers
 
-    def _status(self, request: Mapping[str, Any], report: ProgressCallback) -> dict[str, Any]:
+    def _status_json(self, request: Mapping[str, Any], report: ProgressCallback) -> dict[str, Any]:
+        return self._status().as_json() | {"lease": self.litefs.lease and self.litefs.lease.status_json()}
+
+    def _status(self) -> SupervisorStatus:
         config, mount, application = self.config, self.litefs.mount_report, self.app.application
         has_no_disk = bool(self.health.disk.problem)  # reading it could hang
         positions: Mapping[str, Position] = {}
         with suppress(LiteFSApiError):
             positions = config.peers.client(config.name, _ANSWER_TIMEOUT).positions()
-        return {
-            "node": config.name,
-            "serves": mount.is_up,
-            "synced": mount.is_synced,
-            "role": "primary" if mount.is_primary else "replica" if mount.is_up else None,
-            "primary": config.name if mount.is_primary else mount.primary,
-            "is_chosen": self.better_primary.is_chosen,
-            "hands_over_in": self.better_primary.waits,
-            "generation": self.litefs.generation,
-            "lease": self.litefs.lease.status_json() if self.litefs.lease is not None else None,
-            "synchronous_mode": config.settings.get('LITEFS["SYNCHRONOUS_MODE"]'),
-            "refuses_writes": mount.is_primary and self.health.standby_state is State.REFUSING,
-            "positions": {name: str(position) for name, position in positions.items()},
-            "written_at": None if has_no_disk else last_write_time(config.data_path, positions),
-            "application": application.pid if application is not None and application.is_running else None,
-            "migrating": is_migrating(config.run_path, config.databases),
-            "orphans_lock": str(self.primary_commands.orphans_lock or ""),
-            "free_space": None if has_no_disk else free_space(config.data_path),
-            "problems": [*self.health.problems(), *self.run_files.problems()],
-            "damaged": self.litefs.repair.is_damaged,
-            "stopping": self.switchovers.is_stopping,
-            "uptime": time.monotonic() - self.start_time,
-            "restarts": self.litefs.restarts,
-            "primary_changes": self.primary_history.changes,
-            "seconds_without_primary": self.primary_history.seconds_without,
-            "version": __version__,
-            "backup": read_json(config.run_path),
-            "events": list(self.output.events),
-        }
+        return SupervisorStatus(
+            node=config.name,
+            serves=mount.is_up,
+            synced=mount.is_synced,
+            role="primary" if mount.is_primary else "replica" if mount.is_up else None,
+            primary=config.name if mount.is_primary else mount.primary,
+            is_chosen=self.better_primary.is_chosen,
+            hands_over_in=self.better_primary.waits,
+            generation=self.litefs.generation,
+            synchronous_mode=config.settings.get('LITEFS["SYNCHRONOUS_MODE"]'),
+            refuses_writes=mount.is_primary and self.health.standby_state is State.REFUSING,
+            positions={name: str(position) for name, position in positions.items()},
+            written_at=None if has_no_disk else last_write_time(config.data_path, positions),
+            application=application.pid if application is not None and application.is_running else None,
+            migrating=is_migrating(config.run_path, config.databases),
+            orphans_lock=str(self.primary_commands.orphans_lock or ""),
+            free_space=None if has_no_disk else free_space(config.data_path),
+            problems=[*self.health.problems(), *self.run_files.problems(), *self.reports.problems()],
+            held=self.reports.is_server_held,
+            wanted_space=0 if has_no_disk else wanted_space(config.data_path),
+            unreplicated=() if has_no_disk else unreplicated.find(config.data_path),
+            damaged=self.litefs.repair.is_damaged,
+            stopping=self.switchovers.is_stopping,
+            uptime=time.monotonic() - self.start_time,
+            restarts=self.litefs.restarts,
+            primary_changes=self.primary_history.changes,
+            seconds_without_primary=self.primary_history.seconds_without,
+            version=__version__,
+            backup=read_json(config.run_path),
+            events=list(self.output.events),
+        )
 
     def _promote(self, request: Mapping[str, Any], report: ProgressCallback) -> str:
         def log_and_report(text: str) -> None:

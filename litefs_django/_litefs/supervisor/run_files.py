@@ -12,6 +12,7 @@ from pathlib import Path
 from litefs_django._litefs.backup import status_file
 from litefs_django._litefs.config.directories import owner_problem
 from litefs_django._litefs.errors import SupervisorError
+from litefs_django._litefs.health.rules import Problem, Rule
 
 logger = logging.getLogger(__name__)
 
@@ -55,10 +56,10 @@ class RunFiles:
         else:
             self._error = ""
 
-    def problems(self) -> list[tuple[str, str]]:
+    def problems(self) -> list[Problem]:
         """Return the error of `restore` with its fix, for the status."""
         hint = "Create RUN_PATH for the user of litefs_run, or free some space there."
-        return [(error, hint)] if (error := self._error) else []
+        return [Rule.NODE_FAULT.problem(error, fix=hint)] if (error := self._error) else []
 
     def _restore(self) -> None:
         for path, (found, content) in self._copies.items():

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from litefs_django._litefs.config.directories import free_space
 from litefs_django._litefs.errors import SupervisorError
+from litefs_django._litefs.health.disk import wanted_space
+from litefs_django._litefs.health.supervisor_status import SupervisorStatus
 from litefs_django._litefs.peers.control import ControlServer, ProgressCallback, ask_primary
 from litefs_django._litefs.supervisor.control_requests import request_stop
 from litefs_django._litefs.supervisor.os_signals import STOP, SignalQueue
@@ -31,6 +35,7 @@ class WitnessSupervisor:
         assert config.lease is not None
         config.set_inheritable(False)
         self._name = config.name
+        self._data_path = config.data_path
         self._peers = config.peers
         self._signals = SignalQueue()
         self._output = output
@@ -90,7 +95,10 @@ class WitnessSupervisor:
 
     def _status(self, request: Mapping[str, Any], report: ProgressCallback) -> dict[str, Any]:
         problems = [*self._disk.problems(), *self._run_files.problems()]
-        return {"node": self._name, "lease": self._lease.status_json(), "problems": problems}
+        status = SupervisorStatus(node=self._name, problems=problems)
+        if not problems:  # reading a disk that fails could hang
+            status = replace(status, free_space=free_space(self._data_path), wanted_space=wanted_space(self._data_path))
+        return status.as_json() | {"lease": self._lease.status_json()}
 
     def _promote(self, request: Mapping[str, Any], report: ProgressCallback) -> str:
         status = self._lease.status()

@@ -52,7 +52,8 @@ class Command(LiteFSCommand):
 
     def _show(self, finding: dict[str, str]) -> None:
         style = {"ok": self.style.SUCCESS, "warning": self.style.WARNING, "error": self.style.ERROR}[finding["level"]]
-        message = f"({finding['id']}) {finding['message']}" if finding["id"] else finding["message"]
+        id = finding["id"] or finding["rule"]
+        message = f"({id}) {finding['message']}" if id else finding["message"]
         self.stdout.write(f"{style(finding['level'].ljust(7))}  {finding['subject'].ljust(11)}  {message}")
         if finding["hint"]:
             self.stdout.write(f"{'':22}Fix: {finding['hint']}")
@@ -114,8 +115,8 @@ def _summary_if_ok(subject: str, settings: LiteFSSettings) -> str:
     return ""
 
 
-def _finding(level: str, subject: str, message: str, hint: str = "", id: str = "") -> dict[str, str]:
-    return {"level": level, "subject": subject, "message": message, "hint": hint, "id": id}
+def _finding(level: str, subject: str, message: str, hint: str = "", id: str = "", rule: str = "") -> dict[str, str]:
+    return {"level": level, "subject": subject, "message": message, "hint": hint, "id": id, "rule": rule}
 
 
 def _pluralize(number: int, noun: str) -> str:

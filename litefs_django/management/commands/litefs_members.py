@@ -2,8 +2,8 @@ from __future__ import annotations
 
 from django.core.management.base import CommandError, CommandParser
 
+from litefs_django._litefs.health.supervisor_status import ask_own_status
 from litefs_django._litefs.peers.control import ask
-from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django.management.base import LiteFSCommand, require_settings
 
 # Seconds; longer than litefs_run waits for a change.
@@ -28,6 +28,9 @@ class Command(LiteFSCommand):
             result = ask(settings.run_path, "members", timeout=_TIMEOUT, add=add, remove=remove)
             self.stdout.write(self.style.SUCCESS(result))
             return
-        if not (lease := LeaseStatus.read(ask(settings.run_path, "status", timeout=_TIMEOUT)["lease"])):
-            raise CommandError("The lease process of this node does not respond. See the output of litefs_run.")
+        status = ask_own_status(settings.run_path, _TIMEOUT)
+        if not (lease := status.lease):
+            raise CommandError(
+                status.error or "The lease process of this node does not respond. See the output of litefs_run."
+            )
         self.stdout.write("\n".join(lease.members) or "The cluster has not started yet.")

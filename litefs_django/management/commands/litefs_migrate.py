@@ -17,7 +17,8 @@ from litefs_django import node as nodes
 from litefs_django._litefs.config.settings import ClusterConfig
 from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.errors import LiteFSApiError, MountError, SupervisorError
-from litefs_django._litefs.peers.control import PROMOTE_TIMEOUT, ask, ask_status
+from litefs_django._litefs.health.supervisor_status import ask_status
+from litefs_django._litefs.peers.control import PROMOTE_TIMEOUT, ask
 from litefs_django._litefs.peers.peers import Peers, peers_from_settings
 from litefs_django._litefs.system.file_lock import migration_lock_path
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
@@ -99,11 +100,11 @@ class Command(LiteFSCommand):
         if primary is None or primary.name == settings.cluster.this_name:
             return False
         status = ask_status(peers_from_settings(settings), primary.name, _SYNC_TIMEOUT)
-        if not status.get("application") or status.get("migrating"):
+        if not status.application or status.migrating:
             return False
         # This node may only lag behind.
         database = cast(DatabaseWrapper, connections[alias])
-        position = status["positions"].get(database.database_file.path.name)
+        position = status.positions.get(database.database_file.path.name)
         if not nodes.wait_for(position, _SYNC_TIMEOUT, alias) or not _missing_migrations(database):
             return False
         self.log(f"{primary.name} serves a release without these migrations, so this node takes the primary role.")

@@ -10,9 +10,9 @@ from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
 
-from litefs_django._litefs.diagnosis.backup_report import BackupReport, formatted_duration
 from litefs_django._litefs.diagnosis.results import Lease, NodeStatus
 from litefs_django._litefs.diagnosis.status import ClusterStatus, cluster_status
+from litefs_django._litefs.health.backup import BackupReport, formatted_duration
 from litefs_django._litefs.replication import unreplicated
 from litefs_django.management.base import LiteFSCommand, require_settings
 
@@ -88,7 +88,7 @@ class Command(LiteFSCommand):
             lines.append(self.style.SUCCESS("Healthy."))
         else:
             lines.append(self.style.ERROR("Not healthy:"))
-            lines.extend(f"- {problem.message}" for problem in status.problems)
+            lines.extend(f"- {problem.message}\n  Fix ({problem.id}): {problem.hint}" for problem in status.problems)
         return "\n".join(lines)
 
 
@@ -172,6 +172,7 @@ def _as_dict(status: ClusterStatus) -> dict[str, Any]:
     return {
         "healthy": status.is_healthy,
         "reasons": [problem.message for problem in status.problems],
+        "problems": [asdict(problem) for problem in status.problems],
         "nodes": [
             {
                 "name": node.name,

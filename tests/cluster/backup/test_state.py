@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django._litefs.diagnosis import backup_report
 from litefs_django._litefs.diagnosis.status import cluster_status
+from litefs_django._litefs.health import backup as backup_health
 from tests.support.backups import add_names
 from tests.support.fixtures import LONG_LEASE, MakeCluster
 from tests.support.health import problems, wait_until_healthy
@@ -51,7 +51,7 @@ def test_outage(start_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.
     (tmp_path / "backup").rename(tmp_path / "away")
     (tmp_path / "backup").touch()
     add_names(primary, "not stored")
-    monkeypatch.setattr(backup_report, "_PATIENCE", 3.0)
+    monkeypatch.setattr(backup_health, "_PATIENCE", 3.0)
     primary.wait_for(lambda: "The backup of" in problems(primary), "the problem is reported")
     (tmp_path / "backup").unlink()
     (tmp_path / "away").rename(tmp_path / "backup")

@@ -53,7 +53,7 @@ def test_suspended_node(start_cluster: MakeCluster) -> None:
         found = [finding for finding in findings(node) if finding["level"] != "ok"]
     assert found[0]["message"] == f"litefs_run is suspended (process {node.pid})."
     assert found[0]["hint"] == f"Run: kill -CONT {node.pid}"
-    assert {finding["subject"] for finding in found} <= {"supervisor", "cluster"}
+    assert {finding["subject"] for finding in found if finding["level"] == "error"} <= {"supervisor", "cluster"}
 
 
 @pytest.mark.slow

@@ -60,7 +60,7 @@ def test_problems_that_the_supervisor_reports(trio: Cluster) -> None:
         code, found = check(node)
     assert code == 1
     expected = {"level": "error", "subject": "supervisor", "message": "node1: The disk hangs.", "hint": "Replace it."}
-    assert {**expected, "id": ""} in found
+    assert {**expected, "id": "", "rule": "node-fault"} in found
 
 
 def test_the_urls_of_nodes_that_run(trio: Cluster) -> None:
@@ -86,8 +86,8 @@ def test_text_output(trio: Cluster) -> None:
     code, printed, errors = run(node, "litefs_check")
     assert (code, errors) == (1, "")
     where = f"127.0.0.1:{trio.nodes[2].http_port}"
-    assert f"error    node3        http://{where}/info did not answer: Connection refused.\n" in printed
-    assert f"{'':22}Fix: Check that litefs_run is running there with the same settings, and that {where} is" in printed
+    assert f"error    node3        (node-down) http://{where}/info did not answer: Connection refused.\n" in printed
+    assert f"{'':22}Fix: Check that node3 is on and reachable, and that litefs_run is running there." in printed
     assert re.search(r"^1 error, \d warnings\.$", printed, re.M)
     assert "\x1b[" not in printed
     _, quiet, _ = run(node, "litefs_check", "--verbosity=0")
@@ -232,7 +232,8 @@ def test_disk_space(tmp_path: Path) -> None:
         write(node, "INSERT INTO t (filler) VALUES (randomblob(42000000))")
         finding = of(check(node)[1], "disk")
         assert finding["level"] == "warning"
-        assert re.search(r"databases use 4\d\.\d MB: low disk space", finding["message"])
+        assert finding["rule"] == "disk-low"
+        assert re.match(r"Have 8\d\.\d MB free", finding["hint"])
         fill_disk(node.data, 2 << 20)
         finding = of(check(node)[1], "disk")
         assert finding["level"] == "error"

@@ -15,9 +15,9 @@ from django.core.management import CommandError, call_command
 
 from litefs_django import conf
 from litefs_django._litefs.config.parse import parse_settings
-from litefs_django._litefs.diagnosis.lease_checkup import check_lease
-from litefs_django._litefs.diagnosis.local_checkup import LocalState, check_supervisor
-from litefs_django._litefs.diagnosis.status import ask_supervisors
+from litefs_django._litefs.diagnosis.checkup import check_health
+from litefs_django._litefs.diagnosis.local_checkup import LocalState, check_relay_port, check_supervisor
+from litefs_django._litefs.health.facts import gather_facts
 from litefs_django._litefs.peers import peers
 from litefs_django._litefs.peers.control import ControlServer
 from litefs_django.checks import caches_sessions_uploads, configuration, machine
@@ -197,11 +197,13 @@ def node(run_path: Path, status: Mapping[str, Any], *, listens: bool = True) -> 
 
 
 def found(settings: Any, *, is_supervised: bool = True) -> list[tuple[str, str, str]]:
-    findings = list(
-        check_lease(
-            settings, ask_supervisors(settings, peers.peers_from_settings(settings)), is_supervised=is_supervised
-        )
-    )
+    state = LocalState(2 if is_supervised else None, "none", None)
+    findings = [
+        each
+        for each in check_health(gather_facts(settings), state)
+        if each.subject in ("lease", "voters", "unreplicated")
+    ]
+    findings.insert(0, check_relay_port(settings, is_supervised=is_supervised))
     assert all(finding.hint for finding in findings if finding.level != "ok")
     return [(finding.level, finding.subject, finding.message) for finding in findings]
 
@@ -220,16 +222,6 @@ def test_node_without_vote(tmp_path: Path) -> None:
     assert lease == ("ok", "lease", "web3 holds the lease, web2 is the Raft leader (term 7). Any words.")
 
 
-@pytest.mark.parametrize(
-    ("reachable", "level"), [(["web1", "web2"], "warning"), (["web1"], "error")], ids=["one", "two"]
-)
-def test_unreachable_voters(reachable: list[str], level: str, tmp_path: Path) -> None:
-    with node(tmp_path, {**STATUS, "reachable": reachable}) as settings:
-        *_, voters = found(settings)
-    assert voters[:2] == (level, "voters")
-    assert "Of 3 nodes, 1 may be down." in voters[2]
-
-
 def test_no_leader(tmp_path: Path) -> None:
     status = {**STATUS, "leader": None, "state": state_json(None), "votes": False}
     with node(tmp_path, status) as settings:
@@ -240,15 +232,15 @@ def test_dead_lease_process(tmp_path: Path) -> None:
     with node(tmp_path, {}, listens=False) as settings:
         findings = found(settings)
     assert [level for level, _, _ in findings] == ["error"] * 2
-    assert findings[-1] == ("error", "lease", "The lease process of this node does not respond.")
+    assert findings[-1] == ("error", "lease", "The lease is unknown: The lease process of web1 does not answer.")
 
 
 def test_stopped_node(tmp_path: Path) -> None:
     with node(tmp_path, STATUS, listens=False) as settings:
-        ((level, _, message),) = found(settings, is_supervised=False)
+        level, _, message = found(settings, is_supervised=False)[0]
         assert (level, message.endswith("is free")) == ("ok", True)
     with node(tmp_path, STATUS) as settings:
-        assert [level for level, _, _ in found(settings, is_supervised=False)] == ["error"]
+        assert found(settings, is_supervised=False)[0][:2] == ("error", "port")
 
 
 def test_unreplicated_transactions(tmp_path: Path) -> None:
@@ -257,8 +249,4 @@ def test_unreplicated_transactions(tmp_path: Path) -> None:
     settings = parse_settings({**raft(3), "DATA_PATH": str(tmp_path), "RUN_PATH": "/run/web1"}, {})
     (kept,) = (it for it in found(settings, is_supervised=False) if it[1] == "unreplicated")
     assert kept[0] == "warning"
-    assert kept[2].startswith("Only this node has 1 transaction of db.sqlite3 (TXID 1a to 1a, 20")
-
-
-def test_no_findings_without_raft() -> None:
-    assert list(check_lease(parse_settings({}, {}), {}, is_supervised=True)) == []
+    assert kept[2].startswith("Unreplicated: 1 transaction of db.sqlite3 (TXID 1a to 1a, 20")

@@ -14,9 +14,9 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.test import override_settings
 
-from litefs_django._litefs.diagnosis.backup_report import BackupReport
 from litefs_django._litefs.diagnosis.results import Lease, NodeStatus
 from litefs_django._litefs.diagnosis.status import ClusterStatus
+from litefs_django._litefs.health.backup import BackupReport
 from litefs_django.management.commands.litefs_status import _as_dict, _backup_row, _lease_rows, _standby_row
 from tests.support.machine import free_ports
 
@@ -114,7 +114,8 @@ def test_nobody_answers() -> None:
     with stopped_cluster() as (first, second):
         code, printed = run()
     assert code == 1
-    assert printed.splitlines() == [
+    assert printed.count("\n  Fix (node-down): Check that node1000") == 2
+    assert [line for line in printed.splitlines() if not line.startswith("  Fix")] == [
         "NODE              ROLE       CANDIDATE  LAG  DATABASE  POSITION",
         f"node{first:<5} (here)  no answer",
         f"node{second:<5}         no answer".rstrip(),
@@ -133,6 +134,8 @@ def test_as_json() -> None:
     assert code == 1
     assert status["healthy"] is False
     assert len(status["reasons"]) == 3
+    assert [problem["id"] for problem in status["problems"]][-2:] == ["node-down", "no-primary"]
+    assert status["nodes"][0].pop("free_space") > 0
     assert status["nodes"][0] == {
         "name": f"node{first}",
         "here": True,
@@ -144,7 +147,6 @@ def test_as_json() -> None:
         "cluster_id": None,
         "lag": None,
         "positions": {},
-        "free_space": None,
         "uptime": None,
         "restarts": None,
         "version": None,

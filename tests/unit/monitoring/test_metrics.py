@@ -15,6 +15,7 @@ from prometheus_client import REGISTRY
 from litefs_django import metrics  # noqa: F401  # importing it registers the metrics
 from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.diagnosis.results import NodeStatus
+from litefs_django._litefs.health.facts import Facts
 from litefs_django.monitoring.node_metrics import NodeCollector
 from tests.support.fork_server import FORKED
 from tests.support.machine import ROOT
@@ -25,7 +26,7 @@ _SUFFIXES = {"counter": "_total"}
 
 def existing() -> set[str]:
     """Return the names of all metrics of litefs_django."""
-    families = [*REGISTRY.collect(), *NodeCollector(parse_settings({}, {}), NodeStatus(name="a"), {}, {}).collect()]
+    families = [*REGISTRY.collect(), *NodeCollector(NodeStatus(name="a"), Facts(parse_settings({}, {}))).collect()]
     names = {family.name + _SUFFIXES.get(family.type, "") for family in families}
     return {name for name in names if name.startswith("litefs_django_")}
 

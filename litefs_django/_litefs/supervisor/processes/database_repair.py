@@ -11,7 +11,8 @@ from collections.abc import Callable
 from functools import partial
 
 from litefs_django._litefs.config.directories import read_cluster_id
-from litefs_django._litefs.peers.control import ask_status
+from litefs_django._litefs.health.rules import Problem, Rule
+from litefs_django._litefs.health.supervisor_status import SupervisorStatus, ask_status
 from litefs_django._litefs.supervisor.processes.damaged_directory import DamagedDirectory, find_invalid_header
 from litefs_django._litefs.supervisor.processes.mount_watch import MountReport
 from litefs_django._litefs.supervisor.supervisor_config import Command, SupervisorConfig
@@ -44,7 +45,7 @@ _CHANGE_PRIMARY = (
     "then copies the database from there."
 )
 
-Problem = tuple[str, str]  # a message and the fix
+Obstacle = tuple[str, str]  # a message and the fix
 
 
 class DatabaseRepair(Watch):
@@ -81,9 +82,9 @@ class DatabaseRepair(Watch):
         self._refused_at = 0.0
         self._found: dict[str, int] = {}  # damaged databases, each with the value of `starts` at its check
         self._attempts: deque[float] = deque([-math.inf] * _MAX_ATTEMPTS, _MAX_ATTEMPTS)
-        self._obstacle: Problem | None = None
+        self._obstacle: Obstacle | None = None
         self._obstacle_since = 0.0
-        self._logged: Problem | None = None
+        self._logged: Obstacle | None = None
 
     # For the main loop.
 
@@ -139,10 +140,14 @@ class DatabaseRepair(Watch):
         """Return what litefs_status shows. The fix is a part of the message, as in the log."""
         obstacle = " ".join(self._obstacle or ())
         if names := " and ".join(self._damaged()):
-            return [(f"Its copy of {names} is damaged. {obstacle or 'The node is replacing it.'}", "")]
+            return [
+                Rule.DATABASE_DAMAGED.problem(
+                    f"Its copy of {names} is damaged. {obstacle or 'The node is replacing it.'}"
+                )
+            ]
         if self.is_copying:
             state = obstacle or "The node is copying the database from the primary."
-            return [(f"It has put a damaged database aside. {state}", "")]
+            return [Rule.DATABASE_DAMAGED.problem(f"It has put a damaged database aside. {state}")]
         return []
 
     def _damaged(self) -> list[str]:
@@ -179,7 +184,7 @@ class DatabaseRepair(Watch):
         self._set_obstacle(obstacle)
         self._loop.interval = _BUSY_INTERVAL if self.is_damaged and self._logged is None else _INTERVAL
 
-    def _prepare_start(self) -> Problem | None:
+    def _prepare_start(self) -> Obstacle | None:
         """Put damaged databases aside, and let LiteFS start. Return why that has to wait."""
         obstacle = None
         while name := (invalid := find_invalid_header(self._config.data_path / "dbs")) or self._refused:
@@ -199,7 +204,7 @@ class DatabaseRepair(Watch):
         self._wake()
         return obstacle
 
-    def _restart_replica(self, name: str, report: MountReport, starts: int) -> Problem | None:
+    def _restart_replica(self, name: str, report: MountReport, starts: int) -> Obstacle | None:
         """Restart LiteFS so that it checks the database, but only if the database could then be replaced."""
         if report.is_primary:
             return self._as_only_primary() or (
@@ -215,7 +220,7 @@ class DatabaseRepair(Watch):
             self._restart()
         return None
 
-    def _finish_copy(self, report: MountReport, starts: int) -> Problem | None:
+    def _finish_copy(self, report: MountReport, starts: int) -> Obstacle | None:
         """Restart LiteFS as a node that can become the primary, once it has received all databases."""
         if not report.is_synced:
             return self._find_obstacle(None)
@@ -225,7 +230,7 @@ class DatabaseRepair(Watch):
         self._restart()
         return None
 
-    def _find_obstacle(self, name: str | None) -> Problem | None:
+    def _find_obstacle(self, name: str | None) -> Obstacle | None:
         """Return why this database cannot be replaced now. Without a name, only look for a primary."""
         config = self._config
         if obstacle := self._as_only_primary():
@@ -244,7 +249,7 @@ class DatabaseRepair(Watch):
             )
         return None
 
-    def _as_only_primary(self) -> Problem | None:
+    def _as_only_primary(self) -> Obstacle | None:
         """Return the obstacle if no other node can ever be the primary."""
         if not self._config.others:
             return "No other node has a copy.", _RESTORE
@@ -252,7 +257,7 @@ class DatabaseRepair(Watch):
             ("This node is the fixed primary.", _CHANGE_PRIMARY) if self._config.primary == self._config.name else None
         )
 
-    def _set_obstacle(self, obstacle: Problem | None) -> None:
+    def _set_obstacle(self, obstacle: Obstacle | None) -> None:
         if obstacle != self._obstacle:
             self._obstacle, self._obstacle_since = obstacle, time.monotonic()
         if obstacle is None:
@@ -271,5 +276,5 @@ def _is_whole_primary(config: SupervisorConfig, name: str) -> bool:
 
 def reports_no_damage(config: SupervisorConfig, name: str) -> bool:
     """Return False if another node has a damaged database or does not answer. Always True without Raft."""
-    status = ask_status(config.peers, name, 2 * _ANSWER_TIMEOUT) if config.has_relay else {}
-    return "error" not in status and not status.get("damaged")
+    status = ask_status(config.peers, name, 2 * _ANSWER_TIMEOUT) if config.has_relay else SupervisorStatus()
+    return not status.error and not status.damaged

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 
-from litefs_django._litefs.peers.control import ask_status
+from litefs_django._litefs.health.supervisor_status import ask_status
 from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.supervisor.primary_change.coordinator import SwitchoverCoordinator
 from litefs_django._litefs.supervisor.primary_change.preference import Preference
@@ -79,9 +79,9 @@ class BetterPrimaryWatch(SwitchoverWatch):
 
     def _is_ready(self, name: str) -> bool:
         status = ask_status(self._config.peers, name, _ANSWER_TIMEOUT)
-        if not status.get("application") or any(status.get(key) for key in ("stopping", "damaged", "problems")):
+        if not status.application or status.stopping or status.damaged or status.problems:
             return False
-        if time.monotonic() - status["uptime"] < self._migrated_at:
+        if time.monotonic() - (status.uptime or 0.0) < self._migrated_at:
             return False
         if name not in self._config.applications:
             return True

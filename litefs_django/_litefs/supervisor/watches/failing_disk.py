@@ -10,6 +10,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO
 
+from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django._litefs.supervisor.watch import Watch
 from litefs_django._litefs.supervisor.watches import activity
 
@@ -74,11 +75,11 @@ class FailingDiskWatch(Watch):
         """Return the bytes that the disk has finished writing, for all programs."""
         return activity.bytes_written(self._device)
 
-    def problems(self) -> list[tuple[str, str]]:
+    def problems(self) -> list[Problem]:
         """Return `problem` with its fix, for the status."""
         hint = "Check the disk and the kernel's log (dmesg). The node continues by itself once the disk works."
         slow = f"The disk of {self._data_path} is overloaded or hangs." if self._is_slow else ""
-        return [(problem, hint)] if (problem := self.problem or slow) else []
+        return [Rule.DISK_FAILS.problem(problem, fix=hint)] if (problem := self.problem or slow) else []
 
     def check(self) -> None:
         previous, write = self.problem, self.probe.writes if self.probe.is_waiting else None

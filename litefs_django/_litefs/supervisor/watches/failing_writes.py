@@ -9,6 +9,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from litefs_django._litefs.errors import LiteFSApiError
+from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watch import Watch
@@ -59,27 +60,19 @@ class FailingWritesWatch(Watch):
         self._blocking, self._stopped, self._failing = HangDetector(), HangDetector(), HangDetector()
         self._hanging = HangDetector(self._count_bytes)
 
-    def problems(self) -> list[tuple[str, str]]:
+    def problems(self) -> list[Problem]:
         """Return why the database cannot be written, each with its fix, for the status."""
         found, writes = [], self._writes
         # A single failure in an earlier generation is a commit during which LiteFS has ended.
         if writes.failures > 1 or self._has_failed(writes):
-            found.append(
-                (
-                    f"The last {'write' if writes.failures == 1 else f'{writes.failures} writes'} to {self._database} "
-                    "failed because of LiteFS or the disk.",
-                    "The logs of litefs_run and of the application contain the reason.",
-                )
-            )
+            last = "write" if writes.failures == 1 else f"{writes.failures} writes"
+            message = f"The last {last} to {self._database} failed because of LiteFS or the disk."
+            found.append(Rule.WRITES_FAIL.problem(message))
         if self._is_blocked:
             who = f"process {holder}" if (holder := self._holder) else "a program such as dbshell"
-            found.append(
-                (
-                    f"Writes to {self._database} have to wait: {who} has had a transaction open for more than "
-                    f"{activity.TIMEOUT:g} s.",
-                    "Wait until it has finished, or end it." + ("" if holder else ' "pgrep -a sqlite3" may find it.'),
-                )
-            )
+            cause = f"{who} has had a transaction open for more than {activity.TIMEOUT:g} s"
+            fix = "" if holder else f'{Rule.WRITES_WAIT.fix} "pgrep -a sqlite3" may find it.'
+            found.append(Rule.WRITES_WAIT.problem(f"Writes to {self._database} have to wait: {cause}.", fix=fix))
         return found
 
     def check(self) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watches.damaged_database import DamageWatch
@@ -41,13 +42,16 @@ class NodeHealth:
         """The condition for acknowledging a commit, while this node is the primary."""
         return State.WAITING if self._received is None else self._received.state
 
-    def problems(self) -> list[tuple[str, str]]:
+    def problems(self) -> list[Problem]:
         """Return what is wrong with this node, each with its fix."""
         return [
             *self.disk.problems(),
             *self._litefs.repair.problems(),
             *(problem for watch in self._writes for problem in watch.problems()),
-            *((text, "The log of litefs_run has the details. Restart it.") for text in failing_loops()),
+            *(
+                Rule.NODE_FAULT.problem(text, fix="The log of litefs_run has the details. Restart it.")
+                for text in failing_loops()
+            ),
         ]
 
     def check_databases(self) -> None:

@@ -11,8 +11,8 @@ from typing import ClassVar
 
 from litefs_django._litefs.config.directories import is_disk_full, is_full
 from litefs_django._litefs.errors import LiteFSError, SupervisorError
+from litefs_django._litefs.health.supervisor_status import ask_status
 from litefs_django._litefs.peers.applications import health_check
-from litefs_django._litefs.peers.control import ask_status
 from litefs_django._litefs.supervisor.primary_change.coordinator import SwitchoverCoordinator
 from litefs_django._litefs.supervisor.processes.database_repair import reports_no_damage
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
@@ -113,7 +113,7 @@ class FullDiskWatch(_StorageWatch):
         return f"disk full ({self._config.data_path})" if is_disk_full(self._config.data_path) else ""
 
     def _is_better(self, name: str) -> bool:
-        space = ask_status(self._config.peers, name, _ANSWER_TIMEOUT).get("free_space")
+        space = ask_status(self._config.peers, name, _ANSWER_TIMEOUT).free_space
         return space is not None and not is_full(space)
 
 

@@ -8,7 +8,7 @@ from itertools import count
 import pytest
 
 from litefs_django._litefs.backup.errors import BackupError, NotInBackup
-from litefs_django._litefs.diagnosis.storage_errors import explain
+from litefs_django._litefs.health.storage_errors import explain
 from tests.unit._litefs.backup.conftest import Restore
 from tests.unit._litefs.backup.simulation import DAY, Clock, MemoryStorage, Node, refuse
 from tests.unit._litefs.backup.test_moments import assert_states

@@ -1,10 +1,9 @@
-"""Findings that need another clock, user or timing. tests/mount/commands/test_check_command.py covers the others."""
+"""Findings that need another user or timing. tests/mount/commands/test_check_command.py covers the others."""
 
 from __future__ import annotations
 
 import errno
 import os
-import re
 from pathlib import Path
 
 import pytest
@@ -12,37 +11,9 @@ import pytest
 from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.diagnosis import local_checkup
-from litefs_django._litefs.diagnosis.checkup import check_clocks
-from litefs_django._litefs.diagnosis.local_checkup import LocalState, check_mount, formatted_size, mount_state
+from litefs_django._litefs.diagnosis.local_checkup import LocalState, check_mount, mount_state
 from litefs_django._litefs.errors import MountError
-from litefs_django._litefs.peers.peers import Peers
-from tests.unit._litefs.peers.test_litefs_api import dated, server
-
-
-@pytest.mark.parametrize(
-    ("ahead", "level", "message"),
-    [
-        (0.0, "ok", "differ by at most "),
-        (-0.4, "ok", "differ by at most "),
-        (30.5, "warning", "ahead of this machine's"),
-        (-30.5, "warning", "behind this machine's"),
-    ],
-)
-def test_clocks(ahead: float, level: str, message: str) -> None:
-    """Use a server with another clock in place of LiteFS."""
-    with server({"/info": dated(ahead)}) as url:
-        (finding,) = check_clocks(Peers({"web2": url}), ["web2"])
-    assert finding.level == level
-    assert message in finding.message
-    difference = re.search(r"web2 is (\d+) to (\d+) s ", finding.message)
-    assert (difference is not None) is (level != "ok")
-    assert difference is None or int(difference[1]) < 30.5 < int(difference[2])
-
-
-def test_clock_of_a_node_that_is_down() -> None:
-    with server({}) as url:
-        pass
-    assert list(check_clocks(Peers({"web2": url}), ["web2"])) == []
+from litefs_django._litefs.health.disk import formatted_size
 
 
 def test_mount_of_another_user(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

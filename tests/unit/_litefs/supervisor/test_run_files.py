@@ -24,7 +24,7 @@ def test_an_error_is_reported_until_it_ends(run_path: Path) -> None:
     shutil.rmtree(run_path.parent)
     run_path.parent.write_text("in the way")
     files.restore()
-    assert "cannot be created (Not a directory)" in files.problems()[0][0]
+    assert "cannot be created (Not a directory)" in files.problems()[0].message
     run_path.parent.unlink()
     files.restore()
     assert not files.problems()

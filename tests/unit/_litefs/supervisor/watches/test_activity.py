@@ -13,6 +13,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from litefs_django._litefs.health.rules import Problem
 from litefs_django._litefs.supervisor.watches import activity
 from litefs_django._litefs.supervisor.watches.activity import INTERVAL, TIMEOUT, HangDetector
 from litefs_django._litefs.supervisor.watches.failing_disk import FailingDiskWatch
@@ -86,12 +87,12 @@ def test_other_writes_excuse_a_disk_for_two_minutes(
     monkeypatch.setattr(watch, "bytes_written", lambda: next(written))
     watch.probe.is_waiting = True
 
-    def check(now: float) -> list[tuple[str, str]]:
+    def check(now: float) -> list[Problem]:
         watch.check()
         return watch.problems()
 
     assert seconds_until(check) == pytest.approx(TIMEOUT, abs=1)
-    assert "is overloaded or hangs" in watch.problems()[0][0]
+    assert "is overloaded or hangs" in watch.problems()[0].message
     assert seconds_until(lambda now: check(now) and watch.problem) == pytest.approx(120 - TIMEOUT, abs=1)
 
 

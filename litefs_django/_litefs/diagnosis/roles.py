@@ -3,24 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
 
 from litefs_django._litefs.diagnosis.results import RoleReason
-from litefs_django._litefs.raft.lease_status import LeaseStatus
+from litefs_django._litefs.health.supervisor_status import SupervisorStatus
 from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync
 from litefs_django._litefs.raft.rules.layout import Layout, is_clearly_less
 
 
-def distances(supervisor: Mapping[str, Any]) -> Mapping[str, float]:
-    """Return the seconds of a round trip from a node to each other one. `supervisor` is its answer to "status"."""
-    lease = LeaseStatus.read(supervisor.get("lease"))
-    return lease.layout.distances.get(supervisor.get("node", ""), {}) if lease else {}
+def distances(supervisor: SupervisorStatus) -> Mapping[str, float]:
+    """Return the seconds of a round trip from a node to each other one."""
+    lease = supervisor.lease
+    return lease.layout.distances.get(supervisor.node, {}) if lease else {}
 
 
-def role_reasons(supervisor: Mapping[str, Any]) -> dict[str, RoleReason]:
+def role_reasons(supervisor: SupervisorStatus) -> dict[str, RoleReason]:
     """Return the reason for each connected node. Empty unless `supervisor` is the primary's answer."""
-    lease = LeaseStatus.read(supervisor.get("lease"))
-    primary = supervisor.get("node", "")
+    lease = supervisor.lease
+    primary = supervisor.node
     if lease is None or lease.holder != primary or primary not in lease.layout.priorities:
         return {}
     layout, record = lease.layout, lease.in_sync or NO_RECORD
@@ -28,8 +27,8 @@ def role_reasons(supervisor: Mapping[str, Any]) -> dict[str, RoleReason]:
     return {primary: _of_primary(primary, layout, supervisor), **reasons}
 
 
-def _of_primary(name: str, layout: Layout, supervisor: Mapping[str, Any]) -> RoleReason:
-    if supervisor.get("is_chosen"):
+def _of_primary(name: str, layout: Layout, supervisor: SupervisorStatus) -> RoleReason:
+    if supervisor.is_chosen:
         return RoleReason.CHOSEN
     if any(layout.prefers(other, name) for other in layout.candidates):
         return RoleReason.STANDS_IN

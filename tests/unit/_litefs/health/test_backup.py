@@ -9,15 +9,17 @@ from typing import Any
 
 import pytest
 
-from litefs_django._litefs.backup.status_file import BackupStatus, StatusFile
+from litefs_django._litefs.backup.status_file import BackupStatus, StatusFile, read_json
 from litefs_django._litefs.config.parse import parse_settings
-from litefs_django._litefs.diagnosis.backup_report import (
+from litefs_django._litefs.health.backup import (
     BackupReport,
     backup_problems,
     backup_reports,
     formatted_duration,
 )
-from litefs_django._litefs.diagnosis.storage_errors import explain
+from litefs_django._litefs.health.facts import Facts
+from litefs_django._litefs.health.storage_errors import explain
+from litefs_django._litefs.health.supervisor_status import SupervisorStatus
 from tests.unit.configuring import TWO_NODES
 
 DAY = 86400.0
@@ -27,7 +29,8 @@ HEALTHY = BackupReport(database="db", node="a", behind=0.8, tested_at=None, unte
 def reports(run_path: Path, **answer: Any) -> list[BackupReport]:
     """Return what node a learns from the answer of a supervisor."""
     settings = parse_settings({**TWO_NODES, "RUN_PATH": run_path, "BACKUP": "s3://site/x"}, {"default": "db"})
-    return list(backup_reports(settings, {"role": "primary", "uptime": 1000.0, **answer}))
+    status = SupervisorStatus.read({"role": "primary", "uptime": 1000.0, **answer})
+    return list(backup_reports(Facts(settings, supervisors={status.node: status})))
 
 
 def test_report_of_another_node(tmp_path: Path) -> None:
@@ -42,15 +45,15 @@ def test_report_of_another_node(tmp_path: Path) -> None:
 
 def test_report_of_this_node(tmp_path: Path) -> None:
     StatusFile(tmp_path).set("db", BackupStatus(time.time() - 5, 7))
-    (report,) = reports(tmp_path, node="a")
+    (report,) = reports(tmp_path, node="a", backup=read_json(tmp_path))
     assert report.behind == pytest.approx(5, abs=1)
     assert report.untested_for == 1000
-    (report,) = reports(tmp_path, node="a", uptime=2.0)
+    (report,) = reports(tmp_path, node="a", backup=read_json(tmp_path), uptime=2.0)
     assert report.behind == 2  # the file is older than this litefs_run
 
 
 def test_process_that_cannot_start(tmp_path: Path) -> None:
-    (report,) = reports(tmp_path, node="a")
+    (report,) = reports(tmp_path, node="a", backup=read_json(tmp_path))
     assert (report.behind, report.untested_for) == (1000, 0)
 
 
@@ -65,14 +68,14 @@ def test_unknown_state(tmp_path: Path, answer: dict[str, Any]) -> None:
     [
         ({}, None),
         ({"error": "Reason.", "failing_for": 30.0, "behind": 30.0}, None),
-        ({"error": "Reason.", "failing_for": 300.0, "behind": 301.0}, "The backup of db is 5 minutes behind: Reason. "),
+        ({"error": "Reason.", "failing_for": 300.0, "behind": 301.0}, "The backup of db is 5 minutes behind: Reason."),
         ({"error": "NoSuchBucket", "behind": 61.0}, "The backup of db is 1 minute behind: the bucket does not exist. "),
         ({"behind": 61.0}, "The backup of db is 1 minute behind. "),
         (
             {"error": "The test restore failed: x.", "failing_for": 61.0},
-            "The backup of db: The test restore failed: x. ",
+            "The backup of db: The test restore failed: x.",
         ),
-        ({"untested_for": 9 * DAY}, "The backup of db has not been tested for 9 days. "),
+        ({"untested_for": 9 * DAY}, "The backup of db has not been tested for 9 days."),
     ],
 )
 def test_problems(changes: dict[str, Any], expected: str | None) -> None:
@@ -80,7 +83,7 @@ def test_problems(changes: dict[str, Any], expected: str | None) -> None:
     assert len(problems) == (expected is not None)
     for problem in problems:
         assert problem.message.startswith(str(expected))
-        assert problem.message.endswith((" on a.", "on a contains the details."))
+        assert "manage.py litefs_" in problem.hint
 
 
 @pytest.mark.parametrize(

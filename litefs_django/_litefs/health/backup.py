@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any
 
-from litefs_django._litefs.backup.status_file import BackupStatus, is_recent_upload, parse, read_json
-from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django._litefs.diagnosis.results import Problem
-from litefs_django._litefs.diagnosis.storage_errors import explain
+from litefs_django._litefs.backup.status_file import BackupStatus, is_recent_upload, parse
+from litefs_django._litefs.health.facts import Facts
+from litefs_django._litefs.health.rules import Problem, Rule
+from litefs_django._litefs.health.storage_errors import explain
 
 _PATIENCE = 60.0  # seconds until an interruption is a problem
 _TEST_INTERVAL = 8 * 86400.0  # seconds; the largest databases are tested each week
@@ -41,22 +40,15 @@ class BackupReport:
     has_unfinished_upload: bool = False
 
 
-def backup_reports(settings: LiteFSSettings, supervisor: Mapping[str, Any]) -> Iterator[BackupReport]:
-    """Yield a report for each database if there is a backup and `supervisor`, an answer to "status", is the primary's.
-
-    Without Raft, only the primary knows the state of the backup.
-    """
-    if settings.backup is None or supervisor.get("role") != "primary":
-        return
-    content = supervisor.get("backup")
-    if supervisor["node"] == settings.cluster.this_name:
-        content = read_json(settings.run_path)
-    if content is not None:  # None from an older release
-        statuses = parse(content)
-        for database in settings.databases:
-            # Without a status, the backup process has not been able to start.
-            status = statuses.get(database.name, BackupStatus())
-            yield _report(database.name, supervisor["node"], status, supervisor["uptime"])
+def backup_reports(facts: Facts) -> Iterator[BackupReport]:
+    """Yield a report for each database if there is a backup. Without Raft, only the primary knows its state."""
+    for name, supervisor in facts.supervisors.items() if facts.settings.backup else ():
+        if supervisor.role == "primary" and supervisor.backup is not None:
+            statuses = parse(supervisor.backup)
+            for database in facts.settings.databases:
+                # Without a status, the backup process has not been able to start.
+                status = statuses.get(database.name, BackupStatus())
+                yield _report(database.name, name, status, supervisor.uptime or 0.0)
 
 
 def _report(database: str, node: str, status: BackupStatus, uptime: float) -> BackupReport:
@@ -79,24 +71,19 @@ def _report(database: str, node: str, status: BackupStatus, uptime: float) -> Ba
 
 def backup_problems(reports: Iterable[BackupReport]) -> Iterator[Problem]:
     for report in reports:
-        log = f"The log of litefs_run on {report.node} contains the details."
-        reason, fix = explain(report.error)
+        backup, (reason, fix) = f"The backup of {report.database}", explain(report.error)
         if report.needs_decision:
-            yield Problem(f"The backup of {report.database} on {report.node}: {report.error}")
+            yield Rule.BACKUP_FAILS.problem(f"{backup} on {report.node}: {report.error}")
         elif report.behind > _PATIENCE:
-            message = f"The backup of {report.database} is {formatted_duration(report.behind)} behind"
-            if fix:
-                check = f"To test the storage, run `manage.py litefs_check` on {report.node}."
-                yield Problem(f"{message}: {reason}. {fix} {check}")
-            elif report.error:
-                yield Problem(f"{message}: {reason}. {log}")
-            else:
-                yield Problem(f"{message}. This is normal for the first copy of a large database. {log}")
+            why = f": {reason}" if report.error else ". This is normal for the first copy of a large database"
+            yield Rule.BACKUP_FAILS.problem(
+                f"{backup} is {formatted_duration(report.behind)} behind{why}. {fix}".strip()
+            )
         elif report.failing_for > _PATIENCE:
-            yield Problem(f"The backup of {report.database}: {reason}. {fix or log}")
+            yield Rule.BACKUP_FAILS.problem(f"{backup}: {reason}. {fix}".strip())
         if report.untested_for > _TEST_INTERVAL:
             days = formatted_duration(report.untested_for)
-            yield Problem(f"The backup of {report.database} has not been tested for {days}. {log}")
+            yield Rule.BACKUP_UNTESTED.problem(f"{backup} has not been tested for {days}.")
 
 
 def formatted_duration(seconds: float) -> str:

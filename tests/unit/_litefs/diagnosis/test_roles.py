@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from litefs_django._litefs.diagnosis.role_report import distances, role_reasons
+from litefs_django._litefs.diagnosis.roles import distances, role_reasons
+from litefs_django._litefs.health.supervisor_status import SupervisorStatus
 from litefs_django._litefs.raft.rules.in_sync import InSync
 from litefs_django._litefs.raft.rules.layout import Layout
 from tests.unit._litefs.raft.rules.test_layout import layout
@@ -32,9 +33,11 @@ def answer(found: Layout, primary: str, standbys: str, **others: Any) -> dict[st
     ],
 )
 def test_reasons(supervisor: dict[str, Any], expected: str) -> None:
-    assert [reason.name for _, reason in sorted(role_reasons(supervisor).items())] == expected.split()
+    status = SupervisorStatus.read(supervisor)
+    assert [reason.name for _, reason in sorted(role_reasons(status).items())] == expected.split()
 
 
 @pytest.mark.parametrize("supervisor", [{}, {"error": "No answer."}, {"node": "web1", "lease": FIRST}])
 def test_nothing_is_known(supervisor: dict[str, Any]) -> None:
-    assert (role_reasons(supervisor), distances(supervisor)) == ({}, {})
+    status = SupervisorStatus.read(supervisor)
+    assert (role_reasons(status), distances(status)) == ({}, {})

@@ -9,12 +9,14 @@ from typing import Any
 import pytest
 
 from litefs_django._litefs.config.parse import parse_settings
-from litefs_django._litefs.diagnosis.in_sync_report import (
+from litefs_django._litefs.health.facts import Facts
+from litefs_django._litefs.health.in_sync import (
     alone_since,
     find_standbys,
     in_sync_problems,
     out_of_sync_times,
 )
+from litefs_django._litefs.health.supervisor_status import SupervisorStatus
 from litefs_django._litefs.raft.rules.in_sync import InSync
 from tests.support.machine import SECRET
 from tests.unit._litefs.raft.test_lease_status import FIRST, state_json
@@ -23,9 +25,12 @@ TIME = datetime(2026, 3, 14, 9, 26, 53, tzinfo=UTC)
 SINCE = TIME.timestamp()
 
 
-def settings(count: int, **changes: Any) -> Any:
+def facts(count: int, answers: dict[str, Any], **changes: Any) -> Facts:
     nodes = {f"web{number}": {"ADDRESS": f"10.0.0.{number}"} for number in range(1, count + 1)}
-    return parse_settings({"LEADER_ELECTION": "raft", "SECRET": SECRET, "NODE": "web1", "NODES": nodes, **changes}, {})
+    settings = parse_settings(
+        {"LEADER_ELECTION": "raft", "SECRET": SECRET, "NODE": "web1", "NODES": nodes, **changes}, {}
+    )
+    return Facts(settings, supervisors={name: SupervisorStatus.read(answer) for name, answer in answers.items()})
 
 
 def supervisors(record: InSync, holder: str | None = "web1", **answer: Any) -> dict[str, dict[str, Any]]:
@@ -41,7 +46,7 @@ def supervisors(record: InSync, holder: str | None = "web1", **answer: Any) -> d
 
 
 def messages(record: InSync, *, count: int = 3, **options: Any) -> list[str]:
-    problems = list(in_sync_problems(settings(count), supervisors(record, **options)))
+    problems = list(in_sync_problems(facts(count, supervisors(record, **options))))
     assert all(problem.hint for problem in problems)
     return [problem.message for problem in problems]
 
@@ -50,40 +55,40 @@ def test_third_replica_is_in_sync() -> None:
     """Only one replica is the standby."""
     record = InSync(nodes=("web1", "web2"), receivers={"web2": "07"})
     found = supervisors(record)
-    assert out_of_sync_times(settings(3), found) == dict.fromkeys(("web1", "web2", "web3"))
-    assert find_standbys(settings(3), found) == ("web2",)
+    assert out_of_sync_times(facts(3, found)) == dict.fromkeys(("web1", "web2", "web3"))
+    assert find_standbys(facts(3, found)) == ("web2",)
     assert messages(record) == []
 
 
 def test_no_standby_without_a_primary() -> None:
     """Then the record names the last one, which may lack writes."""
     record = InSync(nodes=("web1", "web2"), receivers={"web2": "07"})
-    assert find_standbys(settings(3), supervisors(record, holder=None)) == ()
+    assert find_standbys(facts(3, supervisors(record, holder=None))) == ()
 
 
 def test_replica_that_lags() -> None:
     record = InSync(nodes=("web1", "web2"), out_of_sync_since={"web3": SINCE})
-    assert out_of_sync_times(settings(3), supervisors(record)) == {"web1": None, "web2": None, "web3": TIME}
+    assert out_of_sync_times(facts(3, supervisors(record))) == {"web1": None, "web2": None, "web3": TIME}
 
 
 def test_unknown_record() -> None:
     for found in (supervisors(InSync()), {"web1": {"lease": None}}, {"web1": {"error": "No answer."}}):
-        assert out_of_sync_times(settings(3), found) == {}
-        assert find_standbys(settings(3), found) == ()
-        assert alone_since(settings(3), found) is None
-        assert list(in_sync_problems(settings(3), found)) == []
+        assert out_of_sync_times(facts(3, found)) == {}
+        assert find_standbys(facts(3, found)) == ()
+        assert alone_since(facts(3, found)) is None
+        assert list(in_sync_problems(facts(3, found))) == []
 
 
 def test_primary_writes_alone() -> None:
     record = InSync(nodes=("web1",), alone_since=SINCE)
-    assert out_of_sync_times(settings(2), supervisors(record)) == {"web1": None, "web2": TIME}
+    assert out_of_sync_times(facts(2, supervisors(record))) == {"web1": None, "web2": TIME}
     (message,) = messages(record)
     assert message.startswith("Since 2026-03-14 09:26:53 UTC, only web1 has each write.")
 
 
 def test_only_node_with_data_needs_no_standby() -> None:
     record = InSync(nodes=("web1",), alone_since=SINCE)
-    assert alone_since(settings(1), supervisors(record)) is None
+    assert alone_since(facts(1, supervisors(record))) is None
     assert messages(record, count=1) == []
 
 
@@ -91,7 +96,7 @@ def test_refused_writes() -> None:
     record = InSync(nodes=("web1", "web2"), receivers={"web2": "07"}, out_of_sync_since={"web2": SINCE})
     (message,) = messages(record, refuses_writes=True)
     assert message.startswith("web1 refuses all writes")
-    assert find_standbys(settings(3), supervisors(record, refuses_writes=True)) == ()
+    assert find_standbys(facts(3, supervisors(record, refuses_writes=True))) == ()
 
 
 @pytest.mark.parametrize(
@@ -112,11 +117,11 @@ def test_too_few_standbys(candidates: int, expected: list[str]) -> None:
     found = supervisors(InSync(nodes=("web1", "web2"), receivers={"web2": "07"}))
     layout = {"members": names, "candidates": names[:candidates]}
     found["web1"]["lease"] |= {"members": names, "reachable": names, "layout": layout}
-    assert [problem.message[:25] for problem in in_sync_problems(settings(5), found)] == expected
+    assert [problem.message[:25] for problem in in_sync_problems(facts(5, found))] == expected
 
 
 def test_a_node_that_only_reads_is_not_reported() -> None:
     """It never sends the positions from which the primary concludes that a node is in sync."""
     nodes = {f"web{number}": {"ADDRESS": f"10.0.0.{number}", "PRIORITY": int(number < 3)} for number in (1, 2, 3)}
     record = InSync(nodes=("web1", "web2"), receivers={"web2": "07"}, out_of_sync_since={"web3": SINCE})
-    assert out_of_sync_times(settings(3, NODES=nodes), supervisors(record)) == {"web1": None, "web2": None}
+    assert out_of_sync_times(facts(3, supervisors(record), NODES=nodes)) == {"web1": None, "web2": None}

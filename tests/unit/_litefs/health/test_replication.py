@@ -1,19 +1,19 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.databases.positions import Position
-from litefs_django._litefs.diagnosis.problems import cluster_problems, member_problems, node_problems
-from litefs_django._litefs.diagnosis.results import Lease, NodeStatus
+from litefs_django._litefs.health.facts import Facts
+from litefs_django._litefs.health.replication import replication_problems
+from litefs_django._litefs.health.supervisor_status import SupervisorStatus
 from litefs_django._litefs.peers.litefs_api import NodeInfo
 from litefs_django._litefs.peers.peers import NodeReport
-from litefs_django._litefs.system.node_file import NodeFileWriter
 from tests.support.machine import SECRET
+from tests.unit._litefs.raft.test_lease_status import FIRST, state_json
 from tests.unit.configuring import TWO_NODES
 
 CHECKSUM = "8f2a60e1c0d3b4a5"
@@ -27,8 +27,8 @@ DOWN = NodeReport(name="c", error="http://c:1/info did not answer: Connection re
 
 def reasons(*reports: NodeReport, max_lag: float = 10.0, databases: tuple[str, ...] = ("db",)) -> tuple[str, ...]:
     settings = parse_settings({"MAX_LAG": max_lag}, {name: name for name in databases})
-    problems = list(cluster_problems(settings, reports))
-    assert all(problem.hint or "run `manage.py migrate`" in problem.message for problem in problems)
+    problems = list(replication_problems(Facts(settings, reports)))
+    assert all(problem.hint for problem in problems)
     return tuple(problem.message for problem in problems)
 
 
@@ -98,7 +98,7 @@ def test_no_primary() -> None:
 )
 def test_hints_without_a_primary(litefs: dict[str, Any], hint: str) -> None:
     settings = parse_settings({"NODE": "a", "NODES": TWO_NODES["NODES"], **litefs}, {})
-    (problem,) = cluster_problems(settings, [REPLICA])
+    (problem,) = replication_problems(Facts(settings, [REPLICA]))
     assert hint in problem.hint
 
 
@@ -108,7 +108,7 @@ CONSUL = {"LEADER_ELECTION": "consul", "CONSUL": {"URL": "http://10.0.0.9:8500",
 BUSY = NodeReport(name="a", error="Timeout.", has_timed_out=True)
 ENDED = NodeReport(name="a", error="Connection refused.", is_down=True)
 ALONE = without_info(REPLICA, primary=None)
-HELD = Lease(holder="a", expires_in=2.0, term=1, leader="b", voters={}, votes=True, vote_status="")
+HELD = {**FIRST, "state": state_json("a"), "left": 2.0}
 LATE, NONE = "The primary, a, does not answer in time.", "No node is primary."
 UNKNOWN = "The primary is unknown: no node that answers is primary, and there is no answer from a."
 
@@ -125,17 +125,17 @@ UNKNOWN = "The primary is unknown: no node that answers is primary, and there is
         (CONSUL, [ENDED, REPLICA], None, NONE),
         (RAFT, [BUSY, ALONE], HELD, LATE),
         (RAFT, [BUSY, REPLICA], None, LATE),
-        (RAFT, [BUSY, REPLICA], replace(HELD, leader=None), LATE),
-        (RAFT, [BUSY, REPLICA], replace(HELD, leader=None, expires_in=0.0), UNKNOWN),
-        (RAFT, [BUSY, REPLICA], replace(HELD, holder=None, expires_in=None), NONE),
+        (RAFT, [BUSY, REPLICA], HELD | {"leader": None}, LATE),
+        (RAFT, [BUSY, REPLICA], HELD | {"leader": None, "left": 0.0}, UNKNOWN),
+        (RAFT, [BUSY, REPLICA], HELD | {"state": state_json(None), "left": None}, NONE),
         (RAFT, [ENDED, REPLICA], HELD, NONE),
     ],
 )
 def test_primary_that_does_not_answer(
-    litefs: dict[str, Any], reports: list[NodeReport], lease: Lease | None, expected: str
+    litefs: dict[str, Any], reports: list[NodeReport], lease: dict[str, Any] | None, expected: str
 ) -> None:
     settings = parse_settings({"NODE": "a", "NODES": TWO_NODES["NODES"], **litefs}, {})
-    *_, problem = cluster_problems(settings, reports, lease)
+    *_, problem = replication_problems(Facts(settings, reports, {"a": SupervisorStatus.read({"lease": lease})}))
     assert problem.message == expected
 
 
@@ -156,35 +156,3 @@ def test_cluster_without_id() -> None:
 def test_all_reasons_are_reported() -> None:
     replica = without_info(replace(REPLICA, lag=99.0, positions={}), primary=None)
     assert len(reasons(PRIMARY, replica, DOWN)) == 4
-
-
-def test_node_that_is_not_a_member() -> None:
-    settings = parse_settings(TWO_NODES, {})
-    first, second = (node.name for node in settings.cluster.nodes)
-    assert not list(member_problems(settings, [first, second]))
-    assert not list(member_problems(settings, []))  # a new cluster
-    (problem,) = member_problems(settings, [first])
-    assert problem.node == second
-    assert f"litefs_members --add {second}" in problem.hint
-
-
-FOLLOWING = NodeStatus(name="b", role="replica", primary="a", lag=0.5, free_space=1 << 30)
-
-
-@pytest.mark.parametrize(
-    ("status", "expected"),
-    [
-        (FOLLOWING, []),
-        (replace(FOLLOWING, role="primary", primary="b", lag=0.0), []),
-        (replace(FOLLOWING, primary=None), ["b is not connected to a primary."]),
-        (replace(FOLLOWING, lag=10.1), ["b lags 10.1 s behind (MAX_LAG is 10 s)."]),
-        (replace(FOLLOWING, free_space=0), ["b: the disk is full."]),
-        (NodeStatus(name="b", error="LiteFS does not respond."), ["b: LiteFS does not respond."]),
-    ],
-)
-def test_problems_of_this_node(tmp_path: Path, status: NodeStatus, expected: list[str]) -> None:
-    settings = parse_settings({"RUN_PATH": tmp_path}, {})
-    node_file = NodeFileWriter(tmp_path)
-    assert [problem.message for problem in node_problems(settings, status)] == expected
-    node_file.close()
-    assert next(node_problems(settings, status)).message == "b: litefs_run is not running."

@@ -1,0 +1,1 @@
+"""Judges the health of a cluster: `facts` asks the nodes, and `judge` applies the `rules` to their answers."""

@@ -1,0 +1,82 @@
+"""Asks all nodes for their state."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from litefs_django._litefs.backup.status_file import read_json
+from litefs_django._litefs.config.directories import free_space
+from litefs_django._litefs.config.settings import LiteFSSettings
+from litefs_django._litefs.health.disk import wanted_space
+from litefs_django._litefs.health.supervisor_status import SupervisorStatus, ask_own_status, ask_status
+from litefs_django._litefs.peers.clocks import clock_offsets
+from litefs_django._litefs.peers.peers import NodeReport, ask_all_nodes, peers_from_settings
+from litefs_django._litefs.raft.lease_status import LeaseStatus
+from litefs_django._litefs.replication import unreplicated
+from litefs_django._litefs.system.threads import call_for_each, run_in_thread
+
+
+@dataclass(frozen=True, slots=True)
+class Facts:
+    """A snapshot of the cluster.
+
+    - `reports`: the answer of each data node's LiteFS
+    - `supervisors`: by name, of all nodes with Raft, otherwise only of this one
+    - `clocks`: the least and the most seconds by which each other node's clock is ahead
+    """
+
+    settings: LiteFSSettings
+    reports: Sequence[NodeReport] = ()
+    supervisors: Mapping[str, SupervisorStatus] = field(default_factory=dict)
+    clocks: Mapping[str, tuple[float, float]] = field(default_factory=dict)
+
+    def supervisor(self, name: str | None) -> SupervisorStatus:
+        return self.supervisors.get(name or "", SupervisorStatus())
+
+    @property
+    def own(self) -> SupervisorStatus:
+        return self.supervisor(self.settings.cluster.this_name)
+
+    @property
+    def lease(self) -> LeaseStatus | None:
+        """The lease as this node sees it."""
+        return self.own.lease
+
+    @property
+    def answering(self) -> list[str]:
+        """Names of the nodes whose LiteFS answers."""
+        return [report.name for report in self.reports if report.info]
+
+
+def gather_facts(settings: LiteFSSettings, timeout: float = 2.0) -> Facts:
+    """Return within twice `timeout` seconds, even if nodes do not answer."""
+    peers, cluster = peers_from_settings(settings), settings.cluster
+    relays = replace(peers, urls={node.name: node.relay_url for node in cluster.nodes})
+    patience = timeout + 0.5  # a supervisor itself waits 1 s each for LiteFS and the lease process
+
+    def ask_supervisor(name: str) -> SupervisorStatus:
+        return _read_own_status(settings, patience) if name == cluster.this_name else ask_status(relays, name, patience)
+
+    names = list(relays.urls) if settings.has_relay else [cluster.this_name]
+    reports = run_in_thread(lambda: ask_all_nodes(peers, list(peers.urls), timeout))
+    clocks = run_in_thread(lambda: clock_offsets(peers, [node.name for node in cluster.others], timeout))
+    silent = {name: SupervisorStatus(node=name, error="litefs_run did not answer.", hangs=True) for name in names}
+    supervisors = silent | call_for_each(names, ask_supervisor, patience)
+    return Facts(settings, reports.result(), supervisors, clocks.result())
+
+
+def _read_own_status(settings: LiteFSSettings, timeout: float) -> SupervisorStatus:
+    """Read from the disk what the supervisor does not report: it is down, or has an earlier release."""
+    status = ask_own_status(settings.run_path, 2 * timeout)
+    if status.wanted_space or status.problems:  # one of the problems may be a disk that hangs
+        return status
+    existing = next(path for path in (settings.data_path, *settings.data_path.parents) if os.path.exists(path))
+    return replace(
+        status,
+        free_space=free_space(existing),
+        wanted_space=wanted_space(existing),
+        unreplicated=unreplicated.find(settings.data_path),
+        backup=read_json(settings.run_path),
+    )

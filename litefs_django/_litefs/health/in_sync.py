@@ -1,0 +1,113 @@
+"""Nodes that are in sync, the standby, and the problems with them. Only with Raft."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import UTC, datetime
+
+from litefs_django._litefs.config.settings import Node
+from litefs_django._litefs.health.facts import Facts
+from litefs_django._litefs.health.rules import Problem, Rule
+from litefs_django._litefs.raft.lease_status import LeaseStatus
+from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync
+
+
+def out_of_sync_times(facts: Facts) -> dict[str, datetime | None]:
+    """Return since when each member that can be the primary has not been in sync; None if it is. Empty if unknown."""
+    lease, record = _read(facts)
+    if lease is None or not record.nodes:
+        return {}
+    times = {}
+    for name in (
+        node.name for node in facts.settings.cluster.data_nodes if node.name in lease.members and _may_lead(node)
+    ):
+        # While the primary writes alone, no other node can take over, even if nothing has been written yet.
+        alone = record.alone_since if name not in record.nodes else None
+        since = record.out_of_sync_since.get(name) or alone
+        times[name] = datetime.fromtimestamp(since, UTC) if since else None
+    return times
+
+
+def _may_lead(node: Node) -> bool:
+    # Workers of earlier releases import this module late, and their settings lack `priority`.
+    return getattr(node, "priority", 1) > 0
+
+
+def find_standbys(facts: Facts) -> tuple[str, ...]:
+    """Return the nodes that receive each write before it is acknowledged.
+
+    There are none without SYNCHRONOUS_MODE, and without a primary.
+    """
+    lease, record = _read(facts)
+    if _find_refusing(facts) or lease is None or lease.holder is None:
+        return ()
+    return tuple(record.receivers)
+
+
+def alone_since(facts: Facts) -> datetime | None:
+    """Return the time since which the standby has been missing. The only node with data needs none."""
+    _, record = _read(facts)
+    since = record.alone_since
+    return datetime.fromtimestamp(since, UTC) if since and len(facts.settings.cluster.data_nodes) > 1 else None
+
+
+def in_sync_problems(facts: Facts) -> Iterator[Problem]:
+    """Yield a problem if the next failure would lose writes or stop them, or if the last one has."""
+    lease, record = _read(facts)
+    refusals = {
+        name: each.lease.refusal for name, each in facts.supervisors.items() if each.lease and each.lease.refusal
+    }
+    if refusing := _find_refusing(facts):
+        message = f"{refusing} refuses all writes: no other node receives them, and SYNCHRONOUS_MODE is 'strict'."
+        yield Rule.WRITES_REFUSED.problem(message, refusing)
+    elif refusals:
+        for name, refusal in refusals.items():
+            yield Rule.NO_CANDIDATE.problem(f"{name} cannot become the primary: {refusal}.", name)
+    elif lease is None or not (names := record.nodes):
+        return
+    elif lease.holder is None and not set(names).intersection(lease.reachable):
+        yield Rule.NO_CANDIDATE.problem(
+            f"No node can become the primary: no node with the newest data can be reached ({', '.join(names)}).",
+            fix=f"Start {' or '.join(names)}. If that data is lost for good, run `manage.py litefs_promote NODE "
+            "--accept-data-loss`, which continues with the data of another node.",
+        )
+    elif lease.holder is not None and (message := _describe_risk(facts, record, lease.holder)):
+        yield Rule.NO_STANDBY.problem(message)
+
+
+def _describe_risk(facts: Facts, record: InSync, primary: str) -> str:
+    names = record.nodes
+    if since := alone_since(facts):
+        return (
+            f"Since {since:%Y-%m-%d %H:%M:%S} UTC, only {names[0]} has each write. If it fails, no other node can "
+            "take over. If its disk is lost, so are these writes."
+        )
+    if len(names) == 1 and record.out_of_sync_since:
+        return f"Only {names[0]} is in sync, so no other node can take over if it fails."
+    if 0 < len(record.receivers) < (wanted := _wanted_standbys(facts, primary)):
+        return (
+            f"{primary} has {len(record.receivers)} of {wanted} standbys. If {' and '.join(names)} fail together, no "
+            "node can take over."
+        )
+    return ""
+
+
+def _wanted_standbys(facts: Facts, primary: str) -> int:
+    """Return the number of standbys that the primary has while all nodes work; 0 for an earlier release."""
+    lease = facts.supervisor(primary).lease
+    if lease is None or not lease.layout.members:
+        return 0
+    able = [node for node in facts.settings.cluster.data_nodes if _may_lead(node) and node.name in lease.members]
+    # A connected node can also be excluded by its LITEFS_YML.
+    able = [node for node in able if node.name in lease.layout.candidates or node.name not in lease.reachable]
+    return min(lease.layout.standby_count, len(able) - 1)
+
+
+def _read(facts: Facts) -> tuple[LeaseStatus | None, InSync]:
+    """Return the status of this node's lease process, and the record in it, which is empty if it is unknown."""
+    lease = facts.lease
+    return lease, lease.in_sync if lease and lease.in_sync else NO_RECORD
+
+
+def _find_refusing(facts: Facts) -> str | None:
+    return next((name for name, status in facts.supervisors.items() if status.refuses_writes), None)

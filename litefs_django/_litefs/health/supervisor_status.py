@@ -1,0 +1,95 @@
+"""The status that a node's supervisor reports to commands and to other nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from itertools import zip_longest
+from pathlib import Path
+from typing import Any, Literal
+
+from litefs_django._litefs.errors import SupervisorError
+from litefs_django._litefs.health.rules import Problem, Rule
+from litefs_django._litefs.peers.control import ask, ask_node
+from litefs_django._litefs.peers.peers import Peers
+from litefs_django._litefs.raft.lease_status import LeaseStatus
+from litefs_django._litefs.replication.unreplicated import UnreplicatedTransactions
+from litefs_django._litefs.system.json_fields import known_fields
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SupervisorStatus:
+    """Other releases read the fields as JSON. A default stands for what a witness or an earlier release omits."""
+
+    node: str = ""
+    error: str = ""  # why the supervisor has not answered
+    hangs: bool = False  # the error is a timeout
+    version: str | None = None
+    uptime: float | None = None
+    stopping: bool = False
+    problems: Sequence[Problem] = ()  # found on the node itself; their messages do not name it
+    events: Sequence[tuple[float, str]] = ()  # the last lines of the log, with Unix times
+
+    serves: bool = False  # LiteFS is mounted
+    synced: bool = False
+    role: Literal["primary", "replica"] | None = None
+    primary: str | None = None
+    generation: int | None = None
+    restarts: int | None = None
+    primary_changes: int | None = None
+    seconds_without_primary: float | None = None
+
+    lease: LeaseStatus | None = None  # None without Raft, or if the lease process does not answer
+    synchronous_mode: str | None = None
+    refuses_writes: bool = False
+    is_chosen: bool = False  # an admin has made this node the primary
+    hands_over_in: Mapping[str, float] = field(default_factory=dict)
+
+    positions: Mapping[str, str] = field(default_factory=dict)
+    written_at: float | None = None
+    free_space: int | None = None
+    wanted_space: int = 0
+    damaged: bool = False
+    unreplicated: Sequence[UnreplicatedTransactions] = ()
+    backup: Mapping[str, Any] | None = None  # the content of backup/status_file.py
+
+    application: int | None = None  # its process id while it runs
+    migrating: bool = False
+    held: bool = False  # a deploy keeps the server from answering
+    # By node, this one included: a lasting fault of its server as seen from here, like "has not answered for 9 s".
+    failing_servers: Mapping[str, str] = field(default_factory=dict)
+    orphans_lock: str = ""
+
+    def as_json(self) -> dict[str, Any]:
+        # Earlier releases expect pairs as problems, and take any "error" for a missing answer.
+        return {name: value for name, value in asdict(self).items() if name != "error"} | {
+            "problems": [(problem.message, problem.hint) for problem in self.problems],
+            "problem_ids": [problem.id for problem in self.problems],
+        }
+
+    @classmethod
+    def read(cls, content: Mapping[str, Any]) -> SupervisorStatus:
+        problems = zip_longest(content.get("problems", ()), content.get("problem_ids", ()))
+        saved = [known_fields(UnreplicatedTransactions, each) for each in content.get("unreplicated", ())]
+        fields: dict[str, Any] = known_fields(cls, content) | {
+            "lease": LeaseStatus.read(content.get("lease")),
+            "problems": [Problem(message, hint, id=id or Rule.NODE_FAULT.id) for (message, hint), id in problems],
+            "unreplicated": [UnreplicatedTransactions(**each) for each in saved],
+        }
+        return cls(**fields)
+
+
+def ask_own_status(run_path: Path, timeout: float) -> SupervisorStatus:
+    """Return the status of this node's supervisor; only an `error` if it does not answer."""
+    try:
+        return SupervisorStatus.read(ask(run_path, "status", timeout=timeout))
+    except SupervisorError as error:
+        return SupervisorStatus(error=str(error))
+
+
+def ask_status(peers: Peers, name: str, timeout: float) -> SupervisorStatus:
+    """Return the status of another node's supervisor; only an `error` if it does not answer. Raft only."""
+    try:
+        return SupervisorStatus.read(ask_node(peers, name, "status", timeout=timeout))
+    except SupervisorError as error:
+        return SupervisorStatus(node=name, error=str(error))

@@ -1,0 +1,120 @@
+"""All nodes find the same problems, and each has a documented rule."""
+
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from litefs_django._litefs.config.parse import parse_settings
+from litefs_django._litefs.diagnosis.checkup import check_health
+from litefs_django._litefs.diagnosis.local_checkup import LocalState
+from litefs_django._litefs.diagnosis.results import NodeStatus
+from litefs_django._litefs.health.facts import Facts
+from litefs_django._litefs.health.judge import find_problems
+from litefs_django._litefs.health.rules import Problem, Rule
+from litefs_django._litefs.health.supervisor_status import SupervisorStatus
+from litefs_django._litefs.raft.lease_status import LeaseStatus
+from litefs_django._litefs.replication.unreplicated import UnreplicatedTransactions
+from litefs_django.monitoring.node_metrics import NodeCollector
+from tests.support.machine import ROOT, SECRET
+from tests.unit._litefs.health.test_replication import PRIMARY, REPLICA
+from tests.unit._litefs.raft.test_lease_status import FIRST, state_json
+
+NAMES = ["a", "b", "c"]
+SAVED = UnreplicatedTransactions("db", 1, 26, 26, 0.0, 0.0, None)
+
+
+def lease(**changes: Any) -> LeaseStatus | None:
+    return LeaseStatus.read(
+        {**FIRST, "refused": {}, "members": NAMES, "reachable": NAMES, "state": state_json("a"), **changes}
+    )
+
+
+def facts(this: str, **of_b: Any) -> Facts:
+    """Return what a node sees of a cluster in which only b's status has these faults."""
+    nodes = {name: {"ADDRESS": f"10.0.0.{number}"} for number, name in enumerate(NAMES, 1)}
+    settings = parse_settings({"LEADER_ELECTION": "raft", "SECRET": SECRET, "NODE": this, "NODES": nodes}, {})
+    supervisors = {name: SupervisorStatus(node=name, lease=lease(), synchronous_mode="True") for name in NAMES}
+    supervisors["b"] = replace(supervisors["b"], **of_b)
+    return Facts(settings, [PRIMARY, REPLICA, replace(REPLICA, name="c")], supervisors)
+
+
+def ids(found: Facts) -> list[tuple[str, str]]:
+    return [(problem.id, problem.node) for problem in find_problems(found)]
+
+
+@pytest.mark.parametrize(
+    ("of_b", "expected"),
+    [
+        ({}, []),
+        ({"free_space": 10**9, "wanted_space": 10**9}, []),
+        ({"free_space": 10**8, "wanted_space": 10**9}, [("disk-low", "b")]),
+        ({"free_space": 0}, [("disk-full", "b")]),
+        ({"unreplicated": [SAVED]}, [("unreplicated", "b")]),
+        ({"orphans_lock": "/run/lock"}, [("worker-orphans", "b")]),
+        ({"failing_servers": {"b": "hangs"}}, [("server-down", "b")]),
+        ({"failing_servers": {"a": "hangs"}}, [("server-unreachable", "a")]),
+        ({"failing_servers": {"b": "hangs"}, "held": True}, [("server-held", "b")]),
+        ({"lease": None}, [("lease-unknown", "b")]),
+        ({"lease": lease(reachable=["a", "b"])}, [("voter-unreachable", "c")]),
+        ({"lease": lease(refusal="its data is old")}, [("no-candidate", "b")]),
+        ({"synchronous_mode": "False"}, [("modes-differ", "")]),
+        ({"problems": [Problem("It is too warm.", id="of-a-later-release")]}, [("of-a-later-release", "b")]),
+    ],
+)
+def test_same_findings_everywhere(of_b: dict[str, Any], expected: list[tuple[str, str]]) -> None:
+    problems = find_problems(facts("a", **of_b))
+    assert [(problem.id, problem.node) for problem in problems] == expected
+    assert all(problem.hint for problem in problems)
+    for name in NAMES:
+        found = facts(name, **of_b)
+        assert find_problems(found) == problems
+        checked = [each for each in check_health(found, LocalState(2, "responds", None)) if each.level != "ok"]
+        assert [(it.rule, it.message, it.hint) for it in checked] == [(it.id, it.message, it.hint) for it in problems]
+        metrics = {family.name: family.samples for family in NodeCollector(NodeStatus(name=name), found).collect()}
+        assert [(it.labels["id"], it.labels["node"]) for it in metrics["litefs_django_problem"]] == expected
+        assert metrics["litefs_django_healthy"][0].value == (not expected)
+
+
+def test_silent_supervisor_beside_a_working_litefs() -> None:
+    assert ids(facts("a", error="No answer.", lease=None)) == [("supervisor-down", "b")]
+
+
+@pytest.mark.parametrize("view", [lease(leader=None), lease(reachable=["b"])])
+def test_no_majority(view: LeaseStatus) -> None:
+    assert ("no-majority", "") in ids(facts("b", lease=view))
+
+
+@pytest.mark.parametrize(("members", "expected"), [(["a", "b"], [("not-member", "c")]), ([], [])])
+def test_members(members: list[str], expected: list[tuple[str, str]]) -> None:
+    assert ids(facts("b", lease=lease(members=members))) == expected
+
+
+@pytest.mark.parametrize("this", NAMES)
+@pytest.mark.parametrize("wrong", NAMES)
+@pytest.mark.parametrize(("seconds", "expected"), [(0.4, ""), (3600, "ahead of"), (-30, "behind")])
+def test_the_majority_has_the_right_time(this: str, wrong: str, seconds: float, expected: str) -> None:
+    ahead = {name: seconds * ((name == wrong) - (this == wrong)) for name in NAMES if name != this}
+    problems = find_problems(replace(facts(this), clocks={name: (s - 0.5, s + 0.5) for name, s in ahead.items()}))
+    assert [problem.node for problem in problems] == [wrong] * bool(expected)
+    assert all(f" s {expected} that of" in problem.message for problem in problems)
+
+
+def test_status_as_json() -> None:
+    """Earlier releases read and send problems as pairs."""
+    problem = Rule.DISK_FAILS.problem("It hangs.")
+    content = json.loads(json.dumps(SupervisorStatus(problems=[problem], unreplicated=[SAVED]).as_json()))
+    assert content["problems"] == [[problem.message, problem.hint]]
+    assert "error" not in content
+    status = SupervisorStatus.read(content | {"of_a_later_release": 1})
+    assert (status.problems, status.unreplicated) == ([problem], [SAVED])
+    assert SupervisorStatus.read({"problems": content["problems"]}).problems[0].rule is Rule.NODE_FAULT
+
+
+def test_each_rule_is_documented() -> None:
+    text = (ROOT / "docs" / "reference" / "health.rst").read_text()
+    assert sorted(re.findall(r"\* - ``([a-z-]+)``", text)) == sorted(rule.id for rule in Rule)
