@@ -114,7 +114,7 @@ def test_nobody_answers() -> None:
     with stopped_cluster() as (first, second):
         code, printed = run()
     assert code == 1
-    assert printed.count("\n  Fix (node-down): Check that node1000") == 2
+    assert printed.count("\n  Fix (node-down): Check that node") == 2
     assert [line for line in printed.splitlines() if not line.startswith("  Fix")] == [
         "NODE              ROLE       CANDIDATE  LAG  DATABASE  POSITION",
         f"node{first:<5} (here)  no answer",
