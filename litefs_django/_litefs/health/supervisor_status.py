@@ -18,6 +18,16 @@ from litefs_django._litefs.system.json_fields import known_fields
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class UnplannedChange:
+    """A node became the primary by a failover, or because the previous primary had a defect."""
+
+    id: str  # unique in the cluster
+    age: float  # seconds
+    previous: str  # the name of the previous primary
+    reason: str = ""  # its defect, like "disk full"; "" after a failover
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class SupervisorStatus:
     """Other releases read the fields as JSON. A default stands for what a witness or an earlier release omits."""
 
@@ -38,6 +48,7 @@ class SupervisorStatus:
     restarts: int | None = None
     primary_changes: int | None = None
     seconds_without_primary: float | None = None
+    unplanned_changes: Sequence[UnplannedChange] = ()  # the last ones that made this node the primary, oldest first
 
     lease: LeaseStatus | None = None  # None without Raft, or if the lease process does not answer
     synchronous_mode: str | None = None
@@ -71,10 +82,12 @@ class SupervisorStatus:
     def read(cls, content: Mapping[str, Any]) -> SupervisorStatus:
         problems = zip_longest(content.get("problems", ()), content.get("problem_ids", ()))
         saved = [known_fields(UnreplicatedTransactions, each) for each in content.get("unreplicated", ())]
+        changes = [known_fields(UnplannedChange, each) for each in content.get("unplanned_changes", ())]
         fields: dict[str, Any] = known_fields(cls, content) | {
             "lease": LeaseStatus.read(content.get("lease")),
             "problems": [Problem(message, hint, id=id or Rule.NODE_FAULT.id) for (message, hint), id in problems],
             "unreplicated": [UnreplicatedTransactions(**each) for each in saved],
+            "unplanned_changes": [UnplannedChange(**each) for each in changes],
         }
         return cls(**fields)
 
