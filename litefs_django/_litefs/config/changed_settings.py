@@ -19,6 +19,7 @@ def as_text(settings: LiteFSSettings) -> dict[str, str]:
         ("", settings.cluster),
         ('["CONSUL"]', settings.consul),
         ('["METRICS"]', settings.metrics),
+        ('["ALERTS"]', settings.alerts),
     ]
     found = {f'LITEFS{path}["{key}"]': text for path, section in sections if section for key, text in _values(section)}
     found |= {f'LITEFS["NODES"]["{node.name}"]': _digest(node) for node in settings.cluster.nodes}

@@ -14,6 +14,7 @@ from litefs_django._litefs.config import validators
 from litefs_django._litefs.config.conflicts import find_conflicts
 from litefs_django._litefs.config.settings import (
     REQUIRED,
+    AlertsConfig,
     ClusterConfig,
     ConsulConfig,
     DatabaseConfig,
@@ -26,6 +27,7 @@ from litefs_django._litefs.errors import SettingProblem, SettingsError
 T = TypeVar("T")
 
 _PORTS = ("http_port", "relay_port")
+_SECRET_URLS = ('LITEFS["ALERTS"]', 'LITEFS["ALERTS"]["URLS"]', 'LITEFS["ALERTS"]["HEARTBEAT_URL"]')
 
 
 def parse_settings(raw: object, databases: Mapping[str, object]) -> LiteFSSettings:
@@ -40,6 +42,7 @@ def parse_settings(raw: object, databases: Mapping[str, object]) -> LiteFSSettin
     found = litefs.read(LiteFSSettings, {"run_path": None, "synchronous_mode": None, "litefs_yml": {}})
     consul = _read_section(litefs, "CONSUL", ConsulConfig, '{"URL": "http://10.0.0.9:8500", "KEY": "litefs/mysite"}')
     metrics = _read_section(litefs, "METRICS", MetricsConfig, '{"ADDRESSES": ["10.0.0.9"]}')
+    alerts = _read_section(litefs, "ALERTS", AlertsConfig, '{"MAIL_ADMINS": True}')
     litefs.reject_unknown_keys()
     if found["run_path"] is None:
         digest = hashlib.sha256(str(found["mount_path"]).encode()).hexdigest()[:12]
@@ -49,6 +52,7 @@ def parse_settings(raw: object, databases: Mapping[str, object]) -> LiteFSSettin
         databases=_read_databases(databases, found["mount_path"], problems),
         consul=consul,
         metrics=metrics,
+        alerts=alerts,
         **found,
     )
     if settings.has_fixed_primary and cluster["primary"] is None and len(nodes) == 1:
@@ -150,9 +154,8 @@ class _Section:
         except (TypeError, ValueError) as error:
             code = "E003" if isinstance(error, TypeError) else "E004"
             # Collections may contain secrets, and URLs passwords.
-            is_shown = value is None or (
-                read is not validators.secrets and not isinstance(value, (Mapping, list, tuple, set))
-            )
+            is_secret = read is validators.secrets or path in _SECRET_URLS
+            is_shown = value is None or not (is_secret or isinstance(value, (Mapping, list, tuple, set)))
             shown = repr(validators.redacted(value) if isinstance(value, str) else value) if is_shown else "The value"
             hint = f"Write {example}."
             if value is None:

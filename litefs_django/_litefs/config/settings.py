@@ -152,6 +152,20 @@ class MetricsConfig:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class AlertsConfig:
+    """Where messages about problems go. The URLs are secrets. `site` is None for a name from ALLOWED_HOSTS."""
+
+    mail_admins: bool = setting(validators.flag, False, "True or False")
+    urls: tuple[str, ...] = setting(
+        validators.service_urls, (), "a list of Apprise URLs, like ['ntfys://ntfy.example.com/TOPIC']", repr=False
+    )
+    heartbeat_url: str | None = setting(
+        validators.heartbeat_url, None, "a URL, like 'https://ping.example.com/TOKEN'", repr=False
+    )
+    site: str | None = setting(validators.line, None, "the site's name, like 'example.com'")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class LiteFSSettings:
     """All of LITEFS, and the databases on LiteFS. Durations are in seconds.
 
@@ -163,6 +177,7 @@ class LiteFSSettings:
     databases: tuple[DatabaseConfig, ...] = ()
     consul: ConsulConfig | None = None
     metrics: MetricsConfig | None = None
+    alerts: AlertsConfig | None = None
     enabled: bool = setting(validators.flag, True, "True or False")
     mount_path: Path = setting(validators.directory, Path("/litefs"), "an absolute path, like '/litefs'")
     data_path: Path = setting(validators.directory, Path("/var/lib/litefs"), "an absolute path, like '/var/lib/litefs'")

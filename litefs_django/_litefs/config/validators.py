@@ -36,6 +36,12 @@ def text(value: object) -> str:
     return value
 
 
+def line(value: object) -> str:
+    if not text(value).isprintable():
+        raise ValueError("contains a line break or a control character")
+    return text(value)
+
+
 def flag(value: object) -> bool:
     if not isinstance(value, bool):
         raise TypeError("is not True or False")
@@ -133,6 +139,29 @@ def bind_address(value: object) -> str:
 
 
 def base_url(value: object) -> str:
+    url = _http_url(value)
+    if urlsplit(url).path not in ("", "/") or "?" in url or "#" in url:
+        raise ValueError("has a path, query or fragment")
+    return url
+
+
+def heartbeat_url(value: object) -> str:
+    url = str(_http_url(value))
+    if not url.isascii():
+        raise ValueError("contains a character that is not ASCII")
+    return url
+
+
+def service_urls(value: object) -> tuple[str, ...]:
+    if not isinstance(value, (list, tuple)) or not all(isinstance(url, str) for url in value):
+        raise TypeError("is not a list of str")
+    for index, url in enumerate(value):
+        if not re.match(r"[\w+.-]+://", url) or _UNPRINTABLE.search(url):
+            raise ValueError(f"has no URL at index {index}")
+    return tuple(map(str, value))
+
+
+def _http_url(value: object) -> str:
     url = text(value)
     if _UNPRINTABLE.search(url) or " " in url:
         raise ValueError("contains a space or a control character")
@@ -146,8 +175,6 @@ def base_url(value: object) -> str:
         raise ValueError("does not begin with http:// or https://")
     if not parts.hostname or not _is_host(parts.hostname) or number == 0:
         raise ValueError("has no valid host and port")
-    if parts.path not in ("", "/") or "?" in url or "#" in url:
-        raise ValueError("has a path, query or fragment")
     return url
 
 

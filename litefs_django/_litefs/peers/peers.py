@@ -15,7 +15,7 @@ from litefs_django._litefs.peers.litefs_api import LiteFSClient, NodeInfo, Relay
 from litefs_django._litefs.system.threads import call_for_each
 
 # setup.cfg has their versions.
-_EXTRAS = {"raft": ("aiohttp", "cryptography", "pysyncobj"), "backup": ("fastcrc", "obstore")}
+_EXTRAS = {"raft": ("aiohttp", "cryptography", "pysyncobj"), "backup": ("fastcrc", "obstore"), "alerts": ("apprise",)}
 # Nothing listens on the port, or a relay has closed the connection because it cannot reach its LiteFS.
 _NOT_RUNNING = (ConnectionRefusedError, ConnectionResetError, BrokenPipeError, ssl.SSLEOFError)
 
@@ -67,6 +67,7 @@ def missing_extra(settings: LiteFSSettings) -> SettingProblem | None:
     for extra, key, value, is_used in (
         ("raft", "LEADER_ELECTION", settings.leader_election, settings.has_lease_process),
         ("backup", "BACKUP", settings.backup, settings.backup is not None),
+        ("alerts", "ALERTS", "URLS", settings.alerts and settings.alerts.urls),
     ):
         if is_used and (missing := missing_packages(extra)):
             verb = "is" if len(missing) == 1 else "are"

@@ -39,12 +39,13 @@ OTHER_MESSAGES = {
 
 
 def test_all_settings_are_documented() -> None:
-    sections = [config.Node, config.ClusterConfig, config.ConsulConfig, config.MetricsConfig, config.LiteFSSettings]
+    sections = [config.Node, config.ClusterConfig, config.LiteFSSettings]
+    sections += [config.AlertsConfig, config.ConsulConfig, config.MetricsConfig]
     declarations = [(each.name, each.metadata.get("declaration")) for section in sections for each in fields(section)]
     keys = {declared.key or name.upper() for name, declared in declarations if declared}
     text = (REFERENCE / "settings.rst").read_text() + (REFERENCE / "without_raft.rst").read_text()
     documented = set(re.findall(r"^(?:\.\. confval:: | +``)([A-Z_]+)(?:``)?$", text, re.MULTILINE))
-    assert keys - {"LITEFS_YML"} == documented - {"NODES", "CONSUL", "METRICS"}
+    assert keys - {"LITEFS_YML"} == documented - {"NODES", "CONSUL", "METRICS", "ALERTS"}
 
 
 @pytest.mark.parametrize("name", COMMANDS)
