@@ -20,10 +20,12 @@ import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from itertools import groupby
 from pathlib import Path
 from typing import TextIO
 
+from tests.faults.false_health import PATIENCE, watch_health
 from tests.faults.faults import KINDS, NOTICED, RESTART, may_lose
 from tests.faults.registers import find_not_linearizable
 from tests.faults.report import summary, table
@@ -36,7 +38,7 @@ from tests.support.node import Node
 
 PAIRS = 8  # of simultaneous faults, per pass through all kinds
 QUIET = 1.5  # seconds of traffic before a fault, and after its repair
-LENGTHS = [(0.1, 3.0), (3.0, 12.0), (3.0, 12.0)]  # of a fault, in seconds; most are longer than a lease
+LENGTHS = [(0.1, 3.0), (3.0, 12.0), (3.0, 12.0), (PATIENCE + 3, PATIENCE + 10)]  # of a fault, in seconds
 SHOWN = 3  # findings of each kind in a round
 LINES = 40  # of each node's output with them
 HISTORY = Path("build/soak-history.jsonl")
@@ -50,6 +52,7 @@ class Soak:
 
     def __init__(self, seed: int, history: TextIO, *, asgi: bool, is_synchronous: bool, regions: str) -> None:
         self.rounds: list[Round] = []
+        self.verdicts: list[bool] = []  # of litefs_status, while writes failed
         self._chance = random.Random(seed)
         self._history = history
         self._asgi = asgi
@@ -108,6 +111,7 @@ class Soak:
         open_for = (QUIET + length) * (len(self.rounds) % 2)
         try:
             with play.playing(visitors=18, clients=6, pause=0.1, quiet=QUIET, open_for=open_for):
+                play.in_thread(partial(watch_health, play, self.verdicts))
                 self._cause(play, kinds, length)
         except AssertionError as error:
             play.problems.append(f"not repaired: {str(error).splitlines()[0]}")
@@ -189,6 +193,7 @@ def main() -> int | str:
             soak.run(options.minutes, stop=options.stop)
         finally:
             print(f"\n--seed {options.seed}\n\n{table(soak.rounds)}", flush=True)
+    print(f"After {PATIENCE:g} s without a write, {sum(soak.verdicts)} of {len(soak.verdicts)} statuses were healthy.")
     find_not_linearizable(HISTORY.read_text())  # prints a summary
     return int(any(found.problems for found in soak.rounds))
 
