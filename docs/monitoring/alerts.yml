@@ -90,3 +90,11 @@ groups:
         annotations:
           summary: "The backup of database {{ $labels.alias }} was last tested {{ $value | humanizeDuration }} ago."
           description: The log of litefs_run on {{ $labels.instance }} contains the reason.
+      - alert: LiteFSProblem
+        expr: max by (job, id, node) (litefs_django_problem) == 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The cluster has a lasting problem: {{ $labels.id }} {{ $labels.node }}"
+          description: Run "manage.py litefs_status" on any node, which shows the fix.

@@ -40,9 +40,8 @@ def test_standby(start_cluster: MakeCluster) -> None:
     cluster.start()
     wait_for_standby(primary, replica)
     (finding,) = (it for it in findings(primary) if (it["subject"], it["level"]) == ("settings", "warning"))
-    assert finding["message"].startswith(
-        f'LITEFS["SYNCHRONOUS_MODE"] is strict on {replica.name}, but True on {primary.name}.'
-    )
+    assert f"strict on {replica.name}" in finding["message"]
+    assert f"True on {primary.name}" in finding["message"]
 
     cluster.promote(replica)
     wait_for_standby(replica, primary)

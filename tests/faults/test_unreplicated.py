@@ -46,7 +46,7 @@ def test_the_old_primary_saves_them(start_cluster: MakeCluster) -> None:
     copy = Path(found["copy"])
     assert names_in(copy) == ["shared", "alone"]
     assert copy.stat().st_mode & 0o777 == 0o600
-    assert "Unreplicated: 1 transaction of db.sqlite3" in old.run_command("litefs_status").stdout
+    assert "Unreplicated: 1 transaction of db.sqlite3" in first.run_command("litefs_status").stdout
     assert "Removed: 1 transaction of db.sqlite3" in old.succeed("litefs_status", "--dismiss")
     assert not cluster_status(old.settings).unreplicated
     assert not copy.exists()
