@@ -13,6 +13,8 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any, TypeVar
 
+from litefs_django._litefs.health.rules import Problem
+from litefs_django._litefs.system.json_fields import known_fields
 from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.deploy.configuration import DeploySettings
 from litefs_django.deploy.console import Console
@@ -119,7 +121,7 @@ class Cluster:
             if self._is_healthy([machine.name for machine in machines if machine not in self.absent]):
                 return
             if time.monotonic() > deadline:
-                raise DeployError(f"The cluster is not healthy, so the deploy has stopped:\n{self.problems}")
+                raise DeployError(f"The cluster is not healthy, so the deploy has stopped:\n{self.list_problems()}")
             time.sleep(0.3)
 
     def _is_healthy(self, names: Sequence[str]) -> bool:
@@ -134,9 +136,16 @@ class Cluster:
         return has_standby and is_in_sync and all(self.status["lease"]["voters"].get(name) for name in voters)
 
     @property
-    def problems(self) -> str:
-        """The lines of litefs_status about what is not healthy."""
-        return "\n".join(f"- {reason}" for reason in self.status.get("reasons", ["No node is running."]))
+    def problems(self) -> list[Problem]:
+        """The problems that litefs_status has found. Earlier releases give them no ids."""
+        if "problems" in self.status:
+            return [Problem(**known_fields(Problem, each)) for each in self.status["problems"]]
+        return [Problem(reason) for reason in self.status.get("reasons", ["No node is running."])]
+
+    def list_problems(self, *more: str) -> str:
+        """Return the lines of litefs_status about what is not healthy, and those of `more` that it lacks."""
+        texts = dict.fromkeys([*(problem.with_fix for problem in self.problems), *more])
+        return "\n".join(f"- {text}" for text in texts)
 
 
 def _owner() -> str:

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Sequence
 from datetime import UTC, datetime
 
+from litefs_django._litefs.health.rules import Rule
 from litefs_django._litefs.system.json_fields import known_fields
 from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.deploy import health, layout
@@ -19,6 +20,7 @@ from litefs_django.deploy.packing.release import Release
 
 _LOG_LINES = 100
 _MANAGE = (f"{layout.CURRENT}/run", "python", "manage.py")
+_NOT_SERVING = (Rule.NODE_DOWN, Rule.RELEASE_FAILED, Rule.RELEASE_OUTDATED, Rule.SERVER_HELD)
 
 
 def _deployed(cluster: Cluster) -> list[Machine]:
@@ -48,35 +50,31 @@ def show_status(cluster: Cluster, console: Console) -> int:
     manifest = machines[0].ask("release_file", machines[0].facts["current"], "release.json")
     release = Release(**known_fields(Release, json.loads(manifest.rpartition("\n")[2])))
     visit = run_in_thread(lambda: health.visit_site(cluster, release))
-    is_whole = not cluster.absent
+    lacking = [machine.name for machine in cluster.absent]
     for machine in cluster.machines:
         state = machine.facts["service"] if machine.is_witness else machine.facts["server"].partition(" ")[0]
         is_current = machine.facts["current"] == machines[0].facts["current"]
-        is_whole = is_whole and is_current and state in ("serving", "active")
+        if not is_current or state not in ("serving", "active"):
+            lacking.append(machine.name)
         console.note(f"{machine}: release {machine.facts['current'] or 'none'}, {state or 'not running'}")
     for error in cluster.absent.values():
         console.note(str(error))
     console.note("")
     node = next((each for each in machines if each.facts["service"] == "active"), machines[0])
-    status = subprocess.run(node.command(*_MANAGE, "litefs_status"), input=b"", stdout=subprocess.PIPE)
+    status = run_in_thread(node.read_status)
+    text = subprocess.run(node.command(*_MANAGE, "litefs_status"), input=b"", stdout=subprocess.PIPE).stdout
     # The last paragraph is its verdict, which covers only the nodes.
-    tables, _, verdict = status.stdout.decode(errors="replace").strip().rpartition("\n\n")
+    tables = text.decode(errors="replace").strip().rpartition("\n\n")[0]
     console.note(f"{tables}\n\n")
-    problems, warnings = visit.result()
-    if not is_whole:
-        problems.append("Not all machines serve the newest release. Start those that are down, and deploy.")
-    if release.workers:
-        cluster.read_status()
-        problems += health.worker_problems(cluster, release)
+    cluster.status = status.result() or {"reasons": [f"litefs_status fails on {node.name}."]}
+    flaws, warnings = visit.result()
     for warning in warnings:
         console.note(f"Warning: {warning}")
-    if status.returncode:
-        console.note(verdict or f"Not healthy:\n- litefs_status fails on {node.name}.")
-    else:
-        console.note("Not healthy:" if problems else "Healthy.")
-    if problems:
-        console.note(health.as_list(problems))
-    return int(bool(status.returncode or problems))
+    if set(lacking) - {problem.node for problem in cluster.problems if problem.rule in _NOT_SERVING}:
+        flaws.append("Not all machines serve the newest release. Start those that are down, and deploy.")
+    problems = cluster.list_problems(*flaws, *health.worker_problems(cluster, release))
+    console.note(f"Not healthy:\n{problems}" if problems else "Healthy.")
+    return int(bool(problems))
 
 
 def show_logs(cluster: Cluster, console: Console, *, follows: bool) -> None:

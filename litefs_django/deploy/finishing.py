@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 
+from litefs_django._litefs.health.rules import Rule
 from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.deploy import health, installing
 from litefs_django.deploy.cluster import Cluster
@@ -18,6 +19,8 @@ _CERTIFICATE_TIMEOUT = 180.0  # seconds
 _CHALLENGE_TIME = 20.0
 _SETTLE_TIME = 10.0
 _PAGE_PATIENCE = 5.0  # Caddy or a balancer may not have noticed yet that a server is ready
+# Waiting does not end these problems.
+_LASTING = {Rule.BACKUP_UNTESTED, Rule.DISK_LOW, Rule.SCHEDULE_FAILED, Rule.UNREPLICATED, Rule.WORKER_EXITS}
 
 
 def finish(cluster: Cluster, console: Console, release: Release) -> None:
@@ -33,9 +36,8 @@ def finish(cluster: Cluster, console: Console, release: Release) -> None:
     for warning in warnings:
         console.note(f"Warning: {warning}")
     console.note(f"https://{release.domain}/ runs release {release.id} on {names(cluster.data_nodes)}.")
-    problems = [*map(str, cluster.absent.values()), *flaws, *workers, *uploads]
-    if problems or not cluster.status.get("healthy"):
-        console.note("\n".join(filter(None, ["Not healthy:", cluster.problems, health.as_list(problems)])))
+    if problems := cluster.list_problems(*map(str, cluster.absent.values()), *flaws, *workers, *uploads):
+        console.note(f"Not healthy:\n{problems}")
         way_back = " To go back, use --rollback." * any(each.facts.get("previous") for each in cluster.machines)
         raise DeployError(
             f"Release {release.id} is deployed nevertheless. --logs shows errors, and --status checks again.{way_back}"
@@ -47,7 +49,7 @@ def _settle(cluster: Cluster) -> None:
     deadline = time.monotonic() + _SETTLE_TIME
     with suppress(DeployError):
         cluster.wait_until_healthy(cluster.machines, _SETTLE_TIME)
-    while not cluster.status.get("healthy") and not cluster.absent and time.monotonic() < deadline:
+    while {each.rule for each in cluster.problems} - _LASTING and not cluster.absent and time.monotonic() < deadline:
         time.sleep(0.3)
         cluster.read_status()
 

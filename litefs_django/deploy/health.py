@@ -7,14 +7,15 @@ import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
+from litefs_django._litefs.health.rules import Rule
 from litefs_django.deploy.cluster import Cluster
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machine import RELEASES, Machine
+from litefs_django.deploy.on_machine import worker_check
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.public_side import PublicSide, addresses_of, public_address
 from litefs_django.deploy.visit import Findings
 
-_WORKER_CHECK = Path(__file__).with_name("on_machine") / "worker_check.py"
 _MAX_LINES = 10
 
 
@@ -39,7 +40,8 @@ def visit_site(cluster: Cluster, release: Release, patience: float = 0.0) -> tup
         side = PublicSide(machine, public_address(machine, release.domain))
         found = visit(side, may_be_closed=has_balancer)
         if not side.is_reached and not is_caddy_running(machine):
-            return Findings({"caddy": 'Caddy is not running. Run "systemctl start caddy" there, or deploy.'})
+            # As in litefs_status, which lacks it if the node is down or has an earlier release.
+            return Findings({"caddy": Rule.CADDY_DOWN.problem("Caddy is not running.", machine.name).with_fix})
         return found
 
     places = {machine.name: found for machine, found in cluster.each(visit_machine, cluster.data_nodes).items()}
@@ -69,24 +71,24 @@ def refuse_new_flaws(cluster: Cluster, release: Release, flaws: Mapping[str, str
     running = PublicSide(cluster.primary, address).visit(_domains(release), release.check_path)
     if not running.is_down and (new := [text for key, text in flaws.items() if key not in running.flaws]):
         raise DeployError(
-            f"Release {release.id} would fail for visitors:\n{as_list(_shorten(new))}\n\n"
+            f"Release {release.id} would fail for visitors:\n{_as_list(_shorten(new))}\n\n"
             "The trial has failed. No machine was switched."
         )
 
 
 def worker_problems(cluster: Cluster, release: Release) -> list[str]:
-    """Wait until the workers have run for some seconds, or fail. It needs the cluster's status."""
-    if not release.workers:
+    """Wait until the workers have run for some seconds, or fail. Return what the cluster's status lacks."""
+    if not release.workers or any(problem.rule is Rule.WORKER_EXITS for problem in cluster.problems):
         return []
     if (primary := cluster.primary) is None:
         return ["The workers were not checked, because no primary answers."]
-    source, directory = _WORKER_CHECK.read_text("utf-8"), f"{RELEASES}/{primary.facts['current']}"
+    source, directory = Path(worker_check.__file__).read_text("utf-8"), f"{RELEASES}/{primary.facts['current']}"
     output = primary.ask("/usr/bin/python3", "-I", "-c", source, directory)
-    problem = json.loads(output.rpartition("\n")[2])  # a login script may print lines, too
-    return [f"{primary.name}: {problem}"] if problem else []
+    faults = json.loads(output.rpartition("\n")[2])  # a login script may print lines, too
+    return [Rule.WORKER_EXITS.problem(f"{primary.name}: {fault}", fix=worker_check.FIX).with_fix for fault in faults]
 
 
-def as_list(problems: Iterable[str]) -> str:
+def _as_list(problems: Iterable[str]) -> str:
     return "\n".join(f"- {problem}" for problem in problems)
 
 

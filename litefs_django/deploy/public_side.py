@@ -9,10 +9,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
+from litefs_django.deploy import layout
 from litefs_django.deploy.machine import Machine
 from litefs_django.deploy.visit import Findings, Visit, fetch
-
-PORT = 443
 
 _CONNECT_TIMEOUT = 4.0  # seconds
 _TIMEOUT = 30.0
@@ -52,7 +51,7 @@ class PublicSide:
             flaw = f'The TLS handshake for {domain} fails ({error.reason}). See "journalctl -u caddy".'
         except OSError as error:
             flaw = (
-                f"This computer cannot connect to port {PORT} of {self._address or domain} "
+                f"This computer cannot connect to port {layout.PUBLIC_PORT} of {self._address or domain} "
                 f"({error.strerror or 'timed out'}). Open that port in your firewall."
             )
         else:
@@ -84,13 +83,13 @@ class PublicSide:
             self._context.load_verify_locations(cadata=authorities)
 
     def _accept_own_authority(self) -> None:
-        text = self._machine.ask("content", "/etc/caddy/public.Caddyfile")
+        text = self._machine.ask("content", str(layout.PUBLIC_CADDYFILE))
         if text and ("issuer acme" not in text or re.search(r"^\s*dir\s+(?!\S*staging)\S", text, re.MULTILINE)):
             self._context.check_hostname = False
             self._context.verify_mode = ssl.CERT_NONE
 
     def _connect(self, domain: str) -> socket.socket:
-        with socket.create_connection((self._address or domain, PORT), _CONNECT_TIMEOUT) as plain:
+        with socket.create_connection((self._address or domain, layout.PUBLIC_PORT), _CONNECT_TIMEOUT) as plain:
             connection = self._context.wrap_socket(plain, server_hostname=domain)
         connection.settimeout(_TIMEOUT)
         return connection

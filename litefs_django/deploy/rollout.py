@@ -274,7 +274,7 @@ class Rollout:
         # An error would start the later release again, which applies its migrations to the emptied tables.
         self._console.note(
             f"Warning: after {layout.MAX_WAIT} s, some nodes may still lack the restored tables. Pages may fail on a "
-            f"node until it has them.\n{self._cluster.problems}"
+            f"node until it has them.\n{self._cluster.list_problems()}"
         )
 
     def _install_stored(self, id: str) -> Release:

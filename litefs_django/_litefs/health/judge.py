@@ -14,6 +14,7 @@ from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django._litefs.replication import unreplicated
 
 _CLOCK_TOLERANCE = 1.0  # seconds; LiteFS reports no fractions
+_WITHOUT_SERVER = (Rule.CADDY_DOWN, Rule.RELEASE_OUTDATED)  # these explain why a server does not answer
 
 
 def find_problems(facts: Facts) -> list[Problem]:
@@ -85,6 +86,8 @@ def _node_problems(facts: Facts) -> Iterator[Problem]:
 
 def _server_problems(facts: Facts) -> Iterator[Problem]:
     for name in facts.answering:
+        if any(problem.rule in _WITHOUT_SERVER for problem in facts.supervisor(name).problems):
+            continue
         seen = {by: fault for by, status in facts.supervisors.items() if (fault := status.failing_servers.get(name))}
         if facts.supervisor(name).held:
             yield Rule.SERVER_HELD.problem(f"{name}: a deploy holds the requests.", name)

@@ -11,6 +11,7 @@ _NOTHING = "Visitors notice nothing yet."
 _NO_WRITES = "Visitors may be unable to save anything."
 _FAILS = "Requests that reach this node may fail."
 _OLD_DATA = "Visitors of this node may see old data."
+_NO_HTTPS = "Browsers refuse this node while it has no valid certificate."
 _NO_JOBS = "Visitors may wait in vain for work that runs in the background."
 
 _CHECK = "Run `manage.py litefs_check` on {node}."
@@ -27,6 +28,11 @@ class Problem:
     hint: str = ""
     node: str = ""
     id: str = ""
+
+    @property
+    def with_fix(self) -> str:
+        """The text of an item in a list of problems."""
+        return f"{self.message}\n  Fix ({self.id}): {self.hint}" if self.id else self.message
 
     @property
     def rule(self) -> Rule:
@@ -69,6 +75,11 @@ class Rule(Enum):
     SERVER_HELD = "warning", "server", "Requests wait.", "Wait until the deploy has ended, or deploy again."
     WORKER_EXITS = "error", "workers", _NO_JOBS, _LOG
     WORKER_ORPHANS = "error", "supervisor", _NO_JOBS, "The commands start once these processes have ended."
+    SCHEDULE_FAILED = "error", "workers", _NO_JOBS, "Read `litefs_deploy --logs`, and run the command's unit again."
+    CADDY_DOWN = "error", "server", _FAILS, "Run `systemctl start caddy` on {node}, or deploy."
+    CERTIFICATE_EXPIRES = "error", "server", _NO_HTTPS, "Read `journalctl -u caddy` on {node}. Check DNS and port 80."
+    RELEASE_OUTDATED = "warning", "server", _NOTHING, "Run `manage.py litefs_deploy` while {node} is up."
+    RELEASE_FAILED = "error", "server", _FAILS, "Read `litefs_deploy --logs`. Deploy a correction, or use --rollback."
     BACKUP_FAILS = "error", "backup", _NOTHING, "Run `manage.py litefs_check` on the primary, and read its log."
     BACKUP_UNTESTED = "error", "backup", _NOTHING, "Run `manage.py litefs_backups --verify`."
 

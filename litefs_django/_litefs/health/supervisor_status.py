@@ -70,6 +70,7 @@ class SupervisorStatus:
     # By node, this one included: a lasting fault of its server as seen from here, like "has not answered for 9 s".
     failing_servers: Mapping[str, str] = field(default_factory=dict)
     orphans_lock: str = ""
+    scheduled_runs: Mapping[str, float] = field(default_factory=dict)  # Unix time of each timer's last run here
 
     def as_json(self) -> dict[str, Any]:
         # Earlier releases expect pairs as problems, and take any "error" for a missing answer.

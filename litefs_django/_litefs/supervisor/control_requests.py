@@ -107,6 +107,7 @@ class ControlRequests:
             free_space=None if has_no_disk else free_space(config.data_path),
             problems=[*self.health.problems(), *self.run_files.problems(), *self.reports.problems()],
             held=self.reports.is_server_held,
+            scheduled_runs=self.reports.scheduled_runs,
             wanted_space=0 if has_no_disk else wanted_space(config.data_path),
             unreplicated=() if has_no_disk else unreplicated.find(config.data_path),
             damaged=self.litefs.repair.is_damaged,

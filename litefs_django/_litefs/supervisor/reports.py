@@ -15,10 +15,14 @@ class Reports:
 
     def __init__(self) -> None:
         self.is_server_held = False
+        self.scheduled_runs: Mapping[str, float] = {}
         self._problems: dict[str, list[Problem]] = {}
 
     def receive(self, request: Mapping[str, Any], report: ProgressCallback) -> None:
-        self.is_server_held = bool(request.get("held", self.is_server_held))
+        if "held" in request:
+            self.is_server_held = bool(request["held"])
+        if "scheduled_runs" in request:
+            self.scheduled_runs = request["scheduled_runs"]
         self._problems[request["source"]] = [Problem(**known_fields(Problem, each)) for each in request["problems"]]
 
     def problems(self) -> list[Problem]:

@@ -23,6 +23,7 @@ from litefs_django._litefs.system.atomic_file import write_atomically
 from litefs_django._litefs.system.paths import exists
 from litefs_django._litefs.system.threads import Loop, call_for_each
 from litefs_django.deploy import layout
+from litefs_django.deploy.on_machine.reporter import Reporter
 from litefs_django.deploy.on_machine.variables import without_site_variables
 
 logger = logging.getLogger(__name__)
@@ -56,8 +57,8 @@ def read_number(path: Path) -> int:
 class Peers:
     """Asks the other machines for the newest generation. `is_known` is False until an answer can be trusted."""
 
-    def __init__(self, run_path: Path) -> None:
-        self._config = SupervisorConfig.read(run_path / "node.json")
+    def __init__(self, config: SupervisorConfig) -> None:
+        self._config = config
         self.newest = read_number(layout.NEWEST_GENERATION)
         self.is_known = not self._config.others
 
@@ -84,7 +85,8 @@ class Peers:
 
 
 class ServerRunner:
-    def __init__(self, peers: Peers) -> None:
+    def __init__(self, peers: Peers, reporter: Reporter) -> None:
+        self._reporter = reporter
         self._peers = peers
         self._is_stopping = False
         self._server: subprocess.Popen[bytes] | None = None
@@ -105,12 +107,14 @@ class ServerRunner:
             with suppress(_OrderChanged):
                 if order.state == "serving":
                     self._serve()
+                # First, because the server accepts no request while it finishes its last ones.
+                self._reporter.set_server(order.state, order.release, is_held=order.state != "outdated")
                 self._end(self._server)
                 self._server = None
                 self._wait_until(lambda: not self._ending)
                 if order.state == "stopped":
                     return
-                self._report(order.state)
+                self._write_state(order.state)
                 self._wait_until(lambda: False)
 
     def _read_order(self) -> Order:
@@ -131,14 +135,18 @@ class ServerRunner:
         return Order("serving" if generation and self._peers.is_known else "waiting", release, generation)
 
     def _serve(self) -> None:
+        # Only this start is planned. A later one follows a failure, which lasts until a server runs.
+        self._reporter.set_server("starting", self._order.release, is_held=self._server is None)
         while True:
             if self._release != self._order.release or self._server is None or self._server.poll() is not None:
-                self._report("starting")
+                self._write_state("starting")
                 if not (self._migrate() and self._replace_server()):
-                    self._report("failed")
+                    self._reporter.set_server("failed", self._order.release, is_held=False)
+                    self._write_state("failed")
                     self._wait_until(lambda: False, _RETRY_DELAY)
                     continue
-            self._report("serving")
+            self._reporter.set_server("serving", self._order.release, is_held=False)
+            self._write_state("serving")
             self._wait_until(lambda: self._server is None or self._server.poll() is not None)
 
     def _migrate(self) -> bool:
@@ -180,7 +188,7 @@ class ServerRunner:
             if self._read_order() != self._order:
                 raise _OrderChanged
 
-    def _report(self, state: str) -> None:
+    def _write_state(self, state: str) -> None:
         release, generation = self._order.release.name, self._order.generation
         hint = " (this machine has missed a deploy: run litefs_deploy)" if state == "outdated" else ""
         logger.info("release %s: %s%s", release, state, hint)
@@ -189,11 +197,13 @@ class ServerRunner:
 
 def main() -> None:
     logging.basicConfig(level=logging.INFO, format="server | %(message)s")
-    peers = Peers(Path(sys.argv[1]))
-    runner = ServerRunner(peers)
+    config = SupervisorConfig.read(Path(sys.argv[1], "node.json"))
+    peers, reporter = Peers(config), Reporter(config)
+    runner = ServerRunner(peers, reporter)
     for number in (signal.SIGTERM, *FORWARDED):
         signal.signal(number, runner.on_signal)
     Loop("generation", peers.update, _PEER_INTERVAL).start().wake()
+    reporter.start()
     runner.run()
 
 

@@ -12,14 +12,42 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from litefs_django._litefs.health.rules import Problem, Rule
+from litefs_django._litefs.system.atomic_file import write_atomically
 from litefs_django._litefs.system.node_file import RUN_ID_VARIABLE
 from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy import layout
 from litefs_django.deploy.on_machine.variables import without_site_variables
+from litefs_django.deploy.on_machine.worker_check import FIX, HISTORY, RECOVERED, judge_exits
 
 _INTERVAL = 0.1  # seconds
 _RESTART_DELAY = 2.0
 _STOP_TIMEOUT = 30.0  # at a deploy; at a change of the primary, litefs_run has its own
+
+
+class Exits:
+    """The recent exits of a release's workers. The supervisor does not see them, so server.py reports them."""
+
+    def __init__(self, release: Path) -> None:
+        self._release = release
+        self._recent: list[tuple[str, int, float]] = []
+        self._faults: dict[str, tuple[str, float]] = {}
+
+    def record(self, command: str, code: int) -> None:
+        print(f"{command} exited with {code}", flush=True)  # noqa: T201 - worker_check.py of later versions reads it
+        now = time.monotonic()
+        self._recent = [*(each for each in self._recent if now - each[2] < HISTORY), (command, code, now)]
+        if fault := judge_exits(command, [each for name, each, _ in self._recent if name == command]):
+            self._faults[command] = fault, now + RECOVERED  # it also ends if this process is killed
+            with suppress(OSError):
+                write_atomically(layout.EXITING_WORKERS, json.dumps({self._release.name: [*self._faults.values()]}))
+
+
+def exiting_workers(release: Path, node: str) -> list[Problem]:
+    with suppress(FileNotFoundError):
+        faults = json.loads(layout.EXITING_WORKERS.read_bytes()).get(release.name, ())
+        return [Rule.WORKER_EXITS.problem(fault, node, FIX) for fault, end in faults if time.monotonic() < end]
+    return []
 
 
 def served_release() -> Path | None:
@@ -36,19 +64,20 @@ def run_workers(release: Path, stop: threading.Event) -> None:
     commands = json.loads((release / "release.json").read_text("utf-8"))["workers"]
     processes: dict[int, subprocess.Popen[bytes]] = {}
     next_start = dict.fromkeys(range(len(commands)), 0.0)
+    exits = Exits(release)
     # Tasks that the last stop has interrupted must not count as crashes.
     environment = without_site_variables() | {RUN_ID_VARIABLE: secrets.token_hex(8)}
     while not stop.is_set() and served_release() == release:
         for number, command in enumerate(commands):
             if number in processes and (code := processes[number].poll()) is not None:
-                # worker_check.py of later versions reads this line.
-                print(f"{' '.join(command)} exited with {code}", flush=True)  # noqa: T201
+                exits.record(" ".join(command), code)
                 del processes[number]
                 next_start[number] = time.monotonic() + _RESTART_DELAY
             if number not in processes and time.monotonic() >= next_start[number]:
                 # They inherit the lock with which litefs_run keeps them from running on two nodes.
                 processes[number] = subprocess.Popen([release / "run", *command], close_fds=False, env=environment)
         time.sleep(_INTERVAL)
+    layout.EXITING_WORKERS.unlink(missing_ok=True)
     deadline = time.monotonic() + _STOP_TIMEOUT
     for process in processes.values():
         process.terminate()

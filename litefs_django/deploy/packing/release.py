@@ -10,7 +10,7 @@ import os
 import shlex
 import tarfile
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from litefs_django._litefs.install import binary
@@ -49,6 +49,7 @@ class Release:
     uploads: str = ""
     not_uploads: Sequence[str] = ()
     replaced_secrets: Sequence[str] = ()
+    schedule: Mapping[str, str] = field(default_factory=dict)  # the command of each unit
 
     @classmethod
     def read(cls, archive: Path) -> Release:
@@ -112,7 +113,7 @@ class ReleaseBuilder:
             values = {"command": " ".join(words).replace("%", "%%").replace("$", "$$"), "when": when}
             for kind in ("service", "timer"):
                 text = render(self.site.project, f"scheduled.{kind}", values)
-                yield f"litefs-site-scheduled-{_digest(command)}.{kind}", text
+                yield f"{_unit(command)}.{kind}", text
 
     def write(self, archive: Path, secret: str, replaced_secrets: Sequence[str]) -> Release:
         """Write the archive. The id depends on `secret`, so it reveals nothing."""
@@ -142,6 +143,7 @@ class ReleaseBuilder:
             uploads=site.media_root if site.stores_uploads else "",
             not_uploads=site.not_uploads,
             replaced_secrets=replaced_secrets,
+            schedule={_unit(command): command for command in site.deploy.schedule},
         )
         contents = {
             _MANIFEST: json.dumps(asdict(release)).encode(),
@@ -155,6 +157,10 @@ class ReleaseBuilder:
                 with path.open("rb") as file:
                     tar.addfile(_entry(name, path.stat().st_size, 0o755 if _is_executable(path) else 0o644), file)
         return release
+
+
+def _unit(command: str) -> str:
+    return f"litefs-site-scheduled-{_digest(command)}"
 
 
 def _digest(*values: object) -> str:

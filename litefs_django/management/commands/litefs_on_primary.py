@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import argparse
+import os
 import sys
+from pathlib import Path
 
 from django.core.management import execute_from_command_line
 from django.core.management.base import CommandError, CommandParser
@@ -20,7 +22,14 @@ class Command(LiteFSCommand):
         parser.add_argument("arguments", nargs=argparse.REMAINDER, metavar="...", help="Its arguments.")
 
     def handle(self, *, name: str, arguments: list[str], **options: object) -> None:
-        if _is_primary(name):
+        # The timers of litefs_deploy record the result, unless they find this file.
+        marker, is_primary = os.environ.pop("LITEFS_SKIPPED_FILE", ""), False
+        try:
+            is_primary = _is_primary(name)
+        finally:
+            if marker and not is_primary:
+                Path(marker).touch()
+        if is_primary:
             execute_from_command_line([sys.argv[0], name, *arguments])
 
 

@@ -88,7 +88,7 @@ class Command(LiteFSCommand):
             lines.append(self.style.SUCCESS("Healthy."))
         else:
             lines.append(self.style.ERROR("Not healthy:"))
-            lines.extend(f"- {problem.message}\n  Fix ({problem.id}): {problem.hint}" for problem in status.problems)
+            lines.extend(f"- {problem.with_fix}" for problem in status.problems)
         return "\n".join(lines)
 
 

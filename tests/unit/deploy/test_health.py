@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from litefs_django._litefs.peers.certificates import issue_for_https
-from litefs_django.deploy import health, public_side
+from litefs_django.deploy import health, layout
 from litefs_django.deploy.cluster import Cluster
 from litefs_django.deploy.configuration import DeploySettings
 from litefs_django.deploy.errors import DeployError
@@ -37,7 +37,7 @@ def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     context, server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), LocalServer(Site)
     context.load_cert_chain(tmp_path / "key.pem")
     server._server.socket = context.wrap_socket(server._server.socket, server_side=True)
-    monkeypatch.setattr(public_side, "PORT", server._server.server_port)
+    monkeypatch.setattr(layout, "PUBLIC_PORT", server._server.server_port)
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "none"))
     with server:
         yield

@@ -7,6 +7,8 @@ from unittest.mock import Mock
 
 import pytest
 
+from litefs_django._litefs.health.rules import Rule
+from litefs_django.deploy import finishing
 from litefs_django.deploy.cluster import Cluster
 from litefs_django.deploy.configuration import DeploySettings
 from litefs_django.deploy.errors import DeployError
@@ -55,6 +57,20 @@ def test_only_a_new_site_starts_without_its_backup() -> None:
     machine.ask.return_value = ""
     with pytest.raises(DeployError, match=r"(?s)no backup in file:///typo.*litefs_deploy site\.test root@a\.test$"):
         refuse_unless_new_site(cluster, "file:///typo")
+
+
+def test_problems_of_an_earlier_release() -> None:
+    cluster = Cluster(DeploySettings(domains=["site.test"], machines={}), Mock())
+    assert cluster.list_problems() == "- No node is running."
+    cluster.status = {"reasons": ["Old."]}
+    assert cluster.list_problems("Outside.", "Old.") == "- Old.\n- Outside."
+
+
+def test_a_lasting_problem_causes_no_wait() -> None:
+    cluster = Mock(absent={}, problems=[Rule.SCHEDULE_FAILED.problem(""), Rule.NO_STANDBY.problem("")])
+    cluster.read_status.side_effect = cluster.problems.pop
+    finishing._settle(cluster)
+    cluster.read_status.assert_called_once()
 
 
 def test_rollback_keeps_the_uploads(checkout: Checkout) -> None:

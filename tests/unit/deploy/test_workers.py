@@ -17,7 +17,7 @@ from litefs_django.deploy.on_machine.worker_check import Worker, failing_command
 def test_exits(codes: list[int], age: float, fails: bool) -> None:
     log = "".join(f"web1 python | work (a) exited with {code}\n" for code in codes)
     found = failing_commands(["work (a)", "(a)"], [Worker(age, False), Worker(900, False)], log)
-    assert found == [f'"work (a)" keeps exiting (code {codes[-1]})'] * fails
+    assert found == [f'The worker "work (a)" keeps exiting (code {codes[-1]}).'] * fails
 
 
 def test_variables_of_an_earlier_release(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,92 @@
+"""Sends the problems of a deployed machine to its supervisor (../DESIGN.md, "Health")."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from litefs_django._litefs.errors import SupervisorError
+from litefs_django._litefs.health.rules import Problem, Rule
+from litefs_django._litefs.health.supervisor_status import ask_status
+from litefs_django._litefs.peers.control import ask
+from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django._litefs.system.threads import Loop, failing_loops
+from litefs_django.deploy import layout
+from litefs_django.deploy.on_machine import scheduled
+from litefs_django.deploy.on_machine.caddy_check import CaddyCheck
+from litefs_django.deploy.on_machine.workers import exiting_workers
+
+_INTERVAL = 2.0  # seconds
+_PEER_INTERVAL = 15.0
+_TIMEOUT = 3.0
+
+
+class Reporter:
+    """Each check that uses the network has its own thread, so it delays neither the server nor the report of a hold."""
+
+    def __init__(self, config: SupervisorConfig) -> None:
+        self._config = config
+        self._caddy = CaddyCheck(config.name)
+        self._server = ("waiting", layout.CURRENT.resolve(), True)
+        self._sent: dict[str, object] = {}
+        self._loops = [
+            Loop("server-report", self.report_server, _INTERVAL),
+            Loop("jobs-report", self.report_jobs, _INTERVAL),
+            Loop("caddy-report", self.report_caddy, _INTERVAL),
+            Loop("later-runs", self.ask_for_later_runs, _PEER_INTERVAL),
+        ]
+
+    def start(self) -> None:
+        for loop in self._loops:
+            loop.start().wake()
+
+    def set_server(self, state: str, release: Path, *, is_held: bool) -> None:
+        """`is_held` is True if no server runs, on purpose. Returns at once."""
+        self._server = state, release, is_held
+        for loop in self._loops:
+            loop.wake()
+
+    def report_server(self) -> None:
+        (state, release, is_held), node = self._server, self._config.name
+        problems = [Rule.NODE_FAULT.problem(text, node) for text in failing_loops()]
+        if state == "outdated":
+            problems.append(
+                Rule.RELEASE_OUTDATED.problem("This machine has missed a deploy, and runs no server.", node)
+            )
+        elif state == "failed":
+            problems.append(Rule.RELEASE_FAILED.problem(f"Release {release.name} does not start.", node))
+        self._send("server", problems, held=is_held)
+
+    def report_jobs(self) -> None:
+        node, commands = self._config.name, _read_manifest().get("schedule", {})
+        runs = list(scheduled.last_runs(commands))
+        problems = [run.as_problem(commands[run.unit], node) for run in runs if run.failure]
+        problems += exiting_workers(layout.CURRENT.resolve(), node)
+        self._send("jobs", problems, scheduled_runs={run.unit: run.ended for run in runs})
+
+    def report_caddy(self) -> None:
+        manifest = _read_manifest()
+        self._send("caddy", self._caddy.problems([manifest["domain"], *manifest.get("other_domains", ())]))
+
+    def ask_for_later_runs(self) -> None:
+        for name in self._config.others:
+            if any(run.failure for run in scheduled.last_runs(_read_manifest().get("schedule", ()))):
+                scheduled.forget_runs_before(ask_status(self._config.peers, name, _TIMEOUT).scheduled_runs)
+
+    def _send(self, source: str, problems: Iterable[Problem], **facts: Any) -> None:
+        """Send only changes: this process ends with its supervisor."""
+        report = {"problems": [asdict(problem) for problem in problems], **facts}
+        if report != self._sent.get(source):
+            self._sent.pop(source, None)  # a request that times out may still arrive
+            with suppress(SupervisorError):
+                ask(self._config.run_path, "report", timeout=_TIMEOUT, source=source, **report)
+                self._sent[source] = report
+
+
+def _read_manifest() -> dict[str, Any]:
+    """Return the current release's fields. An earlier or a later version may have written them."""
+    return dict(json.loads((layout.CURRENT / "release.json").read_bytes()))

@@ -1,0 +1,153 @@
+"""What a deployed machine reports, through a real control socket. tests/system/deploy adds systemd and Caddy."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import ssl
+from collections.abc import Iterator
+from contextlib import closing
+from datetime import UTC, datetime, timedelta
+from http.server import BaseHTTPRequestHandler
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+from litefs_django._litefs.peers.control import ControlServer
+from litefs_django._litefs.supervisor.reports import Reports
+from litefs_django.deploy import layout
+from litefs_django.deploy.on_machine import scheduled, server, workers
+from litefs_django.deploy.on_machine.reporter import Reporter
+from tests.support.local_server import LocalServer
+
+
+@pytest.fixture
+def reports(tmp_path: Path) -> Iterator[Reports]:
+    reports = Reports()
+    with closing(ControlServer(tmp_path, {"report": reports.receive})):
+        yield reports
+
+
+@pytest.fixture
+def reporter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Reporter:
+    for name, value in vars(layout).items():
+        if isinstance(value, Path):
+            monkeypatch.setattr(layout, name, tmp_path / name)
+    layout.CURRENT.mkdir()
+    manifest = {"domain": "a.test", "other_domains": ["b.test"], "schedule": {"unit": "clearsessions"}}
+    (layout.CURRENT / "release.json").write_text(json.dumps(manifest))
+    config = Mock(run_path=tmp_path)
+    config.name = "web1"
+    return Reporter(config)
+
+
+def ids(reports: Reports) -> list[str]:
+    return [problem.id for problem in reports.problems()]
+
+
+def test_a_report_is_repeated_until_it_arrives(reporter: Reporter, request: pytest.FixtureRequest) -> None:
+    reporter.report_server()
+    reports = request.getfixturevalue("reports")
+    reporter.report_server()
+    reporter.report_jobs()
+    assert reports.is_server_held
+
+
+def test_only_a_planned_start_is_a_hold(reporter: Reporter, reports: Reports, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Mocks stand in for the processes: the migrations fail once, and then the server dies once."""
+    layout.GENERATION.write_text("1")
+    runner, seen = server.ServerRunner(Mock(newest=1), reporter), []
+
+    def migrate() -> bool:
+        reporter.report_server()
+        seen.append((reports.is_server_held, ids(reports)))
+        runner._is_stopping = len(seen) == 3
+        return len(seen) == 2
+
+    monkeypatch.setattr(server, "_RETRY_DELAY", 0.05)
+    monkeypatch.setattr(runner, "_migrate", migrate)
+    monkeypatch.setattr(runner, "_replace_server", lambda: True)
+    runner.run()
+    assert seen == [(True, []), (False, ["release-failed"]), (False, [])]
+
+
+@pytest.mark.parametrize(
+    ("unit", "record", "elsewhere", "failure"),
+    [
+        ("unit", "1 exit-code 2\n", 59, "exit-code 2"),
+        ("unit", "1 oom-kill KILL\n", 59, "oom-kill KILL"),
+        ("unit", "1 exit-code 2\n", 61, ""),
+        ("unit", "1 success 0\n", 59, ""),
+        ("unit", "", 59, ""),
+        ("unit", "2 of a later version\n", 59, ""),
+        ("removed", "1 exit-code 2\n", 59, ""),
+    ],
+)
+def test_scheduled(reporter: Reporter, reports: Reports, unit: str, record: str, elsewhere: int, failure: str) -> None:
+    layout.SCHEDULED.mkdir()
+    (layout.SCHEDULED / unit).write_text(record)
+    os.utime(layout.SCHEDULED / unit, (60, 60))
+    scheduled.forget_runs_before({unit: elsewhere})
+    reporter.report_jobs()
+    message = f'The scheduled command "clearsessions" failed on 1970-01-01 00:01 UTC ({failure}).'
+    assert [problem.message for problem in reports.problems()] == [message] * bool(failure)
+
+
+def test_exiting_worker(reporter: Reporter, reports: Reports, monkeypatch: pytest.MonkeyPatch) -> None:
+    exits, clock = workers.Exits(layout.CURRENT), Mock()
+    monkeypatch.setattr(workers, "time", clock)
+    for now, command, fails in ((0, "a", 0), (1, "b", 0), (700, "a", 0), (702, "a", 1), (800, "b", 1), (830, "c", 0)):
+        clock.monotonic.return_value = now
+        exits.record(command, 1)
+        reporter.report_jobs()
+        assert ids(reports) == ["worker-exits"] * fails
+        assert not workers.exiting_workers(Path("next"), "web1")
+
+
+def serve_tls(context: ssl.SSLContext, monkeypatch: pytest.MonkeyPatch) -> LocalServer:
+    caddy = LocalServer(BaseHTTPRequestHandler)
+    caddy._server.socket = context.wrap_socket(caddy._server.socket, server_side=True)
+    for name in ("PROXY_PORT", "PUBLIC_PORT"):
+        monkeypatch.setattr(layout, name, caddy._server.server_port)
+    return caddy
+
+
+@pytest.mark.parametrize(
+    ("days", "left", "fails"),
+    [(90, 29, 0), (90, 13, 1), (90, -1, 1), (6, 1.9, 0), (6, 0.9, 1), (0.5, 0.1, 0), (999, 20, 0)],
+)
+def test_certificates(
+    reporter: Reporter, reports: Reports, monkeypatch: pytest.MonkeyPatch, days: float, left: float, fails: int
+) -> None:
+    key, name = Ed25519PrivateKey.generate(), x509.Name.from_rfc4514_string("CN=test")
+    end = datetime.now(UTC) + timedelta(left)
+    builder = x509.CertificateBuilder(name, name, key.public_key(), 1)
+    certificate = builder.not_valid_before(end - timedelta(days)).not_valid_after(end).sign(key, None)
+    context, path = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), layout.CURRENT / "pem"
+    path.write_bytes(
+        key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()) + certificate.public_bytes(Encoding.PEM)
+    )
+    context.load_cert_chain(path)
+    with serve_tls(context, monkeypatch):
+        reporter.report_caddy()
+    assert ids(reports) == ["certificate-expires"] * 2 * fails
+
+
+def test_missing_certificate(reporter: Reporter, reports: Reports, monkeypatch: pytest.MonkeyPatch) -> None:
+    layout.PUBLIC_CADDYFILE.write_text("https://a.test {")
+    with serve_tls(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), monkeypatch):
+        reporter.report_caddy()
+    assert [problem.message for problem in reports.problems()] == ["Caddy has no certificate for a.test."]
+
+
+def test_stopped_caddy(reporter: Reporter, reports: Reports, monkeypatch: pytest.MonkeyPatch) -> None:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        monkeypatch.setattr(layout, "PROXY_PORT", closed.getsockname()[1])
+        reporter.report_caddy()
+    assert ids(reports) == ["caddy-down"]
