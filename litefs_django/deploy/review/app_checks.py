@@ -7,10 +7,9 @@ import json
 import os
 import re
 import warnings
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 from django.apps import apps
 from django.conf import settings
@@ -19,14 +18,13 @@ from django.core.exceptions import ImproperlyConfigured, SuspiciousOperation
 from django.core.files.storage import FileSystemStorage, default_storage, storages
 from django.db.models import FileField
 from django.template import engines
-from django.urls import Resolver404, URLResolver, get_resolver, resolve
+from django.urls import Resolver404, resolve
 from django.utils.module_loading import import_string
 from django.views import static
 
 from litefs_django.deploy.configuration import DeploySettings
 from litefs_django.deploy.review.findings import Finding, listing
 
-_SMTP = "django.core.mail.backends.smtp.EmailBackend"
 _STATIC_TAG = re.compile(r"""(?:\{%\s*static\s+|\{\{\s*static\()["']/?([^"'{}?#]+\.\w+)["']\s*(?:%\}|\)|as\b)""")
 _COMMENT = re.compile(r"\{#.*?#\}|(?s:<!--.*?-->|\{%\s*comment.*?endcomment\s*%\})")
 _MEDIA_ROOT = r"\bsettings\.MEDIA_ROOT\b"
@@ -174,35 +172,6 @@ def _lines_with(pattern: re.Pattern[str], path: Path) -> Iterator[int]:
             if isinstance(node, ast.Attribute) and pattern.search(ast.unparse(node)):
                 is_url = "document_root" in text.split("\n")[node.lineno - 1] and "urlpatterns" in text
                 yield from () if is_url else [node.lineno]
-
-
-def check_mail(deploy: DeploySettings, file: str) -> Iterator[Finding]:
-    own: Any = settings
-    password = 'os.environ["EMAIL_PASSWORD"]'
-    if settings.is_overridden("MAILERS"):  # type: ignore[misc]
-        mailer: Mapping[str, Any] = own.MAILERS.get("default", {})
-        backend, host = mailer.get("BACKEND", _SMTP), mailer.get("OPTIONS", {}).get("host")
-        options = f'"host": "smtp.example.com", "use_tls": True, "username": "...", "password": {password}'
-        lines = [f'MAILERS["default"] = {{"BACKEND": "{_SMTP}", "OPTIONS": {{{options}}}}}']
-    else:
-        backend, host = own.EMAIL_BACKEND, own.EMAIL_HOST
-        lines = [f'EMAIL_BACKEND = "{_SMTP}"', 'EMAIL_HOST, EMAIL_PORT, EMAIL_USE_TLS = "smtp.example.com", 587, True']
-        lines += [f'EMAIL_HOST_USER, EMAIL_HOST_PASSWORD = "...", {password}']
-    hint = f"Add EMAIL_PASSWORD to {deploy.env_file}, and your mail server to {file}:"
-    has_reset = any(
-        re.search("password.?reset|reset.?password", name) for name in _url_names(get_resolver().url_patterns)
-    )
-    if found := re.search(r"\.(console|dummy|filebased|locmem)\.", backend or ""):
-        message = f"Mail goes to the {found[1]} backend, and reaches nobody."
-        links = " That includes the links that reset passwords."
-        yield Finding("E123" if has_reset else "W112", message + links * has_reset, hint, lines)
-    elif backend == _SMTP and host in ("localhost", "127.0.0.1") and (has_reset or settings.ADMINS):
-        yield Finding("W112", "Mail goes to localhost, and litefs_deploy sets up no mail server there.", hint, lines)
-
-
-def _url_names(patterns: Iterable[Any]) -> Iterator[str]:
-    for each in patterns:
-        yield from _url_names(each.url_patterns) if isinstance(each, URLResolver) else [getattr(each, "name", "") or ""]
 
 
 def missing_assets(root: Path, static_root: str) -> dict[str, str]:

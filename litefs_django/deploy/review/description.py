@@ -23,7 +23,7 @@ from litefs_django.checks.configuration import engine_warnings, other_sqlite_fil
 from litefs_django.checks.forwarding import channels_warnings
 from litefs_django.deploy.configuration import parse_deploy_settings
 from litefs_django.deploy.errors import DeployError
-from litefs_django.deploy.review import app_checks
+from litefs_django.deploy.review import app_checks, mail_checks
 from litefs_django.deploy.review.findings import Finding
 
 
@@ -45,7 +45,8 @@ def describe(root: str, file: str, env_file: str, static_root: str | None) -> di
     findings = [
         *_check_databases(copy, deploy.directories, file),
         *app_checks.check_uploads(copy, deploy, file),
-        *app_checks.check_mail(deploy, file),
+        *mail_checks.check_mail(deploy, file),
+        *mail_checks.check_alerts(litefs.alerts, deploy, file),
     ]
     return {
         "site": _site_fields(litefs, copy) | {"not_uploads": _not_uploads([*storages.values(), *deploy.directories])},
@@ -66,11 +67,12 @@ def describe(root: str, file: str, env_file: str, static_root: str | None) -> di
 
 def _site_fields(litefs: LiteFSSettings, copy: Path) -> dict[str, Any]:
     asgi, media = getattr(settings, "ASGI_APPLICATION", None), Path(os.path.abspath(settings.MEDIA_ROOT or "/"))
+    extras = {"backup": litefs.backup, "prometheus": litefs.metrics, "alerts": litefs.alerts and litefs.alerts.urls}
     return {
-        "node_settings": as_text(litefs),
+        "node_settings": as_text(litefs) | mail_checks.alert_settings(litefs.alerts),
         "run_path": str(litefs.run_path),
         "stop_timeout": math.ceil(litefs.stop_timeout),
-        "extras": ["raft", *(["backup"] if litefs.backup else []), *(["prometheus"] if litefs.metrics else [])],
+        "extras": ["raft", *(name for name, is_used in extras.items() if is_used)],
         "application": asgi or settings.WSGI_APPLICATION or "",
         "is_asgi": bool(asgi),
         # Caddy serves only a plain path: not another server's URL, and not the whole site.

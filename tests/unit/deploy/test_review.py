@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+import django
 import pytest
 
 from tests.support.machine import ROOT
@@ -93,12 +94,41 @@ def test_one_refusal_whose_lines_are_enough(checkout: Checkout) -> None:
     checkout.follow(result)
     result = checkout.deploy(*FIRST, "--dry-run", REGION="west")
     assert result.refusal == ""
-    assert result.warnings == {"W103", "W107", "W108", "W110"}
+    assert result.warnings == {"W103", "W107", "W108", "W110", "W114"}
     assert "keeps data, media, scans, var/exports." in result.stdout
     assert "notes.txt" not in result.file("files of the project")
     checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = ["public/"]'})
     printed = checkout.printed_on_machine(GET_UPLOADS, API_KEY="a", API_PORT="1", EMAIL_PASSWORD="a")
     assert printed == "FileSystemStorage text 403 403 404 404"
+
+
+@pytest.mark.slow
+def test_alerts_by_mail(checkout: Checkout) -> None:
+    admin = "a@site.test" if django.VERSION >= (6,) else ("A", "a@site.test")
+    checkout.add({SETTINGS: f"ADMINS = [{admin!r}]"})
+    for arguments in ([], ["--noinput"]):
+        result = checkout.deploy(*FIRST, "--dry-run", *arguments)
+        assert '"MAIL_ADMINS": False' in result.file("litefs_settings.py")
+        assert "Nobody gets a message" in result.stdout
+    assert "Alerts by mail may reach nobody. Mail goes to " in checkout.deploy(*FIRST, answers="y\n").stdout
+
+    checkout.add({SETTINGS: 'globals().pop("MAILERS", None)\nEMAIL_HOST = "smtp.site.test"'})
+    result = checkout.deploy("--dry-run")
+    assert "W114" not in result.warnings
+    assert "[raft]" in result.file("install")
+    code = """
+        from litefs_django.deploy.review.description import describe
+        print(*describe(".", "", "env", "")["site"]["node_settings"])
+    """
+    assert {"ADMINS", "EMAIL_HOST"} <= set(checkout.printed_on_machine(code).split())
+
+
+def test_alert_urls_stay_secret(checkout: Checkout) -> None:
+    checkout.add({".env.production": "LITEFS_ALERT_URLS='json://a.test/hunter2 json://b.test/hunter2'"})
+    result = checkout.deploy(*FIRST, "--dry-run")
+    assert "[raft,alerts]" in result.file("install"), result.refusal
+    assert "W114" not in result.warnings
+    assert "hunter2" not in result.stdout + result.stderr
 
 
 def test_a_package_that_only_production_has(checkout: Checkout) -> None:

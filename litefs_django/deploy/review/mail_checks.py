@@ -1,0 +1,83 @@
+"""Findings about mail and alerts that would reach nobody. They run in the copy of the release."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from importlib import import_module
+from typing import Any
+
+from django.conf import settings
+from django.urls import URLResolver, get_resolver
+
+from litefs_django._litefs.config.settings import AlertsConfig
+from litefs_django.deploy import layout
+from litefs_django.deploy.configuration import DeploySettings
+from litefs_django.deploy.review.findings import Finding
+
+_SMTP = "django.core.mail.backends.smtp.EmailBackend"
+_ALERTS = (  # as in litefs_settings.py-tpl
+    'LITEFS["ALERTS"] = {"MAIL_ADMINS": False, "URLS": os.environ.get("LITEFS_ALERT_URLS", "").split()}',
+    'if os.environ.get("LITEFS_HEARTBEAT_URL"):',
+    '    LITEFS["ALERTS"]["HEARTBEAT_URL"] = os.environ["LITEFS_HEARTBEAT_URL"]',
+)
+
+
+def check_mail(deploy: DeploySettings, file: str) -> Iterator[Finding]:
+    own: Any = settings
+    password = 'os.environ["EMAIL_PASSWORD"]'
+    if settings.is_overridden("MAILERS"):  # type: ignore[misc]
+        mailer: Mapping[str, Any] = own.MAILERS.get("default", {})
+        backend, host = mailer.get("BACKEND", _SMTP), mailer.get("OPTIONS", {}).get("host")
+        options = f'"host": "smtp.example.com", "use_tls": True, "username": "...", "password": {password}'
+        lines = [f'MAILERS["default"] = {{"BACKEND": "{_SMTP}", "OPTIONS": {{{options}}}}}']
+    else:
+        backend, host = own.EMAIL_BACKEND, own.EMAIL_HOST
+        lines = [f'EMAIL_BACKEND = "{_SMTP}"', 'EMAIL_HOST, EMAIL_PORT, EMAIL_USE_TLS = "smtp.example.com", 587, True']
+        lines += [f'EMAIL_HOST_USER, EMAIL_HOST_PASSWORD = "...", {password}']
+    hint = f"Add EMAIL_PASSWORD to {deploy.env_file}, and your mail server to {file}:"
+    has_reset = any(
+        re.search("password.?reset|reset.?password", name) for name in _url_names(get_resolver().url_patterns)
+    )
+    if found := re.search(r"\.(console|dummy|filebased|locmem)\.", backend or ""):
+        message = f"Mail goes to the {found[1]} backend, and reaches nobody."
+        links = " That includes the links that reset passwords."
+        yield Finding("E123" if has_reset else "W112", message + links * has_reset, hint, lines)
+    elif backend == _SMTP and host in ("localhost", "127.0.0.1") and (has_reset or settings.ADMINS):
+        yield Finding("W112", "Mail goes to localhost, and litefs_deploy sets up no mail server there.", hint, lines)
+
+
+def _url_names(patterns: Iterable[Any]) -> Iterator[str]:
+    for each in patterns:
+        yield from _url_names(each.url_patterns) if isinstance(each, URLResolver) else [getattr(each, "name", "") or ""]
+
+
+def check_alerts(alerts: AlertsConfig | None, deploy: DeploySettings, file: str) -> Iterator[Finding]:
+    if alerts and alerts.mail_admins:
+        hint = f'Correct that in {file}, or turn LITEFS["ALERTS"]["MAIL_ADMINS"] off.'
+        if not settings.ADMINS:
+            yield Finding("W114", "Alerts by mail reach nobody, because ADMINS is empty.", hint)
+        elif mail := next(check_mail(deploy, file), None):
+            yield Finding("W114", f"Alerts by mail may reach nobody. {mail.message}", hint)
+    elif not alerts or not (alerts.urls or alerts.heartbeat_url):
+        hint = (
+            f"For chat or push messages, set LITEFS_ALERT_URLS in {deploy.env_file} to Apprise URLs, like "
+            f'ntfys://HOST/TOPIC. For mail to ADMINS, turn "MAIL_ADMINS" on in {file}.'
+        )
+        message = "Nobody gets a message when a machine dies or the backup stops."
+        yield (
+            Finding("W114", message, hint) if alerts else Finding("W114", message, f"{hint} First add there:", _ALERTS)
+        )
+
+
+def alert_settings(alerts: AlertsConfig | None) -> dict[str, str]:
+    """Return Django's settings that alerts use. Alerts are sent by the release with which litefs_run has started."""
+    if not alerts or not (alerts.mail_admins or alerts.urls):
+        return {}
+    own = vars(import_module(layout.SETTINGS_MODULE))
+    names = ["ALLOWED_HOSTS"] if alerts.site is None else []
+    if alerts.mail_admins:
+        names += [name for name in sorted(own) if re.search("^ADMINS$|MAIL", name)]
+    # The text of other objects, such as paths, would differ in each deploy.
+    return {name: json.dumps(own[name], skipkeys=True, default=lambda _: "") for name in names if name in own}
