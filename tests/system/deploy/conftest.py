@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.requirements import require, require_program
 from tests.system.deploy.machines import PROGRAMS, Machines, debian_mirror, fill_with_wheels, image
-from tests.system.deploy.project import DOMAIN, Project, start_pebble
+from tests.system.deploy.project import DOMAIN, Project, start_pebble, start_receiver
 
 LOG = (
     "journalctl -u 'litefs-site*' -u caddy -o short-precise | grep -v 'health\\|readiness' | tail -n 200 | cut -c 8-330"
@@ -71,6 +71,7 @@ def project(machines: Machines, wheels: Path) -> Project:
     machines.wheels.chmod(0o755)
     machines.set_hosts({DOMAIN: [1, 2, 3]})
     start_pebble(machines)
+    start_receiver(machines)
     created = Project(machines)
     created.create()
     return created

@@ -108,6 +108,19 @@ def start_pebble(machines: Machines) -> None:
     wait_until(lambda: subprocess.call(command) == 0, "Pebble answers")
 
 
+def start_receiver(machines: Machines) -> None:
+    machines.start_on_computer([sys.executable, Path(__file__).with_name("receiver.py"), COMPUTER], "received")
+
+
+def alert_variables(token: str) -> str:
+    return f"LITEFS_ALERT_URLS=json://{COMPUTER}/{token}\nLITEFS_HEARTBEAT_URL=http://{COMPUTER}/beat/{token}\n"
+
+
+def received(machines: Machines, path: str) -> str:
+    """Return the requests that the receiver has got for this path."""
+    return "".join(re.findall(f"(?m)^/{path} .*\n", (machines.directory / "received").read_text()))
+
+
 class Project:
     def __init__(self, machines: Machines, name: str = "mysite") -> None:
         self.machines = machines

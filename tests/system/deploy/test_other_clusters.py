@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.machine import wait_until
 from tests.system.deploy.machines import Machines
-from tests.system.deploy.project import DOMAIN, Project, request, visitors
+from tests.system.deploy.project import DOMAIN, Project, alert_variables, received, request, visitors
 
 SETTINGS = "litefs_settings.py"
 WORKER = """
@@ -122,6 +122,10 @@ def test_witness_and_mistakes_around_the_loss_of_all_machines(project: Project, 
     assert texts(machines, 2) == texts(machines, 3) == ["kept"]
     assert machines.ssh(4, "command -v caddy").returncode == 1
     with visitors(machines, 2, 3) as visits:
-        project.write(".env.production", "API_KEY=new\n")
+        project.write(".env.production", alert_variables("new"))
         assert "Restarting witness" in project.deploy()
     assert visits.failures == []
+    assert received(machines, "new") == ""
+    for number in (2, 3):
+        machines.cut_power(number)
+    wait_until(lambda: "web1" in received(machines, "new"), "the witness has sent an alert", timeout=240)

@@ -11,10 +11,12 @@ import pytest
 
 from tests.support.machine import wait_until
 from tests.system.deploy.machines import Machines, address
-from tests.system.deploy.project import DOMAIN, Project, request, visitors
+from tests.system.deploy.project import DOMAIN, Project, alert_variables, received, request, visitors
 
 SECRET = """$(touch /tmp/run) `id` "a" \\n #b"""
 MODELS, URLS = "guestbook/models.py", "mysite/urls.py"
+MANAGE = "/srv/litefs-site/current/run python manage.py"
+SCHEDULE = {"""shell --command 'open("/var/tmp/works")'""": "2099-01-01"}
 FIRST = (DOMAIN, "root@10.0.0.1", "admin@10.0.0.2", "root@10.0.0.3")
 
 
@@ -28,14 +30,36 @@ def node_process(machines: Machines, number: int) -> str:
     return machines.run(number, "systemctl show --property=MainPID litefs-site")
 
 
+def primary(machines: Machines) -> int:
+    return int(json.loads(request(machines, 1, text="where")[1])["node"].removeprefix("web"))
+
+
+def run_scheduled(machines: Machines, number: int) -> bool:
+    return machines.ssh(number, "cd /etc/systemd/system; systemctl start *-scheduled-*.service").returncode == 0
+
+
+def wait_for_problems(machines: Machines, number: int, *ids: str) -> None:
+    """Wait until litefs_status on a machine has these problems; without any, until it has none."""
+
+    def status() -> str:
+        return machines.ssh(number, f"sleep 1; {MANAGE} litefs_status").stdout
+
+    texts = [f"Fix ({id})" for id in ids] or ["Healthy."]
+    wait_until(lambda: all(map(status().count, texts)), f"the status has {texts}", context=status)
+
+
 def test_life_of_a_site(project: Project, machines: Machines) -> None:
     deploy_first(project, machines)
     with visitors(machines, 1, 2, 3) as visits:
+        first = primary(machines)
         deploy_code(project, machines)
         deploy_migrations(project, machines)
+        assert received(machines, "hunter2") == ""
+        assert primary(machines) == first
+        assert not run_scheduled(machines, first)  # now, because its alert takes a while
         deploy_broken_releases(project, machines)
     assert visits.failures == []
-    report_failures(project, machines)
+    report_failures(project, machines, first)
     lose_and_replace_the_primary(project, machines)
 
 
@@ -67,7 +91,7 @@ def deploy_first(project: Project, machines: Machines, *, is_interrupted: bool =
     project.manage("shell", "--command=Entry.objects.create(text='local', picture='a.txt')")
     project.write("media/a.txt", "an upload")
     project.write("guestbook/static/first.css", "first")
-    project.write(".env.production", f"API_KEY='{SECRET}'\n")
+    project.write(".env.production", f"API_KEY='{SECRET}'\n{alert_variables('hunter2')}")
     if is_interrupted:
         interrupt_first(project)
     output = project.deploy(*(() if is_interrupted else FIRST), answers="y\n")
@@ -85,7 +109,8 @@ def deploy_first(project: Project, machines: Machines, *, is_interrupted: bool =
     ports = re.findall(r"^LISTEN\s+\d+\s+\d+\s+(?!127\.)\S+:(\d+)", machines.run(1, "ss -ltn"), re.MULTILINE)
     assert set(ports) == {"22", "80", "443", "20204", "20205"}
     assert machines.ssh(1, "curl --silent --insecure https://web2.litefs.internal:20205/").returncode != 0
-    assert "touch /tmp/run" not in output + machines.run(2, "journalctl; ps -eww -o args; test ! -e /tmp/run")
+    output += machines.run(2, "journalctl; ps -eww -o args; test ! -e /tmp/run")
+    assert not re.search("touch /tmp/run|hunter2", output + (project.path / "litefs_settings.py").read_text())
 
 
 def deploy_code(project: Project, machines: Machines) -> None:
@@ -93,6 +118,7 @@ def deploy_code(project: Project, machines: Machines) -> None:
     assert "Switching" not in project.deploy()
     (project.path / "guestbook/static/first.css").rename(project.path / "guestbook/static/second.css")
     project.append("litefs_settings.py", 'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = True')
+    project.append("litefs_settings.py", f'LITEFS_DEPLOY["SCHEDULE"] = {SCHEDULE!r}')
     release = project.next_release()
     project.deploy()
     assert [page(machines, number)["release"] for number in (1, 2, 3)] == [release] * 3
@@ -110,9 +136,10 @@ def deploy_code(project: Project, machines: Machines) -> None:
 
 
 def deploy_secret(project: Project, machines: Machines) -> None:
-    project.write(".env.production", "API_KEY=second\n")
+    project.write(".env.production", f"API_KEY=second\n{alert_variables('second')}")
     assert project.deploy().count("Restarting") == 3
     assert page(machines, 1)["secret"] == "second"
+    wait_until(lambda: received(machines, "beat/second"), "the heartbeat has its new URL")
 
 
 def deploy_migrations(project: Project, machines: Machines) -> None:
@@ -198,19 +225,35 @@ def deploy_with_interruption(project: Project, machines: Machines) -> None:
     assert [page(machines, number)["release"] for number in (1, 2, 3)] == [release] * 3
 
 
-def report_failures(project: Project, machines: Machines) -> None:
-    machines.run(1, "systemctl stop caddy")
-    machines.run(2, "nft 'add table ip t; add chain ip t c { type filter hook input priority 0; tcp dport 443 drop; }'")
+def report_failures(project: Project, machines: Machines, failed: int) -> None:
+    """The scheduled command has `failed` on this machine, which is the primary."""
+    wait_until(lambda: "scheduled command" in received(machines, "hunter2"), "the alert has arrived", timeout=180)
+    assert DOMAIN in received(machines, "hunter2")
+    assert received(machines, "beat/hunter2")
+
+    other = failed % 3 + 1
+    machines.run(failed, "systemctl stop caddy")
+    wait_until(lambda: request(machines, other, text="moved")[0] == 200, "another machine has taken the role")
+    assert run_scheduled(machines, failed)  # skipped
+    drop = "nft 'add table ip t; add chain ip t c { type filter hook input priority 0; tcp dport 443 drop; }'"
+    machines.run(other, drop)
+    wait_for_problems(machines, other, "caddy-down", "schedule-failed")
     output = project.deploy("--status", code=1)
     assert "Healthy." not in output
-    assert "- web1: Caddy is not running" in output
-    assert "- web2: This computer cannot connect to port 443 of 10.0.0.2" in output
-    machines.run(1, "systemctl start caddy")
-    machines.run(2, "nft delete table ip t")
+    assert output.count(f"- web{failed}: Caddy is not running.\n  Fix (caddy-down): ") == 1
+    assert output.count(f"- web{failed}: The scheduled command ") == 1
+    assert "server-down" not in output
+    assert f"- web{other}: This computer cannot connect to port 443 of {address(other)}" in output
+    machines.run(failed, "systemctl start caddy")
+    machines.run(other, "nft delete table ip t")
+    for number in (1, 2, 3):
+        machines.run(number, "touch /var/tmp/works")
+        assert run_scheduled(machines, number)
+    wait_for_problems(machines, other)
 
 
 def lose_and_replace_the_primary(project: Project, machines: Machines) -> None:
-    lost = int(json.loads(request(machines, 1, text="where")[1])["node"].removeprefix("web"))
+    lost = primary(machines)
     others = [number for number in (1, 2, 3) if number != lost]
     processes = [node_process(machines, number) for number in others]
     count_servers = "journalctl --sync; journalctl --unit=litefs-site | grep --count 'Starting gunicorn'"
@@ -224,13 +267,15 @@ def lose_and_replace_the_primary(project: Project, machines: Machines) -> None:
         project.append("litefs_settings.py", 'LITEFS_DEPLOY["WORKERS"] = ["sleep 1d", "not-installed"]')
         output = project.deploy(code=1)
         assert f"Continuing without web{lost}" in output
-        assert 'The worker "not-installed" keeps exiting (code 127).' in output
+        assert output.count('The worker "not-installed" keeps exiting (code 127).') == 1
         assert "is deployed nevertheless" in output
         project.replace("litefs_settings.py", ', "not-installed"', "")
 
         # The machine returns, and passes its requests to the others until the next deploy.
         machines.boot(lost)
-        wait_until(lambda: "outdated" in project.deploy("--status", code=1), "it has noticed")
+        wait_for_problems(machines, others[0], "release-outdated", "worker-exits")
+        output = project.deploy("--status", code=1)
+        assert [output.count(text) for text in (", outdated", "(release-outdated)", "(worker-exits)")] == [1, 1, 1]
         wait_until(lambda: request(machines, lost)[0] == 200, "it answers")
         assert page(machines, lost)["release"] == release
         assert machines.run(lost, count_servers) == servers

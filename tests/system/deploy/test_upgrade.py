@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import pytest
 
 from tests.released import THIRD, unpack
 from tests.system.deploy.machines import Machines
-from tests.system.deploy.project import DOMAIN, Project, request, visitors
+from tests.system.deploy.project import DOMAIN, Project, alert_variables, received, request, visitors
 
 STATE = "/var/lib/litefs-site"
 MEDIA = 'MEDIA_ROOT, MEDIA_URL = BASE_DIR / "media", "media/"'
@@ -50,6 +51,9 @@ def test_upgrade_and_rollback(project: Project, machines: Machines) -> None:
     project.next_release()
     project.deploy()
     project.variables = {}
+    advice = re.findall(r"\t    (.*LITEFS_(?:ALERT|HEARTBEAT)_URL.*)", project.deploy("--dry-run"))
+    project.append("litefs_settings.py", "\n".join(advice))
+    project.write(".env.production", alert_variables("new"))
     old, settings = current(machines), (project.path / "litefs_settings.py").read_text()
     for number in (1, 2, 3):
         as_site(machines, number, "mkdir invoices; printf $NODE > invoices/1.pdf; touch -d 2001-01-01 invoices/1.pdf")
@@ -63,6 +67,10 @@ def test_upgrade_and_rollback(project: Project, machines: Machines) -> None:
             assert request(machines, number, "/media/a.txt") == (200, "picture")
         assert f"web1: 1 file in {STATE}/rescued/{older}/site " in output
         assert 'LITEFS_DEPLOY["DIRECTORIES"] = ["invoices"]' in output
+
+        assert received(machines, "new") == ""
+        machines.run(2, "/run/litefs-site/started/run python manage.py litefs_alerts --test")
+        assert DOMAIN in received(machines, "new")
 
         new = current(machines)
         as_site(machines, 3, "printf later > note.txt")
