@@ -12,6 +12,7 @@ from litefs_django._litefs.config.settings import LiteFSSettings, Node
 from litefs_django._litefs.config.validators import redacted
 from litefs_django._litefs.peers.applications import https_identity
 from litefs_django._litefs.peers.tunnel_socket import find_tunnel
+from litefs_django._litefs.system.node_file import NodeFile
 from litefs_django.forwarding import envelope, error_pages, read_or_write, signing
 from litefs_django.forwarding.blocking_steps import Forward, ReadBody, ReadMount, Sleep, Steps
 from litefs_django.forwarding.error_pages import Abort
@@ -112,9 +113,12 @@ class Forwarder:
 
     def pause_or_abort(self) -> Steps[None]:
         """Sleep before the next attempt. Raise Abort after FORWARDING_TIMEOUT, or if too many requests wait."""
-        if self.wait.left <= 0:
+        timeout, patience = self.settings.forwarding_timeout, self.settings.stop_timeout / 4
+        # If all nodes stop, no primary will come, and the server would be killed with its waiting requests.
+        must_stop = timeout - self.wait.left > patience and NodeFile(self.settings.run_path).is_stopping()
+        if self.wait.left <= 0 or must_stop:
             reasons = "".join(f"; {reason}" for reason in self.wait.unreachable.values())
-            timeout = self.settings.forwarding_timeout
+            timeout = patience if must_stop else timeout
             logger.warning("%s found no primary within %g s%s", describe(self.original.request), timeout, reasons)
             raise Abort(self.error_page)
         if not self.wait.join_queue():

@@ -82,7 +82,7 @@ def promote_another(play: Round, node: Node) -> None:
 
 def hang_server(play: Round, node: Node, *, after_commit: bool = False) -> None:
     """Stop the server between two transactions. In the middle of one, another watch restarts LiteFS instead."""
-    time.sleep(1.5)  # the server must first have answered a health check as the primary, which no status shows
+    time.sleep(1.5)  # a new server has more time until it has answered its supervisor, which no status shows
     if after_commit:
         visitor = Visitor(f"{play.name}-hanging")
         play.in_thread(lambda: play.visits.append(visitor.write(node, "commit-first", hold=5)))
@@ -169,9 +169,21 @@ def standby_takes_over(play: Round, node: Node) -> None:
     assert [another_takes_over(play, node)] == play.standbys
 
 
+def hands_over(play: Round, node: Node, reason: str) -> None:
+    successor = play.cluster.node(another_takes_over(play, node))
+
+    def reasons() -> list[str]:
+        return [each["reason"] for each in successor.status()["unplanned_changes"] if each["age"] < now() - play.began]
+
+    assert successor.wait_for(reasons, "the change is recorded") == [reason]
+
+
 def server_is_replaced(play: Round, node: Node) -> None:
-    another_takes_over(play, node)
-    assert node.found("application not responding, making ")
+    hands_over(play, node, "application not responding")
+
+
+def clock_is_outvoted(play: Round, node: Node) -> None:
+    hands_over(play, node, "clock differs from that of most nodes")
 
 
 def standby_is_replaced(play: Round, node: Node) -> None:
@@ -198,10 +210,10 @@ def third_node_writes(play: Round, node: Node) -> None:
 
 
 def cannot_forward(play: Round, node: Node) -> None:
-    """Forwarded requests from and to this node are refused, because their signatures have a time."""
+    """Forwarded requests from this replica are refused, because their signatures have a time."""
     moved = now()
-    play.add(play.cluster.replica if node is play.primary else node)
-    lease_has_passed(play, node) if node is play.primary else others_keep_writing(play, node)
+    play.add(node)
+    others_keep_writing(play, node)
     writes = play.acknowledged(moved)
     assert {write.by for write in writes} == {play.primary.name}
     assert not [write for write in writes if write.asked != write.by and node.name in (write.asked, write.by)]
@@ -261,7 +273,7 @@ DOCUMENTED = {
     ],
     "It is stopped, restarted or updated: 0.20 s (0.29 s)": [Case(PRIMARY, stop, another_takes_over, 0.29)],
     "You promote another node: 0.16 s (0.24 s)": [Case(PRIMARY, promote_another, another_takes_over, 0.24)],
-    # A node hands over for this reason only once in 5 minutes, so each cluster has one such case.
+    # A node pauses after a handover for this reason, so each cluster has one such case.
     "Its application server hangs: 10 s; 30 to 40 s if a request hangs after a commit": [
         Case(PRIMARY, hang_server, server_is_replaced, 10),
         Case(PRIMARY, hang_server, server_is_replaced, 40, {"after_commit": True}, server="uvicorn"),
@@ -269,6 +281,9 @@ DOCUMENTED = {
     "Its disk or its commits hang or fail: up to 12 s": [Case(PRIMARY, "disk: hangs", another_takes_over, 12)],
     "Its disk is full: until a node with space has taken over; writes fail": [
         Case(PRIMARY, "disk: full", another_takes_over)
+    ],
+    "Its clock is more than 10 s off: until it has handed over; forwarded writes fail": [
+        Case(PRIMARY, "clock: moved", clock_is_outvoted, options={"seconds": -3600}, server="uvicorn")
     ],
     "Its processes end: 0.04 s (0.06 s)": [Case(STANDBY, "kill: all", standby_is_replaced, 0.06)],
     "Only its LiteFS ends, and it is the only replica: up to 3 s": [
@@ -328,7 +343,6 @@ CASES = [
     Case(PRIMARY, "pause: lease", another_takes_over),
     Case(PRIMARY, "pause: all", one_lease),
     Case(PRIMARY, "pause: supervisor", others_keep_writing),
-    Case(PRIMARY, "clock: moved", cannot_forward, options={"seconds": -3600}, server="uvicorn"),
     Case(STANDBY, "network: two nodes cut off from each other", third_node_writes, options={"from_primary": True}),
 ]
 
@@ -337,7 +351,7 @@ EXHAUSTIVE = [
     Case(PRIMARY, "pause: lease", one_lease),
     Case(PRIMARY, "network: one node receives nothing", another_takes_over),
     Case(PRIMARY, "network: slow and lossy", lease_has_passed, options={"delay": 0.1}),
-    Case(PRIMARY, "clock: moved", cannot_forward, options={"seconds": 3600}, server="uvicorn"),
+    Case(PRIMARY, "clock: moved", clock_is_outvoted, options={"seconds": 3600}, server="uvicorn"),
     Case(REPLICA, "clock: moved", cannot_forward, 0, {"seconds": -3600}, server="uvicorn"),
     *(
         Case(REPLICA, kind, others_keep_writing, 0)

@@ -38,10 +38,10 @@ def test_switches_over_to_a_node_with_free_space(cluster: Cluster) -> None:
 
     # All disks are full: the primary stays, logs it once, and switches over once another node has free space.
     fillers.append(fill_disk(free.data, ALMOST_FULL))
-    free.wait_for_line("still the primary: No other node is known to have free space.")
+    free.wait_for_line("still the primary: No other node is fit for the role.")
     filler.unlink()
     full.wait_for(full.is_primary, "the node with free space is the primary again")
-    assert len(free.found("No other node is known to have free space.")) == 1
+    assert len(free.found("No other node is fit for the role.")) == 1
     create_tags(full, "two")
 
     for each in fillers:

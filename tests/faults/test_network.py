@@ -51,7 +51,7 @@ def test_short_interruption(start_cluster: MakeCluster) -> None:
     primary = cluster.primary
     with Traffic(cluster.nodes) as traffic, traffic.disturbed():
         cluster.network.isolate(cluster.host(primary))
-        primary.wait_for_line("disconnected from a majority of nodes, blocking commits")
+        primary.wait_for(lambda: primary.is_up() and not primary.node_file.is_confirmed(), "commits are blocked")
         cluster.network.heal()
     traffic.check(cluster)
     assert cluster.primary is primary

@@ -119,7 +119,7 @@ def test_replica_waits_for_its_primary(make_cluster: MakeCluster) -> None:
     replica.wait_for_line("(1 s)")
     primary.start_and_wait()
     replica.wait_ready()
-    replica.wait_for_line("this node is a replica of node1")
+    replica.wait_for(lambda: replica.follows(primary), "it follows the primary")
     # A restarted LiteFS serves its data even without a primary.
     primary.kill()
     replica.crash_litefs()

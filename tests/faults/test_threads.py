@@ -9,20 +9,21 @@ from litefs_django._litefs.diagnosis.status import cluster_status
 from tests.support.fixtures import MakeCluster
 
 LOOPS = {
-    "application-watch",
+    "api-probe",
+    "cluster-probe",
     "control",
+    "cycle",
     "damage-watch",
-    "damaged-primary-watch",
+    "database-probe",
     "disk-probe",
-    "disk-watch",
     "fence",
-    "full-disk-watch",
-    "hang-watch",
     "healing",
     "observer",
     "output",
     "own-events",
     "release",
+    "server-probe",
+    "successor-probe",
     "sync-progress",
     "write-watch",
 }
@@ -42,12 +43,13 @@ TASKS = {
 
 def test_each_thread_recovers_and_each_task_ends_its_process(make_cluster: MakeCluster, tmp_path: Path) -> None:
     (failed := tmp_path / "failed").mkdir()
-    cluster = make_cluster(tables=False)
+    cluster = make_cluster(tables=False, server="gunicorn")
     for node in cluster.nodes:
-        node.member["URL"] = node.url  # no server listens there
         node.environment["PYTHONPATH"] += f"{os.pathsep}{Path(__file__).with_name('failing')}"
         node.environment["LITEFS_TEST_FAILED"] = str(failed)
-    cluster.start()
+    for node in cluster.nodes:
+        node.start()
+    cluster.wait_settled()
     cluster.primary.crash_litefs()
     cluster.wait_for(lambda: set(os.listdir(failed)) >= LOOPS | TASKS, "everything has failed once")
 

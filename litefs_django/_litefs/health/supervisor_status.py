@@ -36,6 +36,7 @@ class SupervisorStatus:
     hangs: bool = False  # the error is a timeout
     version: str | None = None
     uptime: float | None = None
+    time: float | None = None  # its clock, as Unix time
     stopping: bool = False
     problems: Sequence[Problem] = ()  # found on the node itself; their messages do not name it
     events: Sequence[tuple[float, str]] = ()  # the last lines of the log, with Unix times

@@ -85,6 +85,7 @@ def prepare(
         urls={**config.urls, config.name: litefs_config.local_url},
         consul=settings.consul,
         applications={node.name: node.url for node in settings.cluster.data_nodes if node.url},
+        witnesses={node.name: node.relay_url for node in settings.cluster.nodes if node.is_witness},
         https_identity=https_identity(settings),
         databases=tuple(database.name for database in settings.databases),
         litefs=(str(litefs), "mount", "-config", str(settings.run_path / LITEFS_CONFIG), "-no-expand-env"),

@@ -24,15 +24,15 @@ from litefs_django._litefs.health.supervisor_status import SupervisorStatus
 from litefs_django._litefs.peers.control import CATCH_UP_TIMEOUT, Handler, ProgressCallback, ask_node
 from litefs_django._litefs.replication import unreplicated
 from litefs_django._litefs.supervisor.primary_change.coordinator import SwitchoverCoordinator
+from litefs_django._litefs.supervisor.primary_change.cycle import Cycle
+from litefs_django._litefs.supervisor.primary_change.history import PrimaryHistory
 from litefs_django._litefs.supervisor.processes.application import ApplicationProcess
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
-from litefs_django._litefs.supervisor.processes.mount_watch import PrimaryHistory
 from litefs_django._litefs.supervisor.processes.on_primary import OnPrimaryCommands
 from litefs_django._litefs.supervisor.processes.output import Output
 from litefs_django._litefs.supervisor.reports import Reports
 from litefs_django._litefs.supervisor.run_files import RunFiles
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
-from litefs_django._litefs.supervisor.watches.better_primary import BetterPrimaryWatch
 from litefs_django._litefs.supervisor.watches.node_health import NodeHealth
 from litefs_django._litefs.synchronous.received_file import State
 from litefs_django._litefs.system.file_lock import is_migrating
@@ -56,9 +56,9 @@ class ControlRequests:
     primary_history: PrimaryHistory
     primary_commands: OnPrimaryCommands
     health: NodeHealth
-    better_primary: BetterPrimaryWatch
+    cycle: Cycle
     run_files: RunFiles
-    reports: Reports = field(default_factory=Reports)
+    reports: Reports
     start_time: float = field(default_factory=time.monotonic)
 
     def handlers(self) -> dict[str, Handler]:
@@ -66,7 +66,8 @@ class ControlRequests:
             "status": self._status_json,
             "report": self.reports.receive,
             "promote": self._promote,
-            "keep_role": lambda request, report: self.better_primary.keep_role(),
+            "keep_role": lambda request, report: self.cycle.keep_role(),
+            "leaving": lambda request, report: self.primary_history.expect_change(request["node"], request["defect"]),
             "check": self._check,
             "stop": partial(request_stop, self.config.name),
             "reload": lambda request, report: self.app.request_reload(),
@@ -94,8 +95,8 @@ class ControlRequests:
             synced=mount.is_synced,
             role="primary" if mount.is_primary else "replica" if mount.is_up else None,
             primary=config.name if mount.is_primary else mount.primary,
-            is_chosen=self.better_primary.is_chosen,
-            hands_over_in=self.better_primary.waits,
+            is_chosen=self.cycle.chosen_at is not None,
+            hands_over_in=self.cycle.waits,
             generation=self.litefs.generation,
             synchronous_mode=config.settings.get('LITEFS["SYNCHRONOUS_MODE"]'),
             refuses_writes=mount.is_primary and self.health.standby_state is State.REFUSING,
@@ -105,7 +106,13 @@ class ControlRequests:
             migrating=is_migrating(config.run_path, config.databases),
             orphans_lock=str(self.primary_commands.orphans_lock or ""),
             free_space=None if has_no_disk else free_space(config.data_path),
-            problems=[*self.health.problems(), *self.run_files.problems(), *self.reports.problems()],
+            problems=[
+                *self.health.problems(),
+                *self.primary_commands.problems(),
+                *self.run_files.problems(),
+                *self.reports.problems(),
+            ],
+            failing_servers=self.health.confirm_failing_servers(),
             held=self.reports.is_server_held,
             scheduled_runs=self.reports.scheduled_runs,
             wanted_space=0 if has_no_disk else wanted_space(config.data_path),
@@ -116,6 +123,8 @@ class ControlRequests:
             restarts=self.litefs.restarts,
             primary_changes=self.primary_history.changes,
             seconds_without_primary=self.primary_history.seconds_without,
+            unplanned_changes=() if self.switchovers.is_stopping else self.primary_history.unplanned,
+            time=time.time(),
             version=__version__,
             backup=read_json(config.run_path),
             events=list(self.output.events),
@@ -130,7 +139,6 @@ class ControlRequests:
         is_forwarded = bool(request.get("forwarded"))
         try:
             catch_up = float(request.get("catch_up", CATCH_UP_TIMEOUT))
-            self._refuse_damaged(name, report)
             result = self.switchovers.promote(
                 name, log_and_report, catch_up=catch_up, is_forwarded=is_forwarded, is_automatic=is_automatic
             )
@@ -139,7 +147,7 @@ class ControlRequests:
             raise
         logger.info(result)
         if request.get("migrates"):
-            self.better_primary.exclude_running_nodes()
+            self.cycle.migrated_at = time.monotonic()
         if not is_automatic and self.config.has_relay:
             self._let_keep_role(name, report)
         return result
@@ -152,23 +160,12 @@ class ControlRequests:
 
     def _let_keep_role(self, name: str, report: ProgressCallback) -> None:
         if name == self.config.name:
-            self.better_primary.keep_role()
+            self.cycle.keep_role()
             return
         try:
             ask_node(self.config.peers, name, "keep_role", timeout=2 * _REPORT_INTERVAL)
         except SupervisorError:
             report(f"{name} did not confirm that it will keep the role. Unless it runs an earlier release, try again.")
-
-    def _refuse_damaged(self, name: str, report: ProgressCallback) -> None:
-        """On the primary, let this node check its databases: as the primary, it could replicate their damage."""
-        config, is_damaged = self.config, False
-        if config.has_relay and name in config.others and self.litefs.mount_report.is_primary:
-            with suppress(SupervisorError):  # it has an older release, or the switchover finds that it is down
-                is_damaged = ask_node(config.peers, name, "check", report, timeout=2 * _REPORT_INTERVAL)
-        if is_damaged:
-            raise SupervisorError(
-                f"{name} has a damaged database. Try again when litefs_status shows that it is healthy."
-            )
 
     def _check(self, request: Mapping[str, Any], report: ProgressCallback) -> bool:
         """Check the databases now. Return True if one is damaged."""

@@ -21,25 +21,24 @@ from litefs_django._litefs.supervisor.control_requests import ControlRequests
 from litefs_django._litefs.supervisor.os_signals import FORWARDED, STOP, SignalQueue
 from litefs_django._litefs.supervisor.primary_change.clean_stop import LITEFS_TIME, CleanStop
 from litefs_django._litefs.supervisor.primary_change.coordinator import SwitchoverCoordinator
+from litefs_django._litefs.supervisor.primary_change.cycle import Cycle
+from litefs_django._litefs.supervisor.primary_change.history import PrimaryHistory
+from litefs_django._litefs.supervisor.primary_change.survey import Survey
 from litefs_django._litefs.supervisor.processes.application import ApplicationProcess
 from litefs_django._litefs.supervisor.processes.children import ChildProcess, ProcessManager, RestartedProcess
 from litefs_django._litefs.supervisor.processes.first_sync import wait_until_synced
 from litefs_django._litefs.supervisor.processes.lease_process import NAME as LEASE_PROCESS
 from litefs_django._litefs.supervisor.processes.lease_process import LeaseProcess
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
-from litefs_django._litefs.supervisor.processes.mount_watch import PrimaryHistory
 from litefs_django._litefs.supervisor.processes.on_primary import OnPrimaryCommands
 from litefs_django._litefs.supervisor.processes.output import Output
+from litefs_django._litefs.supervisor.reports import Reports
 from litefs_django._litefs.supervisor.run_files import RunFiles
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watch import restart_dead_watches
-from litefs_django._litefs.supervisor.watches.better_primary import BetterPrimaryWatch
 from litefs_django._litefs.supervisor.watches.fence import ConsulLease, Fence
-from litefs_django._litefs.supervisor.watches.hanging_application import ApplicationWatch
-from litefs_django._litefs.supervisor.watches.litefs_deadlock import DeadlockWatch
 from litefs_django._litefs.supervisor.watches.node_health import NodeHealth
 from litefs_django._litefs.supervisor.watches.readiness import ReadinessWatch
-from litefs_django._litefs.supervisor.watches.switchover_watch import DamagedPrimaryWatch, FullDiskWatch
 from litefs_django._litefs.synchronous.received_file import NAME as RECEIVED_FILE
 from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter
 from litefs_django._litefs.system import host_names, write_counters
@@ -68,7 +67,6 @@ class Supervisor:
         commit_locks = CommitLocks(config.run_path, config.databases)
         self._lease = LeaseProcess(config.lease, children, self._node_file, wake) if config.lease else None
         self._litefs = LiteFSProcess(config, children, self._node_file, commit_locks, wake, self._lease)
-        DeadlockWatch(config.urls[config.name], self._litefs).start()
         if config.lease is None and config.others:
             PendingTransactions(self._node_file.set_waiting_since, config.urls[config.name], self._primary_url)
         self._fence: Fence | None = None
@@ -82,15 +80,17 @@ class Supervisor:
         ReadinessWatch(config, self._lease, self._app)
         host_names.resolve_in_advance(endpoint(url)[0] or "" for url in config.urls.values())
         self._primary_commands = OnPrimaryCommands(config, children, self._litefs)
-        self._switchovers = SwitchoverCoordinator(config, commit_locks, self._primary_commands, self._lease)
-        self._clean_stop = CleanStop(config, self._switchovers, self._litefs, commit_locks, wake)
-        self._primary_history = PrimaryHistory(config.name)
         self._received = ReceivedFileWriter(config.run_path) if config.lease else None
         for database in config.databases:
             write_counters.reset(write_counters.writes_path(config.run_path, database))
-        health = NodeHealth(config, self._litefs, self._received)
+        reports = Reports()
+        health = NodeHealth(config, self._litefs, self._app, reports, self._received)
+        self._primary_history = PrimaryHistory(config.name, None if config.lease else lambda: health.failing_servers)
+        survey = Survey(config, self._litefs, health)
+        self._switchovers = SwitchoverCoordinator(survey, commit_locks, self._primary_commands)
+        self._clean_stop = CleanStop(config, self._switchovers, self._litefs, commit_locks, wake)
         self._run_files = self._make_run_files()
-        better_primary = BetterPrimaryWatch(config, self._switchovers, self._litefs)
+        cycle = Cycle(survey, self._switchovers)
         requests = ControlRequests(
             config=config,
             litefs=self._litefs,
@@ -100,23 +100,17 @@ class Supervisor:
             primary_history=self._primary_history,
             primary_commands=self._primary_commands,
             health=health,
-            better_primary=better_primary,
+            cycle=cycle,
+            reports=reports,
             run_files=self._run_files,
         )
         self._control = ControlServer(config.run_path, requests.handlers())
         self._run_files.add_in_use(self._control.path, self._control.listen_again)
-        health.start()
+        for part in (self._litefs.repair, health, cycle):
+            part.start()
         self._run_primary_commands = False
         self._shortage = ""  # the error that `_tick` has logged last
         self._keep_litefs_running = self._keep_lease_running = True
-        self._application_watch = ApplicationWatch(config, self._switchovers, self._litefs, self._app)
-        if config.is_elected and config.others:
-            FullDiskWatch(config, self._switchovers, self._litefs).start()
-            DamagedPrimaryWatch(config, self._switchovers, self._litefs).start()
-            if config.lease:
-                better_primary.start()
-            if config.name in config.applications:
-                self._application_watch.start()
 
     def _primary_url(self) -> str | None:
         return self._config.urls.get(self._litefs.mount_report.primary or "")
@@ -188,14 +182,14 @@ class Supervisor:
         except Exception:  # even a bug must not leave a mount and an application behind
             logger.exception("internal error, shutting down")
             code = 1
-        yield from self._stop()
+        yield from self._stop(f"litefs_run failed with exit code {code}" if code else "")
         return self._app.exit_code if code is None else code
 
-    def _stop(self) -> Generator[str, None, None]:
+    def _stop(self, defect: str) -> Generator[str, None, None]:
         """Stop the node within STOP_TIMEOUT. ../DESIGN.md explains the steps."""
         deadline = time.monotonic() + self._config.stop_timeout
         yield from self._drain()
-        yield from self._clean_stop.step_down((deadline - time.monotonic()) / 2)
+        yield from self._clean_stop.step_down((deadline - time.monotonic()) / 2, defect)
         if self._app.child is not None:
             yield from self._stop_processes(self._app.child, deadline=deadline - LITEFS_TIME)
         self._keep_litefs_running = False
@@ -211,7 +205,7 @@ class Supervisor:
     def _drain(self) -> Generator[str, None, None]:
         """Stop the `--on-primary` commands, and serve requests for DRAIN_TIME while the health checks fail."""
         start = time.monotonic()
-        self._switchovers.begin_stop()
+        self._switchovers.is_stopping = True
         self._node_file.mark_stopping()
         self._run_primary_commands = False
         commands = self._primary_commands.children
@@ -236,7 +230,7 @@ class Supervisor:
         """Forward a signal to the server. After SIGHUP, the `--on-primary` commands also load the new code."""
         if (server := self._app.application) is None:
             return
-        self._application_watch.allow_reload()
+        self._app.signalled_at = time.monotonic()
         server.send_signal(number)
         if number == signal.SIGHUP:
             self._primary_commands.restart()
@@ -266,7 +260,7 @@ class Supervisor:
         else:
             self._shortage = ""
         restart_dead_watches()
-        self._primary_history.update(self._litefs.mount_report)
+        self._primary_history.update(self._litefs.mount_report, self._litefs.handoff_at)
         self._primary_commands.update(may_run=self._run_primary_commands)
         return interruption
 

@@ -53,6 +53,7 @@ class SupervisorConfig:
     settings: Mapping[str, str]
     consul: ConsulConfig | None = None
     applications: Mapping[str, str] = field(default_factory=dict)
+    witnesses: Mapping[str, str] = field(default_factory=dict)  # the URLs of their relays
     https_identity: Identity | None = None  # for requests to `applications`
     databases: tuple[str, ...] = ()
     litefs: Command = ()

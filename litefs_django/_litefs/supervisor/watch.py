@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import logging
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from contextlib import suppress
-from typing import ClassVar, Self
+from typing import Generic, Self, TypeVar
 
 from litefs_django._litefs.system.threads import Loop
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+_IDLE_INTERVAL = 60.0  # seconds
 
 _running: dict[Watch, Loop] = {}
 
@@ -20,7 +25,7 @@ class Watch(ABC):
     The thread logs an error in `check` and continues. If it dies nevertheless, `restart_dead_watches` replaces it.
     """
 
-    name: ClassVar[str]
+    name: str
     interval = 1.0
 
     @abstractmethod
@@ -33,11 +38,40 @@ class Watch(ABC):
         _running[self] = self._loop.start()
         return self
 
+    def wake(self) -> None:
+        self._loop.wake()
+
     def stop(self, timeout: float | None = 0.0) -> None:
         """Begin no further check. Wait up to `timeout` seconds for the current one."""
         loop = _running.pop(self, self._loop)
         loop.stop()
         loop.join(timeout)
+
+
+class Probe(Watch, Generic[T]):
+    """Repeats a call that may block, while another thread needs its result."""
+
+    def __init__(
+        self, name: str, ask: Callable[[], T], on_result: Callable[[], None] = lambda: None, interval: float = 1.0
+    ) -> None:
+        self.name, self.interval = name, interval
+        self._ask = ask
+        self._on_result = on_result
+        self._current: tuple[object, list[T]] = None, []
+
+    def result(self, occasion: object) -> T | None:
+        """Return the last result since `occasion` got this value, or None. A false value ends the calls."""
+        if occasion != self._current[0]:
+            self._current = occasion, []
+            self.wake()
+        return next(iter(self._current[1]), None)
+
+    def check(self) -> None:
+        occasion, results = self._current
+        self._loop.interval = self.interval if occasion else _IDLE_INTERVAL
+        if occasion and (found := [self._ask()]) != results:
+            results[:] = found
+            self._on_result()
 
 
 def restart_dead_watches() -> None:

@@ -49,13 +49,13 @@ def file_system_of(path: Path) -> tuple[Path, str]:
 
 
 def _litefs_mounts() -> Iterator[tuple[bytes, int]]:
-    return ((path, device) for path, device, kind in _mounts() if kind == [b"fuse", b"litefs"])
+    return ((path, device) for path, device, kind in _mounts(b" litefs ") if kind == [b"fuse", b"litefs"])
 
 
-def _mounts() -> Iterator[tuple[bytes, int, list[bytes]]]:
-    """Yield the path, the st_dev, and the type and source of each mount."""
+def _mounts(text: bytes = b"") -> Iterator[tuple[bytes, int, list[bytes]]]:
+    """Yield the path, the st_dev, and the type and source of each mount whose line contains `text`."""
     with open(MOUNTINFO, "rb") as mounts:
-        for line in mounts:
+        for line in (line for line in mounts if text in line):
             before, _, after = line.partition(b" - ")
             _, _, device, _, escaped, *_ = before.split(b" ")
             major, minor = device.split(b":")

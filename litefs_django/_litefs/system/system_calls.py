@@ -15,6 +15,7 @@ _MNT_FORCE, _MNT_DETACH, _UMOUNT_NOFOLLOW = 1, 2, 8
 # These numbers are the same on all architectures.
 _PIDFD_SEND_SIGNAL = 424
 _PIDFD_OPEN = 434
+_CLOSE_RANGE, _CLOSE_RANGE_UNSHARE = 436, 2
 
 
 def create_memory_file(name: str) -> int:
@@ -45,6 +46,11 @@ def open_process(pid: int) -> int:
 def send_signal(process: int, number: signal.Signals) -> None:
     """Send a signal to the process with this descriptor. Raise OSError."""
     _system_call(_PIDFD_SEND_SIGNAL, process, number, 0, 0)
+
+
+def unshare_descriptors() -> None:
+    """Give this thread its own table of file descriptors, with only the standard streams. Raise OSError."""
+    _system_call(_CLOSE_RANGE, 3, -1, _CLOSE_RANGE_UNSHARE)
 
 
 def _system_call(number: int, *arguments: int) -> int:

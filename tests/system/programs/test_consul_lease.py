@@ -81,7 +81,7 @@ def test_full_nodes_do_not_pass_the_role_around(start_cluster: MakeCluster) -> N
     primary = cluster.primary
     for node in cluster.nodes:
         fill_disk(node.data, left=1 << 19)
-    primary.wait_for_line("still the primary: All nodes may be full")
+    primary.wait_for_line("still the primary: All nodes may have this problem")
     assert primary.is_primary()
     assert [len(node.found("is the primary now.")) for node in cluster.nodes] == [1, 1]
 

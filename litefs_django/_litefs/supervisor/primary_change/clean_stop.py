@@ -17,6 +17,7 @@ from litefs_django._litefs.peers.peers import Peers
 from litefs_django._litefs.supervisor.commit_locks import CommitLocks
 from litefs_django._litefs.supervisor.primary_change.coordinator import SwitchoverCoordinator
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
+from litefs_django._litefs.supervisor.processes.mount_watch import read_mount
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.system.node_file import HEARTBEAT
 from litefs_django._litefs.system.threads import run_in_thread
@@ -44,10 +45,10 @@ class CleanStop:
     commit_locks: CommitLocks
     wake: Callable[[], None]
 
-    def step_down(self, timeout: float) -> Generator[str, None, None]:
+    def step_down(self, timeout: float, defect: str) -> Generator[str, None, None]:
         """Make another node the primary while the application still serves."""
         if self.config.is_elected and self.config.others and self.litefs.mount_report.is_primary:
-            step_down = partial(self.switchovers.step_down, timeout - _LEAVE_TIME)
+            step_down = partial(self.switchovers.step_down, timeout - _LEAVE_TIME, defect)
             yield from self._wait_for(step_down, timeout, "handing the lease to another node")
             last_request = time.monotonic() + _LAST_REQUESTS
             while time.monotonic() < last_request:
@@ -75,7 +76,7 @@ class CleanStop:
 
         def replicate() -> None:
             mount = LiteFSMount(self.config.mount_path)
-            found = {name: mount.position(name) for name in self.config.databases}
+            found = read_mount(lambda: {name: mount.position(name) for name in self.config.databases})
             positions = {name: position for name, position in found.items() if position is not None and position.txid}
             if not _wait_until_replicated(positions, self.config.peers, self.config.others, timeout):
                 logger.warning("no other node confirmed that it has all transactions of this node")

@@ -3,62 +3,51 @@
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
 from litefs_django._litefs.errors import LiteFSApiError, SupervisorError
-from litefs_django._litefs.peers.control import CATCH_UP_TIMEOUT, ask_primary
+from litefs_django._litefs.peers.control import CATCH_UP_TIMEOUT, ask_node, ask_primary
 from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.raft.rules.layout import Layout, is_clearly_less
 from litefs_django._litefs.supervisor.commit_locks import CommitLocks
 from litefs_django._litefs.supervisor.primary_change import HOW_TO_CHANGE_FIXED_PRIMARY
+from litefs_django._litefs.supervisor.primary_change.decision import Defect, rank, why_not_promote
+from litefs_django._litefs.supervisor.primary_change.survey import Survey
 from litefs_django._litefs.supervisor.primary_change.switchover import REQUEST_TRIPS, Switchover, SwitchoverTimeouts
-from litefs_django._litefs.supervisor.processes.lease_process import LeaseProcess
 from litefs_django._litefs.supervisor.processes.on_primary import OnPrimaryCommands
-from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
-from litefs_django._litefs.system.threads import call_for_each
+from litefs_django._litefs.system.threads import call_for_each, run_in_thread
 
 logger = logging.getLogger(__name__)
 
 # A Consul that hangs delays the handoff by up to the TTL of LiteFS's session (10 s). Commits stay blocked until then.
 WITH_CONSUL = SwitchoverTimeouts(leave=16.0)
 _ANSWER_TIMEOUT = 1.0
+_SURVEY_TIMEOUT = 2.0
+_REQUEST_TIMEOUT = 4.0
 _RETRY_INTERVAL = 0.25
 _KILL_TIMEOUT = 2.0  # seconds until killed commands have ended
 
 
 class SwitchoverCoordinator:
-    """Runs one switchover at a time. `promote` and `step_down` block: call them in a thread."""
+    """Runs one switchover at a time. The methods block: call them in a thread."""
 
-    def __init__(
-        self,
-        config: SupervisorConfig,
-        commit_locks: CommitLocks,
-        commands: OnPrimaryCommands,
-        lease: LeaseProcess | None,
-    ) -> None:
-        self._config = config
+    def __init__(self, survey: Survey, commit_locks: CommitLocks, commands: OnPrimaryCommands) -> None:
+        self._config = survey.config
+        self._survey = survey
         self._commit_locks = commit_locks
         self._commands = commands
-        self._lease = lease
+        self._lease = survey.litefs.lease
         self._switchover_lock = threading.Lock()
-        self.is_stopping = False
-
-    def begin_stop(self) -> None:
-        """Refuse requests from now on. Cancel a requested switchover unless LiteFS is already handing over."""
-        self.is_stopping = True
+        self.is_stopping = False  # True refuses requests, and cancels a switchover unless LiteFS is handing over
 
     def promote(
-        self,
-        name: str,
-        report: Callable[[str], None],
-        *,
-        is_forwarded: bool = False,
-        is_automatic: bool = True,
-        catch_up: float = CATCH_UP_TIMEOUT,
+        self, name: str, report: Callable[[str], None], *, is_forwarded: bool, is_automatic: bool, catch_up: float
     ) -> str:
         """Make node `name` the primary. Return a message, or raise SupervisorError.
 
@@ -81,11 +70,33 @@ class SwitchoverCoordinator:
             return ask_primary(self._config.peers, primary, name, report, catch_up, is_automatic=is_automatic)
         if self.is_stopping:
             raise SupervisorError(f"{this} is stopping.")
-        return self._switch_over(name, report, catch_up)
-
-    def _switch_over(self, name: str, report: Callable[[str], None], catch_up: float) -> str:
-        if name not in self._members([name]):
+        if (lease := self.lease_status()) and name not in lease.members:
             raise SupervisorError(f"{name} is not a member. Run first: manage.py litefs_members --add {name}")
+        if defects := self._find_obstacles(name, report, migrates=is_automatic):
+            raise SupervisorError(f"{defects.describe(name)}. litefs_status has details. {this} is still the primary.")
+        return self.switch_over(name, report, catch_up)
+
+    def _find_obstacles(self, name: str, report: Callable[[str], None], *, migrates: bool) -> Defect:
+        """First let the node check its databases: as the primary, it could replicate their damage."""
+        try:
+            self._config.peers.client(name, _REQUEST_TIMEOUT).info()
+        except LiteFSApiError as error:
+            raise SupervisorError(f"{error} {self._config.name} is still the primary.") from error
+        with suppress(SupervisorError):  # it has an older release
+            if self._config.has_relay and ask_node(self._config.peers, name, "check", report, timeout=_REQUEST_TIMEOUT):
+                return Defect.DAMAGED
+        self._survey.health.confirm_failing_servers()
+        own, others = self._survey.ask([name], _REQUEST_TIMEOUT, asks_servers=False)
+        return why_not_promote(others[name], own, migrates=migrates)
+
+    def announce(self, names: Iterable[str], defect: str) -> None:
+        """Tell these nodes why this one leaves its role (history.py). Returns at once, and ignores errors."""
+        ask = partial(ask_node, self._config.peers, timeout=_REQUEST_TIMEOUT, node=self._config.name, defect=defect)
+        for name in names if self._config.has_relay else ():
+            run_in_thread(partial(ask, name, "leaving"))
+
+    def switch_over(self, name: str, report: Callable[[str], None], catch_up: float = CATCH_UP_TIMEOUT) -> str:
+        """Hand this primary's role to node `name`. Return a message, or raise SupervisorError."""
         if not self._switchover_lock.acquire(blocking=False):
             raise SupervisorError("Another switchover is in progress.")
         timeouts = replace(WITH_CONSUL if self._config.lease is None else SwitchoverTimeouts(), catch_up=catch_up)
@@ -112,13 +123,14 @@ class SwitchoverCoordinator:
             "the --on-primary commands to end",
         )
 
-    def step_down(self, timeout: float) -> None:
-        """Make the best replica the primary before this node stops.
+    def step_down(self, timeout: float, defect: str) -> None:
+        """Make the best replica the primary before this node stops; as planned if `defect` is "".
 
         Try again if that fails, for instance because a node answers slowly. Raise SupervisorError after `timeout`
         seconds, unless LiteFS is already handing over, or if no node can become the primary.
         """
         deadline = time.monotonic() + timeout
+        self.announce(self._config.others, defect)
         if not self._switchover_lock.acquire(timeout=timeout):
             raise SupervisorError("Timed out waiting for another switchover.")
         try:
@@ -128,7 +140,8 @@ class SwitchoverCoordinator:
             self._switchover_lock.release()
 
     def _try_to_step_down(self, deadline: float) -> bool:
-        name = self.best_successor(self._members(self._config.others))
+        _, others = self.ask_members(max(_RETRY_INTERVAL, (deadline - time.monotonic()) / 4))
+        name = self.best_successor(rank(others))
         left = deadline - time.monotonic()
         timeouts = SwitchoverTimeouts().at_distance(self._distance(name))
         timeouts = replace(timeouts, catch_up=left, arrive=left)
@@ -148,33 +161,39 @@ class SwitchoverCoordinator:
         logger.info("%s is the primary now", name)
         return True
 
-    def _lease_status(self) -> LeaseStatus | None:
+    def lease_status(self) -> LeaseStatus | None:
         return self._lease.status() if self._lease is not None else None
 
-    def _members(self, names: Iterable[str]) -> list[str]:
-        """Return the members among these nodes. Without Raft, return all."""
-        status = self._lease_status()
-        return [name for name in names if status is None or name in status.members]
+    def ask_members(
+        self, limit: float = math.inf, started_after: float | None = None
+    ) -> tuple[Defect, dict[str, Defect]]:
+        """Return `Survey.ask` for the connected members, within `limit` seconds. Without Raft, all are members."""
+        names, timeout = self._config.others, _SURVEY_TIMEOUT
+        if status := self.lease_status():
+            names = [name for name in names if name in status.members and name in status.reachable]
+            timeout += REQUEST_TRIPS * status.layout.farthest(self._config.name)
+        return self._survey.ask(names, min(limit, timeout), started_after=started_after)
 
     def _distance(self, name: str) -> float:
-        status = self._lease_status()
+        status = self.lease_status()
         return status.layout.distance(self._config.name, name, 0.0) if status else 0.0
 
-    def best_successor(self, names: Sequence[str]) -> str:
+    def best_successor(self, groups: Iterable[Sequence[str]]) -> str:
         """Return a preferred replica, of these a near one, and of these the one with the most transactions.
 
-        Raise SupervisorError if none can become the primary.
+        Use the first group in which a node can become the primary. Raise SupervisorError if there is none.
         """
-        status = self._lease_status()
+        status = self.lease_status()
         layout, successors = (status.layout, status.successors) if status else (Layout(), [])
         timeout = _ANSWER_TIMEOUT + REQUEST_TRIPS * layout.farthest(self._config.name)
-        best = layout.best_primaries([name for name in names if name in successors])
-        distances = {name: layout.distance(self._config.name, name) for name in best}
-        near = [name for name in best if not is_clearly_less(min(distances.values()), distances[name])]
-        for group in (near, [name for name in names if name not in near]):
-            counts = call_for_each(group, partial(self._count_transactions, timeout=timeout), 2 * timeout)
-            if able := [name for name in counts if counts[name] >= 0]:
-                return max(able, key=counts.__getitem__)
+        for names in groups:
+            best = layout.best_primaries([name for name in names if name in successors])
+            distances = {name: layout.distance(self._config.name, name) for name in best}
+            near = [name for name in best if not is_clearly_less(min(distances.values()), distances[name])]
+            for group in (near, [name for name in names if name not in near]):
+                counts = call_for_each(group, partial(self._count_transactions, timeout=timeout), 2 * timeout)
+                if able := [name for name in counts if counts[name] >= 0]:
+                    return max(able, key=counts.__getitem__)
         raise SupervisorError("No other node can become the primary now.")
 
     def _count_transactions(self, name: str, timeout: float) -> int:

@@ -1,4 +1,4 @@
-"""Decides when the primary hands its role to a better node. Pure: the caller provides the time, in seconds."""
+"""Waits that keep the role from moving too often. Pure: the caller provides the time, in seconds."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ class Preference:
     """One node's memory of the others. A node that keeps losing the role must be stable for longer each time."""
 
     def __init__(self) -> None:
+        self.previous: str | None = None  # the primary until `changed_at`
+        self.changed_at = 0.0
         self._primary: str | None = None
         self._losses: dict[str, list[float]] = defaultdict(list)
         self._better_since: dict[str, float] = {}
@@ -21,6 +23,7 @@ class Preference:
     def observe_primary(self, name: str, now: float) -> None:
         if self._primary not in (None, name):
             self.count_loss(self._primary, now)
+            self.previous, self.changed_at = self._primary, now
         self._primary = name
 
     def count_loss(self, name: str, now: float) -> None:
@@ -36,3 +39,22 @@ class Preference:
     def _wait(self, name: str, now: float) -> float:
         losses = sum(at > now - MEMORY for at in self._losses[name])
         return WAITS[min(losses, len(WAITS) - 1)]
+
+
+class HandoverPause:
+    """The pause after a handover for a defect that all nodes may have: a minute, then ten times longer each time."""
+
+    CALM = 300.0  # seconds without a defect, after which the handovers are forgotten
+
+    def __init__(self) -> None:
+        self.began = self.until = self._length = self._last_defect = 0.0
+
+    def observe_defect(self, now: float) -> None:
+        if now > self._last_defect + self.CALM:
+            self.until = self._length = 0.0
+        self._last_defect = now
+
+    def count_handover(self, now: float) -> None:
+        self.observe_defect(now)
+        self._length = 10 * self._length or 60.0
+        self.began, self.until = now, now + self._length

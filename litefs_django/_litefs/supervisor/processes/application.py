@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 import signal
 import time
@@ -28,6 +29,7 @@ class ApplicationProcess:
         self._litefs = litefs
         self._sockets = _sockets_from_systemd()
         self._is_reload_requested = False
+        self.signalled_at = -math.inf  # after a signal, the server may load the project again
         self.child: ChildProcess | None = None
 
     @property

@@ -269,12 +269,7 @@ class DatabaseRepair(Watch):
 
 def _is_whole_primary(config: SupervisorConfig, name: str) -> bool:
     info = config.peers.find_info(name, _ANSWER_TIMEOUT)
-    if info is None or not info.is_primary:
+    if info is None or not info.is_primary or read_cluster_id(config.data_path) not in (None, "", info.cluster_id):
         return False
-    return read_cluster_id(config.data_path) in (None, "", info.cluster_id) and reports_no_damage(config, name)
-
-
-def reports_no_damage(config: SupervisorConfig, name: str) -> bool:
-    """Return False if another node has a damaged database or does not answer. Always True without Raft."""
     status = ask_status(config.peers, name, 2 * _ANSWER_TIMEOUT) if config.has_relay else SupervisorStatus()
     return not status.error and not status.damaged

@@ -36,6 +36,7 @@ _NOT_RECOVERED = b"state change recovery error"
 _STOPS = b"store closed"
 _UNMOUNTED = b"invalid argument"
 _FAILED_COMMIT = b"panic in handler"
+_HANDOFF = b"acquiring existing lease from handoff"  # no error: a switchover to this node
 
 
 class LiteFSProcess:
@@ -70,6 +71,7 @@ class LiteFSProcess:
         self._was_synced = False
         self._failed_at: float | None = None  # when LiteFS exited without ever having been up
         self.restarts = 0
+        self.handoff_at = 0.0
         self.repair = DatabaseRepair(config, self._observed, self._restart, wake)
 
     @property
@@ -214,12 +216,14 @@ class LiteFSProcess:
         self._mount_watch = MountWatch(self._config.mount_path, self._config.databases, self._wake).start()
 
     def _check_line(self, line: bytes) -> None:
-        """React to an error that LiteFS has logged. Called in the thread of the output."""
+        """React to a line that LiteFS has logged. Called in the thread of the output."""
         self.repair.on_line(line)
         litefs = self._litefs
         # A LiteFS that stops unmounts first. Then it cannot clear the kernel's cache, and recovers at its next start.
         is_stopping = _STOPS in line or (_UNMOUNTED in line and (litefs is None or litefs.is_stopping))
-        if _NOT_RECOVERED in line and not is_stopping:
+        if _HANDOFF in line:
+            self.handoff_at = time.monotonic()
+        elif _NOT_RECOVERED in line and not is_stopping:
             # The disk is full, and the last transactions are still in the WAL. LiteFS continues without them: the next
             # transactions would damage the database file. After a restart, LiteFS first writes the WAL into it.
             logger.error("LiteFS could not write its last transactions into the database file, restarting it")

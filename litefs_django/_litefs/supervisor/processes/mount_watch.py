@@ -3,18 +3,42 @@
 from __future__ import annotations
 
 import errno
+import signal
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TypeVar
 
-from litefs_django._litefs.databases.mount import LiteFSMount
+from litefs_django._litefs.databases.mount import WRITABLE, LiteFSMount
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.supervisor.watch import Watch
+from litefs_django._litefs.system import system_calls
+from litefs_django._litefs.system.threads import run_in_thread
+
+T = TypeVar("T")
 
 _SILENCE = 2.0  # seconds; a primary sends a message every second
 _INTERVAL = 0.2  # seconds
 _INTERVAL_UNTIL_MOUNTED = 0.01
+_SIGNALS = signal.valid_signals()
+
+
+def read_mount(read: Callable[[], T]) -> T:
+    """Call `read` in a thread with its own file descriptors. It cannot use those of the process, and must not log.
+
+    A new child process closes the files that it inherits. For a file on the mount, it would wait for LiteFS, and the
+    main loop would wait for the child.
+    """
+
+    def read_privately() -> T:
+        signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)  # Python's handler writes to a descriptor
+        with suppress(OSError):  # before Linux 5.9
+            system_calls.unshare_descriptors()
+        return read()
+
+    return run_in_thread(read_privately).result()
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +89,13 @@ class MountWatch(Watch):
             self._on_change()
 
     def _read(self) -> MountReport:
-        start = time.monotonic()
+        start, database = time.monotonic(), self._database
+        with suppress(OSError):  # one call shows that a primary still has its role
+            if self.report.is_primary and database and (self._mount.mount_path / database).stat().st_mode & WRITABLE:
+                return MountReport(is_up=True, has_primary=True, is_synced=True, is_primary=True, time=start)
+        return read_mount(lambda: self._read_files(start))
+
+    def _read_files(self, start: float) -> MountReport:
         # MOUNT_PATH was empty before LiteFS started, so a readable `.lag` proves that LiteFS is mounted.
         try:
             lag = self._mount.lag()
@@ -87,25 +117,3 @@ class MountWatch(Watch):
             primary=primary,
             time=start,
         )
-
-
-class PrimaryHistory:
-    """Counts `changes` of the primary, and `seconds_without` one, since litefs_run started, for the metrics."""
-
-    def __init__(self, this_name: str) -> None:
-        self.changes = 0
-        self.seconds_without = 0.0
-        self._this_name = this_name
-        self._primary: str | None = None
-        self._updated = time.monotonic()
-
-    def update(self, report: MountReport) -> None:
-        """Call this several times per second."""
-        now = time.monotonic()
-        if not report.has_primary:
-            self.seconds_without += now - self._updated
-        self._updated = now
-        primary = self._this_name if report.is_primary else report.primary
-        if primary is not None and primary != self._primary:
-            self.changes += self._primary is not None
-            self._primary = primary

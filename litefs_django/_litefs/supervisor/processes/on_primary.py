@@ -17,6 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from litefs_django._litefs.errors import SupervisorError
+from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django._litefs.peers.control import ask_node
 from litefs_django._litefs.supervisor.processes.children import Backoff, ChildProcess, ProcessManager
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
@@ -29,6 +30,7 @@ logger = logging.getLogger(__name__)
 # Seconds that commands go on while LiteFS does not answer: it restarts faster, and no other node takes over so soon.
 _ROLE_TIMEOUT = 2.0
 _ANSWER_TIMEOUT = 1.0
+_MAX_FAILURES = 3  # in a row, from which the status reports a command
 _LOCK = "on_primary_lock"
 
 
@@ -44,6 +46,8 @@ class CommandRunner:
         self._is_wanted = False
         self._run_id = ""
         self._is_stop_failure_logged = False
+        self._failures = 0
+        self._last_failure = ""
         self.child: ChildProcess | None = None
 
     def update(self, lock: int | None) -> None:
@@ -54,7 +58,12 @@ class CommandRunner:
         if self._is_wanted != (lock is not None):
             self._is_wanted = lock is not None
             self._backoff = Backoff()
-            self._run_id = secrets.token_hex(8)
+            self._run_id, self._failures = secrets.token_hex(8), 0
+        if self.child is not None and self._is_wanted and not self.child.is_stopping:
+            if self.child.returncode == 0 or time.monotonic() > self.child.start_time + Backoff.HEALTHY:
+                self._failures = 0
+            elif not self.child.is_running:
+                self._count_failure(f"keeps exiting ({self.child.exit_reason})")
         if self.child is not None and not (self._is_wanted and self.child.is_running and not self.child.is_stopping):
             if self.child.is_gone and self.child.is_running and not self._is_stop_failure_logged:
                 self._is_stop_failure_logged = True
@@ -67,8 +76,15 @@ class CommandRunner:
         if self.child is None and lock is not None and self._backoff.may_start:
             self._start(lock)
 
+    def _count_failure(self, text: str) -> None:
+        self._last_failure, self._failures = text, self._failures + 1
+
+    def problems(self) -> list[Problem]:
+        message = f"The --on-primary command {self._name} {self._last_failure}."  # its arguments may be secret
+        return [Rule.WORKER_EXITS.problem(message)] if self._failures >= _MAX_FAILURES else []
+
     def restart(self) -> None:
-        self._run_id = secrets.token_hex(8)
+        self._run_id, self._failures = secrets.token_hex(8), 0
         if self.child is not None:
             self.child.stop(self._stop_timeout)  # `update` starts it again
 
@@ -83,6 +99,7 @@ class CommandRunner:
             )
         except OSError as error:
             logger.error("cannot start %s: %s", self._name, error)
+            self._count_failure(f"cannot start ({error.strerror})")
             self._backoff.record_exit(time.monotonic())
         else:
             self._is_stop_failure_logged = False
@@ -126,6 +143,9 @@ class OnPrimaryCommands:
         """The lock file while processes of an earlier litefs_run hold it, which keeps new commands from starting."""
         return self._config.run_path / _LOCK if self._has_orphans else None
 
+    def problems(self) -> list[Problem]:
+        return [problem for command in self._commands for problem in command.problems()]
+
     def restart(self) -> None:
         """Stop the commands, which then start again. Returns at once."""
         for command in self._commands:
@@ -136,8 +156,8 @@ class OnPrimaryCommands:
         self._resume_time = math.inf
 
     def resume(self) -> None:
-        """Start the commands again if this node is still the primary."""
-        self._resume_time = time.monotonic()
+        """Start paused commands again if this node is still the primary."""
+        self._resume_time = min(self._resume_time, time.monotonic())
 
     def update(self, *, may_run: bool) -> None:
         """Start or stop the commands if necessary. Does not block."""

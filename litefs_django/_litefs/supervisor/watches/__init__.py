@@ -1,1 +1,1 @@
-"""Threads that detect a fault, and react to it."""
+"""Probes, which report facts. Only the fence acts by itself."""

@@ -5,11 +5,11 @@ from __future__ import annotations
 import errno
 import logging
 import os
-from collections.abc import Callable
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO
 
+from litefs_django._litefs.config.directories import free_space
 from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django._litefs.supervisor.watch import Watch
 from litefs_django._litefs.supervisor.watches import activity
@@ -17,25 +17,30 @@ from litefs_django._litefs.supervisor.watches import activity
 logger = logging.getLogger(__name__)
 
 _MAX_WAIT = 120.0  # seconds after which the probe hangs, although other writes progress
-# The disk is only full (switchover_watch.py), or this process is short of something.
+# The disk is only full, or this process is short of something.
 _HARMLESS = {errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE, errno.ENOMEM}
 
 
 class DiskProbe(Watch):
-    """Writes a few bytes to DATA_PATH."""
+    """Reads the free space of DATA_PATH, and at each second check writes a few bytes there."""
 
     name = "disk-probe"
-    interval = 2.0
 
     def __init__(self, data_path: Path) -> None:
         self.is_waiting = False  # True from the beginning of a write until one has succeeded
         self.writes = 0
         self.error = ""
+        self.free_space: int | None = None
+        self._has_written = False
         self._data_path = data_path
         self._file: IO[bytes] | None = None
 
     def check(self) -> None:
         self.is_waiting = True
+        self.free_space = free_space(self._data_path)
+        if self._has_written:
+            self.is_waiting = self._has_written = False
+            return
         try:
             # The file has no name, so it is never left behind. Overwriting it needs no free space.
             self._file = self._file or TemporaryFile(dir=self._data_path, buffering=0)  # noqa: SIM115
@@ -49,23 +54,22 @@ class DiskProbe(Watch):
                 self.error = error.strerror or str(error)
                 return
         self.writes += 1
-        self.is_waiting, self.error = False, ""
+        self.is_waiting, self.error, self._has_written = False, "", True
 
 
 class FailingDiskWatch(Watch):
     """Watches the probe from another thread, which never touches the disk.
 
-    `problem` is a sentence while the disk does not work, and `on_problem` is called several times per second then.
+    `problem` is a sentence while the disk does not work.
     """
 
     name = "disk-watch"
     interval = activity.INTERVAL
 
-    def __init__(self, data_path: Path, on_problem: Callable[[], None] = lambda: None) -> None:
+    def __init__(self, data_path: Path) -> None:
         self.problem = ""
         self.probe = DiskProbe(data_path)
         self._data_path = data_path
-        self._on_problem = on_problem
         self._device = data_path.stat().st_dev
         self._detector = activity.HangDetector(lambda: 0 if self.probe.error else self.bytes_written())
         self._is_slow = False
@@ -87,7 +91,6 @@ class FailingDiskWatch(Watch):
         if any([self._detector.is_hanging(write), self._too_slow.is_hanging(write)]):
             what = f"fails ({self.probe.error})" if self.probe.error else "hangs"
             self.problem = f"The disk of {self._data_path} {what}."
-            self._on_problem()
         else:
             self.problem = ""
         if self.problem != previous:

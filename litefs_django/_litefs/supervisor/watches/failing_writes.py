@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -22,32 +21,22 @@ from litefs_django._litefs.system.write_counters import WriteCounts
 
 logger = logging.getLogger(__name__)
 
-_API_INTERVAL = 1.0  # seconds between two requests to LiteFS, and their timeout
+_API_INTERVAL, _API_TIMEOUT = 3.0, 1.0  # seconds, of requests to LiteFS
 _LITEFS_SHARE = 16  # divides LiteFS's bytes before they count as progress, because it also serves reads
 
 
 class FailingWritesWatch(Watch):
-    """Watches the writes to one database.
-
-    If they hang or fail, it calls `give_up` (see `NodeHealth`), which returns True if it restarts LiteFS.
-    """
+    """Watches the writes to one database."""
 
     name = "write-watch"
     interval = activity.INTERVAL
 
-    def __init__(
-        self,
-        config: SupervisorConfig,
-        database: str,
-        litefs: LiteFSProcess,
-        disk: FailingDiskWatch,
-        give_up: Callable[[str, Callable[[], bool]], bool],
-    ) -> None:
+    def __init__(self, config: SupervisorConfig, database: str, litefs: LiteFSProcess, disk: FailingDiskWatch) -> None:
         self._database = database
         self._litefs = litefs
         self._disk = disk
-        self._give_up = give_up
-        self._client = config.peers.client(config.name, _API_INTERVAL)
+        self._fault = 0, ""  # with the generation of LiteFS
+        self._client = config.peers.client(config.name, _API_TIMEOUT)
         self._path = write_counters.writes_path(config.run_path, database)
         self._writer_lock = writer_lock_path(config.run_path, database)
         self._commit_lock = commit_lock_path(config.run_path, database)
@@ -59,6 +48,12 @@ class FailingWritesWatch(Watch):
         self._is_blocked = False
         self._blocking, self._stopped, self._failing = HangDetector(), HangDetector(), HangDetector()
         self._hanging = HangDetector(self._count_bytes)
+
+    @property
+    def fault(self) -> str:
+        """The reason why the writes hang or fail with the running LiteFS; "" if they do not."""
+        generation, reason = self._fault
+        return reason if generation == self._litefs.generation else ""
 
     def problems(self) -> list[Problem]:
         """Return why the database cannot be written, each with its fix, for the status."""
@@ -76,7 +71,7 @@ class FailingWritesWatch(Watch):
         return found
 
     def check(self) -> None:
-        previous, report = self._writes, self._litefs.mount_report
+        previous, report, generation = self._writes, self._litefs.mount_report, self._litefs.generation
         self._writes = writes = write_counters.read(self._path)
         if report.is_up and not report.is_primary and report.has_primary and writes.failures:
             write_counters.reset(self._path)
@@ -88,15 +83,7 @@ class FailingWritesWatch(Watch):
         self._foreign = self._find_foreign() if is_quiet else None
         is_open = self._holder is not None or self._foreign is not None
         self._is_blocked = self._blocking.is_hanging(self._foreign or "own" if is_open else None)
-        reason, generation = self._find_reason(writes, is_primary=report.is_primary), self._litefs.generation
-        if reason and self._give_up(self._database, lambda: self._has_recovered(generation)):
-            logger.error("%s, restarting LiteFS", reason)
-
-    def _has_recovered(self, generation: int) -> bool:
-        """Return True if LiteFS was restarted, or writes have continued, since the beginning of `check`."""
-        writes = write_counters.read(self._path)
-        has_continued = writes.transactions != self._writes.transactions and not writes.failures
-        return generation != self._litefs.generation or (has_continued and not self._is_still_stopped())
+        self._fault = generation, self._find_reason(writes, is_primary=report.is_primary)
 
     def _is_still_stopped(self) -> bool:
         return self._stopped_holder is not None and activity.is_stopped(self._stopped_holder)
@@ -126,10 +113,11 @@ class FailingWritesWatch(Watch):
         """Return the next TXID while any process has SQLite's write lock, otherwise None."""
         if time.monotonic() < self._next_request:
             return self._foreign
-        self._next_request = time.monotonic() + _API_INTERVAL
+        found = None
         with suppress(LiteFSApiError):
-            return self._client.open_transactions().get(self._database)
-        return None
+            found = self._client.open_transactions().get(self._database)
+        self._next_request = time.monotonic() + (_API_TIMEOUT if found else _API_INTERVAL)
+        return found
 
 
 def _find_holder(path: Path) -> int | None:

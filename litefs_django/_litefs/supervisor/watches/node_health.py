@@ -1,40 +1,55 @@
-"""Takes a node out of service while it cannot store writes, and reports the reason (../../DESIGN.md)."""
+"""The probes of a node with data, and what they have found (../../DESIGN.md)."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
+import time
 
+from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.health.rules import Problem, Rule
+from litefs_django._litefs.supervisor.processes.application import ApplicationProcess
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
+from litefs_django._litefs.supervisor.reports import Reports
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django._litefs.supervisor.watch import Probe
 from litefs_django._litefs.supervisor.watches.damaged_database import DamageWatch
 from litefs_django._litefs.supervisor.watches.failing_disk import FailingDiskWatch
 from litefs_django._litefs.supervisor.watches.failing_writes import FailingWritesWatch
+from litefs_django._litefs.supervisor.watches.servers import OwnServerProbe, ServerProbe
 from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter, State
 from litefs_django._litefs.system.threads import call_for_each, failing_loops
 
-# Seconds without LiteFS, in which another node takes over. With Consul, the lease of a killed LiteFS has to expire.
-_PAUSE = 2.0
-_ANSWER_TIMEOUT = 1.0  # seconds
+# Seconds.
+_ANSWER_TIMEOUT = 1.0
+_CONFIRMATION_TIMEOUT = 0.3
+_DEADLOCK_TIMEOUT = 5.0  # for the mount, and then again for the API
 
 
 class NodeHealth:
-    """Watches the disk, the writes and the files. Gives up the role by killing LiteFS, which needs no working disk.
+    """`received` is None without Raft, and `server` without a URL. Call `disk.check` regularly."""
 
-    `received` is None without Raft.
-    """
-
-    def __init__(self, config: SupervisorConfig, litefs: LiteFSProcess, received: ReceivedFileWriter | None) -> None:
+    def __init__(
+        self,
+        config: SupervisorConfig,
+        litefs: LiteFSProcess,
+        app: ApplicationProcess,
+        reports: Reports,
+        received: ReceivedFileWriter | None,
+    ) -> None:
         self._config = config
         self._litefs = litefs
         self._received = received
-        self.disk = FailingDiskWatch(config.data_path, self._leave_disk)
         self._damage = DamageWatch(config, litefs)
-        self._writes = [FailingWritesWatch(config, name, litefs, self.disk, self._give_up) for name in config.databases]
+        self._api = Probe("api-probe", self._api_times_out)
+        self.app = app
+        self.disk = FailingDiskWatch(config.data_path)
+        self.writes = [FailingWritesWatch(config, name, litefs, self.disk) for name in config.databases]
+        self.servers = {name: ServerProbe(config, name) for name in config.applications if name != config.name}
+        self.server: OwnServerProbe | None = None
+        if config.name in config.applications:
+            self.servers[config.name] = self.server = OwnServerProbe(config, litefs, app, reports)
 
     def start(self) -> None:
-        for watch in (self._litefs.repair, self._damage, self.disk.probe, self.disk, *self._writes):
+        for watch in (self._damage, self._api, self.disk.probe, *self.writes, *self.servers.values()):
             watch.start()
 
     @property
@@ -47,40 +62,53 @@ class NodeHealth:
         return [
             *self.disk.problems(),
             *self._litefs.repair.problems(),
-            *(problem for watch in self._writes for problem in watch.problems()),
+            *(problem for watch in self.writes for problem in watch.problems()),
             *(
                 Rule.NODE_FAULT.problem(text, fix="The log of litefs_run has the details. Restart it.")
                 for text in failing_loops()
             ),
         ]
 
-    def check_databases(self) -> None:
-        """Look for damage now. Takes seconds for each GB."""
-        for name in self._config.databases:
-            self._damage.check_database(name)
+    @property
+    def failing_servers(self) -> dict[str, str]:
+        return {name: fault for name, probe in self.servers.items() if (fault := probe.fault)}
 
-    def _has_successor(self) -> bool:
-        """Return True if another node may take over. Without SYNCHRONOUS_MODE, the state is always WAITING."""
+    def confirm_failing_servers(self) -> dict[str, str]:
+        """Return `failing_servers` without those that answer now. Blocks for a moment."""
+        timeout = _CONFIRMATION_TIMEOUT
+        call_for_each(self.failing_servers, lambda name: self.servers[name].confirm_fault(timeout), timeout)
+        return self.failing_servers
+
+    def check_databases(self) -> bool:
+        """Return True if no database is damaged. Takes seconds for each GB."""
+        for name in self._config.databases:
+            if not self._litefs.repair.is_damaged:
+                self._damage.check_database(name)
+        return not self._litefs.repair.is_damaged
+
+    def has_successor(self) -> bool:
+        """Return True if another node may take over. Blocks. Without SYNCHRONOUS_MODE, the state is always WAITING."""
         if not self._config.is_elected or self.standby_state is not State.WAITING:
             return False
         if self._received is not None and self._received.grant:
             return True
-        ask = partial(self._config.peers.find_info, timeout=_ANSWER_TIMEOUT)
-        return any(call_for_each(self._config.others, ask, _ANSWER_TIMEOUT).values())
+        peers, timeout = self._config.peers, _ANSWER_TIMEOUT
+        return any(call_for_each(self._config.others, lambda name: peers.find_info(name, timeout), timeout).values())
 
-    def _leave_disk(self) -> None:
-        """Stop being the primary or the standby. A primary that no node can replace keeps serving reads."""
-        if not self._litefs.mount_report.is_primary or self._has_successor():
-            self._litefs.suspend(_PAUSE)
+    def deadlocked_for(self) -> float:
+        """Return the seconds for which LiteFS has hung, or 0. Call this regularly.
 
-    def _give_up(self, database: str, has_recovered: Callable[[], bool]) -> bool:
-        """Restart LiteFS. Return False instead if it would not start again, and no other node can take over."""
-        if self._has_successor():
-            self._litefs.suspend(_PAUSE)
-            return True
-        if not self._litefs.repair.is_damaged:
-            self._damage.check_database(database)  # takes seconds for each GB
-        if self._litefs.repair.is_damaged or has_recovered():
-            return False
-        self._litefs.suspend(0.0)
-        return True
+        LiteFS v0.5.14 can deadlock when its role changes while a process looks up a missing file: `Store.setLease`
+        (store.go) and `RootNode.Lookup` (fuse/root_node.go) take two locks in opposite order. Both the mount and the
+        API must time out: a large commit with a rollback journal can block the first, and a firewall the second.
+        """
+        since = self._litefs.blocked_since()
+        seconds = 0.0 if since is None else time.monotonic() - since
+        return seconds if self._api.result(seconds > _DEADLOCK_TIMEOUT and since) else 0.0
+
+    def _api_times_out(self) -> bool:
+        try:
+            self._config.peers.client(self._config.name, _DEADLOCK_TIMEOUT).info()
+        except LiteFSApiError as error:
+            return isinstance(error.__cause__, TimeoutError)
+        return False

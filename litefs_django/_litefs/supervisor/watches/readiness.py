@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import os
 import socket
-from contextlib import suppress
-from http.client import HTTPException
 
-from litefs_django._litefs.peers.applications import health_check
 from litefs_django._litefs.supervisor.processes.application import ApplicationProcess
 from litefs_django._litefs.supervisor.processes.lease_process import LeaseProcess
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watch import Watch
+from litefs_django._litefs.supervisor.watches.servers import ServerProbe
 
 _ANSWER_TIMEOUT = 10.0  # seconds; the first request may load the project
 
@@ -45,12 +43,6 @@ class ReadinessWatch(Watch):
     def _is_serving(self) -> bool:
         if self._app is None:
             return True
-        url = self._config.applications.get(self._config.name)
-        if url is None or not self._app.is_serving:
+        if self._config.name not in self._config.applications or not self._app.is_serving:
             return self._app.is_serving
-        with (
-            suppress(OSError, HTTPException),
-            health_check(url, "readiness", _ANSWER_TIMEOUT, self._config.https_identity) as response,
-        ):
-            return response.status < 500  # without LiteFSMiddleware, it is 404 or 400
-        return False
+        return ServerProbe(self._config, self._config.name).is_ready(_ANSWER_TIMEOUT)

@@ -22,10 +22,11 @@ import pytest
 
 from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.peers.identity import Identity
+from litefs_django._litefs.supervisor.primary_change.history import PrimaryHistory
 from litefs_django._litefs.supervisor.processes.application import ApplicationProcess
 from litefs_django._litefs.supervisor.processes.children import Backoff, ChildProcess, ProcessManager
 from litefs_django._litefs.supervisor.processes.first_sync import format_elapsed
-from litefs_django._litefs.supervisor.processes.mount_watch import MountReport, MountWatch, PrimaryHistory
+from litefs_django._litefs.supervisor.processes.mount_watch import MountReport, MountWatch
 from litefs_django._litefs.supervisor.processes.on_primary import CommandRunner, OnPrimaryCommands
 from litefs_django._litefs.supervisor.processes.output import Output
 from litefs_django._litefs.supervisor.supervisor_config import LeaseCommand, SupervisorConfig
@@ -368,3 +369,52 @@ def test_role_from_before_a_switchover_starts_no_commands(
     wait_until(are_started, "this node is still the primary")
     answers.release()
     observer.stop(0.1)
+
+
+def test_refused_switchover_stops_no_commands(children: ProcessManager, tmp_path: Path) -> None:
+    litefs: Any = SimpleNamespace(mount_report=MountReport(is_up=True, is_primary=True, time=time.monotonic()))
+    config: Any = SimpleNamespace(on_primary=[("sleep", "60")], command_timeout=1, run_path=tmp_path, is_elected=False)
+    commands = OnPrimaryCommands(config, children, litefs)
+    commands.resume()
+    commands.update(may_run=True)
+    assert [child.is_stopping for child in commands.children] == [False]
+
+
+@pytest.mark.parametrize(
+    ("argv", "problems"),
+    [
+        (("false",), ["The --on-primary command primary-1 keeps exiting (exit code 1)."]),
+        (("/nonexistent",), ["The --on-primary command primary-1 cannot start (No such file or directory)."]),
+        (("true",), []),
+        (("sleep", "60"), []),  # the supervisor stops it
+    ],
+)
+def test_command_keeps_exiting(
+    children: ProcessManager, monkeypatch: pytest.MonkeyPatch, argv: tuple[str, ...], problems: list[str]
+) -> None:
+    monkeypatch.setattr(Backoff, "MAX", 0.0)
+    command = CommandRunner("primary-1", argv, children, stop_timeout=5.0)
+    for _ in range(4):
+        command.update(lock=0)
+        if "sleep" in argv:
+            command.restart()
+        if command.child is not None:
+            wait_until(lambda: command.child in children.reap(), "it has exited")
+    assert [problem.message for problem in command.problems()] == problems
+    command.update(None)
+    assert not command.problems()
+
+
+def test_children_cannot_inherit_files_of_the_mount(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A child gets the descriptors of the main thread, and would hang in close() while LiteFS is stopped."""
+    (lag := tmp_path / ".lag").write_text("5")
+    read, found = os.read, []
+
+    def read_and_look(descriptor: int, size: int) -> bytes:
+        if os.path.realpath(f"/proc/thread-self/fd/{descriptor}") == str(lag):
+            found.append(os.path.realpath(f"/proc/self/fd/{descriptor}") == str(lag))
+        return read(descriptor, size)
+
+    monkeypatch.setattr(os, "read", read_and_look)
+    assert MountWatch(tmp_path, [], lambda: None).is_surely_replica()
+    assert found == [False]

@@ -1,0 +1,159 @@
+"""The loop that reads the results of the probes, lets `decide` choose, and acts."""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from dataclasses import replace
+
+from litefs_django._litefs.errors import LiteFSError
+from litefs_django._litefs.supervisor.primary_change.coordinator import SwitchoverCoordinator
+from litefs_django._litefs.supervisor.primary_change.decision import Defect, HandOver, Restart, Situation, decide
+from litefs_django._litefs.supervisor.primary_change.preference import HandoverPause, Preference
+from litefs_django._litefs.supervisor.primary_change.survey import Survey
+from litefs_django._litefs.supervisor.watch import Probe, Watch
+from litefs_django._litefs.supervisor.watches import activity
+from litefs_django._litefs.system.file_lock import is_migrating
+from litefs_django._litefs.system.threads import run_in_thread
+
+logger = logging.getLogger(__name__)
+
+_SURVEY_INTERVAL = 2.0  # seconds
+_RETRY = 1.0  # seconds between two switchovers
+
+
+class Cycle(Watch):
+    """Never blocks: probes and switchovers have their own threads."""
+
+    name = "cycle"
+    interval = activity.INTERVAL
+
+    def __init__(self, survey: Survey, switchovers: SwitchoverCoordinator) -> None:
+        self.waits: dict[str, float] = {}  # seconds until each better node may get the role
+        self.chosen_at: float | None = None
+        self.migrated_at: float | None = None  # nodes that have run since then lack this one's migrations
+        self._config, self._litefs, self._health = survey.config, survey.litefs, survey.health
+        self._survey = survey
+        self._switchovers = switchovers
+        self._preference, self._pause = Preference(), HandoverPause()
+        self._successor = Probe("successor-probe", self._health.has_successor, self.wake).start()
+        self._databases = Probe("database-probe", self._health.check_databases, self.wake).start()
+        self._cluster = Probe("cluster-probe", self._ask_cluster, self.wake, _SURVEY_INTERVAL).start()
+        self._next_switchover = 0.0
+        self._logged: set[str] = set()  # since the problem began
+
+    def keep_role(self) -> None:
+        """Hand the role to no better node: an admin has chosen this one."""
+        self.chosen_at = time.monotonic()
+
+    def check(self) -> None:
+        facts = self._add_faults(self._read_cluster())
+        decision = decide(facts)
+        if isinstance(decision, Restart):
+            self._litefs.suspend(decision.pause)
+            self._log_once(decision.reason, logging.ERROR)
+        elif isinstance(decision, HandOver):
+            self._next_switchover = math.inf
+            try:
+                run_in_thread(lambda: self._hand_over(decision))
+            except RuntimeError:
+                self._next_switchover = 0.0
+                raise
+        elif decision.reason:
+            self._log_once(decision.reason)
+        elif facts.own <= Defect.NOT_READY and time.monotonic() > self._next_switchover + _SURVEY_INTERVAL:
+            self._logged.clear()
+
+    def _add_faults(self, facts: Situation) -> Situation:
+        health = self._health
+        health.disk.check()
+        write_fault = next(filter(None, (watch.fault for watch in health.writes)), "")
+        has_successor = self._successor.result(write_fault or health.disk.problem)
+        return replace(
+            facts,
+            is_primary=self._litefs.mount_report.is_primary,
+            deadlocked_for=health.deadlocked_for(),
+            disk_fails=bool(health.disk.problem),
+            write_fault=write_fault,
+            has_successor=has_successor,
+            is_undamaged=self._databases.result(has_successor is False and write_fault),
+        )
+
+    def _read_cluster(self) -> Situation:
+        """Return the last result of `_ask_cluster`, unless this node's state has changed since."""
+        config, report, now = self._config, self._litefs.mount_report, time.monotonic()
+        own, primary = self._survey.own_defects(), config.name if report.is_primary else report.primary
+        if report.has_primary and primary:
+            self._preference.observe_primary(primary, now)
+            if not report.is_primary and report.time > (self.chosen_at or math.inf):
+                self.chosen_at = None
+        if own > Defect.NOT_READY or primary in self._health.failing_servers:
+            self._pause.observe_defect(now)
+        is_possible = report.is_primary and config.is_elected and config.others and not self._switchovers.is_stopping
+        state = own, self._excused, self._survey.do_clocks_differ, self.chosen_at, self.migrated_at
+        facts = self._cluster.result(is_possible and now > self._next_switchover and state) or Situation(own=own)
+        self.waits = self._preference.waits(facts.better, now)
+        return replace(
+            facts,
+            better={name: reason for name, reason in facts.better.items() if not self.waits[name]},
+            paused=self._uncertain if now < self._pause.until else Defect.NONE,
+        )
+
+    @property
+    def _uncertain(self) -> Defect:
+        """The defects that a successor may have, although it seems fit."""
+        if not self._config.has_relay:
+            return ~Defect.NONE
+        # Load moves with the role. But a server that has not answered since the last handover is not just busy.
+        since = self._health.server.failing_since if self._health.server else None
+        return Defect.NONE if since and since < self._pause.began else Defect.SERVER_FAILS
+
+    @property
+    def _excused(self) -> Defect:
+        return Defect.SERVER_FAILS if (server := self._health.server) and server.is_excused else Defect.NONE
+
+    def _ask_cluster(self) -> Situation:
+        """Ask the other nodes if there may be a reason to hand over. Blocks."""
+        config, excused, lease = self._config, self._excused, self._switchovers.lease_status()
+        better = {}
+        if lease and self.chosen_at is None:
+            layout = lease.layout
+            for name in sorted(lease.successors, key=lambda name: (-layout.priority(name), layout.write_time(name))):
+                if layout.prefers(name, config.name):
+                    has_priority = layout.priority(name) > layout.priority(config.name)
+                    better[name] = f"{name} has a higher PRIORITY" if has_priority else f"writes are faster with {name}"
+        has_defect = self._survey.own_defects() & ~excused > Defect.NOT_READY or self._survey.do_clocks_differ
+        if not has_defect and not better:
+            return Situation()
+        own, others = self._switchovers.ask_members(started_after=None if has_defect else self.migrated_at)
+        fit = {name: reason for name, reason in better.items() if others.get(name) == Defect.NONE}
+        return Situation(own=own, excused=excused, others=others, better={} if has_defect and self.migrated_at else fit)
+
+    def _hand_over(self, decision: HandOver) -> None:
+        previous, groups = self._preference.previous, decision.successors
+        if time.monotonic() < self._preference.changed_at + HandoverPause.CALM:  # it may have the same defect
+            groups = [part for names in groups for part in ([name for name in names if name != previous], names)]
+        try:
+            if decision.defect < Defect.DISK_FULL and is_migrating(self._config.run_path, self._config.databases):
+                return
+            name = self._switchovers.best_successor(groups)
+            self._log_once(f"{decision.reason}, making {name} the primary")
+            if decision.defect:
+                self._switchovers.announce([name], decision.reason)
+            logger.warning(self._switchovers.switch_over(name, self._log_once))
+            self._logged.clear()
+            if decision.defect & self._uncertain:
+                self._pause.count_handover(time.monotonic())
+        except Exception as error:
+            reason = error if isinstance(error, LiteFSError) else repr(error)
+            self._log_once(f"{decision.reason}, still the primary: {reason}")
+            if not decision.defect:
+                self._preference.count_loss(decision.successors[0][0], time.monotonic())
+        finally:
+            self._next_switchover = time.monotonic() + _RETRY
+
+    def _log_once(self, text: str, level: int = logging.WARNING) -> None:
+        if text not in self._logged:
+            self._logged.add(text)
+            logger.log(level, text)

@@ -1,0 +1,156 @@
+"""The rules for the primary role (../../DESIGN.md, "One decision"). Pure: it asks no node, and reads no clock."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import IntFlag, auto
+
+from litefs_django._litefs.config.directories import is_full
+from litefs_django._litefs.health.rules import Rule
+from litefs_django._litefs.health.supervisor_status import SupervisorStatus
+
+MAX_CLOCK_OFFSET = 10.0  # seconds; beyond it, forwarded requests are refused (forwarding/signing.py)
+_TAKEOVER_TIME = 2.0  # seconds without LiteFS, in which another node takes over
+
+
+class Defect(IntFlag):
+    """The reasons why a node should not be the primary. A higher value is worse."""
+
+    NONE = 0
+    NOT_READY = auto()
+    WRONG_CLOCK = auto()
+    SERVER_FAILS = auto()
+    DISK_FULL = auto()
+    CANNOT_WRITE = auto()
+    DAMAGED = auto()
+    DOWN = auto()
+    STOPPING = auto()
+
+    def describe(self, name: str) -> str:
+        return f"{name} {_DESCRIPTIONS[max(self)]}"
+
+
+_DESCRIPTIONS = {
+    Defect.NOT_READY: "is not ready",
+    Defect.WRONG_CLOCK: "has a wrong clock",
+    Defect.SERVER_FAILS: "has a server that does not answer",
+    Defect.DISK_FULL: "has a full disk",
+    Defect.CANNOT_WRITE: "cannot write to its disk",
+    Defect.DAMAGED: "has a damaged database",
+    Defect.DOWN: "did not answer, or its LiteFS is down",
+    Defect.STOPPING: "is stopping",
+}
+# The defects for which a primary hands over its role.
+REASONS = {
+    Defect.DAMAGED: "database damaged",
+    Defect.DISK_FULL: "disk full",
+    Defect.SERVER_FAILS: "application not responding",
+    Defect.WRONG_CLOCK: "clock differs from that of most nodes",
+}
+_NO_SERVER = Defect.NOT_READY | Defect.SERVER_FAILS
+
+
+def why_not_primary(status: SupervisorStatus, *, is_ready: bool = True, has_wrong_clock: bool = False) -> Defect:
+    """Return a node's defects. The keywords are what the caller has observed about it."""
+    found = {
+        Defect.NOT_READY: not is_ready or status.held,
+        Defect.WRONG_CLOCK: has_wrong_clock,
+        Defect.SERVER_FAILS: status.node in status.failing_servers and not status.held,
+        Defect.DISK_FULL: is_full(status.free_space),
+        Defect.CANNOT_WRITE: any(problem.rule in (Rule.DISK_FAILS, Rule.WRITES_FAIL) for problem in status.problems),
+        Defect.DAMAGED: status.damaged,
+        Defect.DOWN: not status.serves and not status.damaged,
+        Defect.STOPPING: status.stopping,
+    }
+    return Defect(sum(defect for defect, is_found in found.items() if is_found))
+
+
+def wrong_clocks(clocks: Mapping[str, float]) -> set[str]:
+    """Return the nodes whose clock is far from a majority of these clocks."""
+    far = {name: sum(abs(clock - it) > MAX_CLOCK_OFFSET for it in clocks.values()) for name, clock in clocks.items()}
+    return {name for name, count in far.items() if 2 * count > len(clocks)}
+
+
+def rank(others: Mapping[str, Defect], tolerated: Defect = ~Defect.STOPPING) -> list[list[str]]:
+    """Return the possible successors in groups, the least bad first. The default is for a primary that stops."""
+    kinds = sorted({defects for defects in others.values() if defects in tolerated})
+    return [[name for name, defects in others.items() if defects == kind] for kind in kinds]
+
+
+def why_not_promote(target: Defect, own: Defect, *, migrates: bool) -> Defect:
+    """Return the defects for which a requested switchover is refused. A node migrates before its server starts."""
+    tolerated = Defect.NOT_READY | own & (Defect.WRONG_CLOCK | Defect.DISK_FULL)
+    if migrates or own & _NO_SERVER:
+        tolerated |= _NO_SERVER | Defect.WRONG_CLOCK
+    return target & ~tolerated
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Situation:
+    """The facts for one decision. None stands for a probe without a result."""
+
+    is_primary: bool = False
+    deadlocked_for: float = 0.0  # seconds
+    disk_fails: bool = False
+    write_fault: str = ""
+    has_successor: bool | None = None  # another node may take over if LiteFS is killed
+    is_undamaged: bool | None = None  # by a check since the write fault began
+
+    own: Defect = Defect.NONE
+    excused: Defect = Defect.NONE  # no reason for a handover, for instance during a migration
+    paused: Defect = Defect.NONE  # all nodes may have these: a recent handover has not helped
+    others: Mapping[str, Defect] | None = None  # None also while no switchover may begin
+    better: Mapping[str, str] = field(default_factory=dict)  # the preferred nodes that are due, each with the reason
+
+
+@dataclass(frozen=True, slots=True)
+class Stay:
+    reason: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class HandOver:
+    reason: str
+    successors: Sequence[Sequence[str]]  # as from `rank`
+    defect: Defect = Defect.NONE
+
+
+@dataclass(frozen=True, slots=True)
+class Restart:
+    """Kill LiteFS, which needs no working disk, and start it again after `pause` seconds."""
+
+    reason: str
+    pause: float = 0.0
+
+
+def decide(facts: Situation) -> Stay | HandOver | Restart:
+    # A primary that no node can replace keeps serving reads. LiteFS would not start again with a damaged database.
+    if facts.disk_fails and (not facts.is_primary or facts.has_successor):
+        return Restart("the disk does not work, stopping LiteFS", _TAKEOVER_TIME)
+    if facts.deadlocked_for:
+        return Restart(f"LiteFS has not responded for {facts.deadlocked_for:.0f} s, restarting it")
+    if facts.write_fault and (facts.has_successor or facts.is_undamaged):
+        return Restart(f"{facts.write_fault}, restarting LiteFS", _TAKEOVER_TIME if facts.has_successor else 0.0)
+    if not facts.is_primary or facts.others is None:
+        return Stay()
+    for defect in REASONS:
+        if defect in facts.own & ~facts.excused:
+            return _give_up(defect, facts, facts.others)
+    for name, reason in facts.better.items():
+        if facts.others.get(name) == Defect.NONE:
+            return HandOver(reason, [[name]])
+    return Stay()
+
+
+def _give_up(defect: Defect, facts: Situation, others: Mapping[str, Defect]) -> Stay | HandOver:
+    """Hand over only to a node that is less bad, so that the role cannot move in a circle."""
+    reason = REASONS[defect]
+    if defect in facts.paused:
+        return Stay(f"{reason}, still the primary: All nodes may have this problem. The last switchover did not help.")
+    tolerated = Defect.WRONG_CLOCK & ~defect  # such a primary still saves the writes of its own visitors
+    if defect > Defect.SERVER_FAILS and facts.own & _NO_SERVER:
+        tolerated |= _NO_SERVER
+    if successors := rank(others, tolerated):
+        return HandOver(reason, successors, defect)
+    return Stay(f"{reason}, still the primary: No other node is fit for the role. litefs_status has details.")

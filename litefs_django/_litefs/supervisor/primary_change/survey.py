@@ -1,0 +1,79 @@
+"""Collects what `why_not_primary` needs, about this node and the others."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection
+from dataclasses import dataclass, replace
+from functools import partial
+
+from litefs_django._litefs.health.supervisor_status import SupervisorStatus, ask_status
+from litefs_django._litefs.peers.peers import Peers
+from litefs_django._litefs.supervisor.primary_change import decision
+from litefs_django._litefs.supervisor.primary_change.decision import Defect, why_not_primary
+from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
+from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django._litefs.supervisor.watches.node_health import NodeHealth
+from litefs_django._litefs.system.threads import call_for_each, run_in_thread
+
+
+@dataclass(frozen=True)
+class Survey:
+    config: SupervisorConfig
+    litefs: LiteFSProcess
+    health: NodeHealth
+
+    def own_defects(self, *, has_wrong_clock: bool = False) -> Defect:
+        """Return this node's defects. Does not block."""
+        health = self.health
+        status = SupervisorStatus(
+            node=self.config.name,
+            serves=True,
+            damaged=self.litefs.repair.is_damaged,
+            free_space=health.disk.probe.free_space,
+            failing_servers=health.failing_servers,
+        )
+        is_ready = health.app.is_serving and not (health.server and health.server.failing_since)
+        return why_not_primary(status, is_ready=is_ready, has_wrong_clock=has_wrong_clock)
+
+    def _clocks(self) -> dict[str, float]:
+        clocks = {name: clock for name, probe in self.health.servers.items() if (clock := probe.clock) is not None}
+        return clocks | {self.config.name: time.time() - time.monotonic()}
+
+    @property
+    def do_clocks_differ(self) -> bool:
+        clocks = self._clocks().values()
+        return max(clocks) - min(clocks) > decision.MAX_CLOCK_OFFSET
+
+    def ask(
+        self, names: Collection[str], timeout: float, *, asks_servers: bool = True, started_after: float | None = None
+    ) -> tuple[Defect, dict[str, Defect]]:
+        """Return the defects of this node, and of these others. Blocks for up to `timeout` seconds.
+
+        A node that has run since before `started_after`, in time.monotonic(), counts as not ready.
+        """
+        config, servers = self.config, self.health.servers
+        asked = [name for name in names if name in servers and asks_servers]
+        working = [name for name in asked if not servers[name].fault]
+        readiness = run_in_thread(lambda: call_for_each(working, lambda name: servers[name].is_ready(timeout), timeout))
+        witnesses = config.witnesses if self.do_clocks_differ else {}  # they decide between two nodes with data
+        statuses = call_for_each([*names, *witnesses], partial(self._ask_supervisor, timeout=timeout), timeout)
+        ready, now = readiness.result(), time.monotonic()
+        clocks = {name: status.time - now for name, status in statuses.items() if status.time}
+        wrong, found = decision.wrong_clocks(clocks | self._clocks()), {}
+        for name in names:
+            status = statuses.get(name, SupervisorStatus(node=name))
+            is_outdated = started_after is not None and now - (status.uptime or 0.0) < started_after
+            has_started = bool(status.application) or not config.has_relay
+            found[name] = why_not_primary(
+                replace(status, failing_servers={**status.failing_servers, **self.health.failing_servers}),
+                is_ready=has_started and ready.get(name, name not in asked) and not is_outdated,
+                has_wrong_clock=name in wrong,
+            )
+        return self.own_defects(has_wrong_clock=config.name in wrong), found
+
+    def _ask_supervisor(self, name: str, timeout: float) -> SupervisorStatus:
+        config = self.config
+        if config.has_relay:
+            return ask_status(Peers({**config.urls, **config.witnesses}, config.identity), name, timeout)
+        return SupervisorStatus(node=name, serves=config.peers.find_info(name, timeout) is not None)

@@ -1,0 +1,133 @@
+"""Health checks of the application servers of all nodes, at their URL."""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from contextlib import suppress
+from email.utils import parsedate_to_datetime
+from http.client import HTTPException
+
+from litefs_django._litefs import unfinished_requests
+from litefs_django._litefs.peers.applications import health_check
+from litefs_django._litefs.supervisor.processes.application import ApplicationProcess
+from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
+from litefs_django._litefs.supervisor.reports import Reports
+from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django._litefs.supervisor.watch import Watch
+from litefs_django._litefs.system.file_lock import find_holder, is_migrating, writer_lock_path
+
+logger = logging.getLogger(__name__)
+
+# Seconds.
+TIMEOUT = 8.0  # without an answer, after which a server fails
+TIMEOUT_OF_UNFINISHED = 30.0  # for a request that has committed a part of its changes; gunicorn's default timeout
+START_TIME, RELOAD_TIME = 30.0, 60.0  # for a server to load the project
+_INTERVAL, _SHORT_INTERVAL = 4.0, 1.0
+_PROMPT = 2.0  # only a faster response tells the time
+
+
+class ServerProbe(Watch):
+    """Asks one node's server."""
+
+    name = "server-probe"
+
+    def __init__(self, config: SupervisorConfig, node: str) -> None:
+        self.failing_since: float | None = None
+        self.fault = ""  # after TIMEOUT, like "has not answered for 9 s (timed out)"
+        self.clock: float | None = None  # the server's Unix time minus time.monotonic()
+        self._config = config
+        self._url = config.applications[node]
+        self._error: Exception | None = None
+
+    def ask(self, check: str, timeout: float) -> int | None:
+        """Return the status of a health check; None if the server does not answer. Thread-safe."""
+        began = time.monotonic()
+        try:
+            with health_check(self._url, check, timeout, self._config.https_identity) as response:
+                status, headers = response.status, response.headers
+            if status >= 500 and (status, headers.get_content_type()) != (503, "application/json"):
+                raise HTTPException(f"status {status}")  # from a proxy, or from a project that cannot be loaded
+        except (OSError, HTTPException) as error:
+            self._error, self.clock = error, None
+            return None
+        self.failing_since, self.fault, self._error = None, "", None
+        if time.monotonic() < began + _PROMPT:
+            with suppress(ValueError):  # uWSGI sends no Date, but Django sets Expires to the current time
+                date = parsedate_to_datetime(headers["Date"] or headers["Expires"] or "")
+                self.clock = date.timestamp() + 0.5 - time.monotonic()
+        return status
+
+    def is_ready(self, timeout: float) -> bool:
+        return (self.ask("readiness", timeout) or 500) < 500  # without LiteFSMiddleware, it is 404 or 400
+
+    def confirm_fault(self, timeout: float) -> None:
+        """Ask a failing server again: it may just have started. One that hangs has a request already."""
+        if not isinstance(self._error, TimeoutError):
+            self.ask("liveness", timeout)
+
+    def check(self) -> None:
+        began = time.monotonic()
+        if status := self.ask("liveness", TIMEOUT):
+            self._on_answer(status)
+        else:
+            self.failing_since = since = self.failing_since or began
+            self._loop.interval = max(0.0, began + _SHORT_INTERVAL - time.monotonic())
+            self._on_silence(time.monotonic() - since)
+
+    def _on_answer(self, status: int) -> None:
+        self._loop.interval = _INTERVAL
+
+    def _on_silence(self, seconds: float) -> None:
+        if seconds >= TIMEOUT:
+            self.fault = f"has not answered for {seconds:.0f} s ({getattr(self._error, 'strerror', '') or self._error})"
+
+
+class OwnServerProbe(ServerProbe):
+    """Asks this node's server. `is_excused` is True if its fault has a harmless cause (../../DESIGN.md)."""
+
+    def __init__(
+        self, config: SupervisorConfig, litefs: LiteFSProcess, app: ApplicationProcess, reports: Reports
+    ) -> None:
+        super().__init__(config, config.name)
+        self.is_excused = True
+        self._litefs = litefs
+        self._app = app
+        self._reports = reports
+        self._answered_at = self._held_at = 0.0
+
+    def check(self) -> None:
+        # Wake up often on a replica, too: it may have become the primary.
+        if self._litefs.mount_report.is_primary or time.monotonic() > self._answered_at + _INTERVAL:
+            super().check()
+
+    def _on_answer(self, status: int) -> None:
+        if status == 404 and not self._answered_at:
+            logger.warning(
+                "The server does not use LiteFSMiddleware. If MIDDLEWARE contains it, the server has other "
+                "settings than litefs_run, and maybe another database. Look for DJANGO_SETTINGS_MODULE in the "
+                "server's configuration."
+            )
+        self._answered_at, self._loop.interval = time.monotonic(), _SHORT_INTERVAL
+
+    def _on_silence(self, seconds: float) -> None:
+        config, server, now = self._config, self._app.application, time.monotonic()
+        if self._reports.is_server_held or is_migrating(config.run_path, config.databases):
+            self._held_at = now
+        self.is_excused = (
+            server is None
+            or max(server.start_time, self._held_at) > max(self._answered_at, now - START_TIME)
+            or now < self._app.signalled_at + RELOAD_TIME
+            or (seconds < TIMEOUT_OF_UNFINISHED and unfinished_requests.exist(config.run_path))
+            or self._is_other_process_writing(server.pid)
+        )
+        super()._on_silence(seconds)
+
+    def _is_other_process_writing(self, server: int) -> bool:
+        for database in self._config.databases:
+            holder = find_holder(writer_lock_path(self._config.run_path, database))
+            with suppress(ProcessLookupError):
+                if holder is not None and os.getpgid(holder) != server:
+                    return True
+        return False

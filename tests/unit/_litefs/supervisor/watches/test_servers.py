@@ -1,0 +1,122 @@
+"""When a server fails, and when that is no reason for a handover."""
+
+from __future__ import annotations
+
+import math
+import os
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from http.server import BaseHTTPRequestHandler
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from litefs_django._litefs import unfinished_requests
+from litefs_django._litefs.supervisor.reports import Reports
+from litefs_django._litefs.supervisor.watches import servers
+from litefs_django._litefs.system.file_lock import FileLock, migration_lock_path, writer_lock_path
+from tests.support.local_server import LocalServer
+
+
+class Server(LocalServer):
+    """A server with its probe, and a fake clock."""
+
+    def __init__(self, run_path: Path) -> None:
+        self.status, self.content_type, self.now = 502, "text/html", 1000.0
+        server = self
+
+        class Handler(BaseHTTPRequestHandler):
+            def do_GET(self) -> None:
+                self.send_response(server.status)
+                self.send_header("Content-Type", server.content_type)
+                self.end_headers()
+
+        super().__init__(Handler)
+        unfinished_requests.create_file(run_path)
+        writer_lock_path(run_path, "db").touch()
+        config = Mock(applications={"a": self.url}, run_path=run_path, databases=["db"])
+        config.name = "a"
+        self.app = Mock(application=Mock(pid=os.getpgid(0), start_time=0.0), signalled_at=-math.inf)
+        self.reports = Reports()
+        self.probe = servers.OwnServerProbe(config, Mock(), self.app, self.reports)
+        self.probe._loop = Mock()
+
+    def seconds_until_handover(self) -> int | None:
+        for seconds in range(0, 64, 2):
+            self.probe.check()
+            if self.probe.fault and not self.probe.is_excused:
+                return seconds
+            self.now += 2
+        return None
+
+
+@pytest.fixture
+def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
+    with Server(tmp_path) as server:
+        monkeypatch.setattr(servers, "time", Mock(monotonic=lambda: server.now))
+        yield server
+
+
+@pytest.mark.parametrize("status", [500, 502, 503])
+def test_errors_are_no_answer(server: Server, status: int) -> None:
+    server.status = status
+    assert server.seconds_until_handover() == 8
+    assert server.probe.fault == f"has not answered for 8 s (status {status})"
+    server.status, server.content_type = 503, "application/json"
+    server.probe.confirm_fault(60)
+    assert not server.probe.fault
+    assert not server.probe.is_ready(60)
+    assert server.probe.clock == pytest.approx(time.time() - server.now, abs=60)
+
+
+@pytest.mark.parametrize(("first_status", "seconds"), [(502, 30), (200, 8)])
+def test_new_server_has_time_until_its_first_answer(server: Server, first_status: int, seconds: int) -> None:
+    server.app.application.start_time, server.status = server.now, first_status
+    server.probe.check()
+    server.status = 502
+    assert server.seconds_until_handover() == seconds
+
+
+def test_server_has_not_started(server: Server) -> None:
+    server.app.application = None
+    assert server.seconds_until_handover() is None
+
+
+def test_reload(server: Server) -> None:
+    server.app.signalled_at = server.now
+    assert server.seconds_until_handover() == 60
+
+
+def test_deploy_holds_requests_and_migrates(server: Server, tmp_path: Path) -> None:
+    server.reports.is_server_held = True
+    assert server.seconds_until_handover() is None
+    server.reports.is_server_held = False
+    with closing(FileLock(migration_lock_path(tmp_path, "db"))) as lock:
+        assert lock.acquire(0)
+        assert server.seconds_until_handover() is None
+    assert server.seconds_until_handover() == 28
+
+
+def test_request_that_has_committed_a_part_has_more_time(server: Server, tmp_path: Path) -> None:
+    unfinished_requests.add(tmp_path)
+    try:
+        assert server.seconds_until_handover() == 30
+    finally:
+        unfinished_requests.remove()
+
+
+def test_another_process_writes(server: Server, tmp_path: Path) -> None:
+    with closing(FileLock(writer_lock_path(tmp_path, "db"))) as lock:
+        assert lock.acquire(0)
+        assert server.seconds_until_handover() == 8
+        server.app.application.pid = -1
+        assert server.seconds_until_handover() is None
+
+
+def test_server_with_other_settings(server: Server, logged: list[str]) -> None:
+    """uWSGI's configuration can replace DJANGO_SETTINGS_MODULE. The site then writes to a plain file on each node."""
+    server.status = 404
+    assert server.seconds_until_handover() is None
+    assert [line.partition(".")[0] for line in logged] == ["The server does not use LiteFSMiddleware"]
