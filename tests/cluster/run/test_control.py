@@ -8,6 +8,7 @@ import socket
 import stat
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 
@@ -50,7 +51,8 @@ def test_status(static_pair: list[Node]) -> None:
     assert status.pop("free_space") > 0
     assert status.pop("seconds_without_primary") > 0  # before it was the primary
     assert "application running, this node is the primary" in [text for _, text in status.pop("events")]
-    assert status == {
+    assert status.pop("time") == pytest.approx(time.time(), abs=60)
+    expected = {
         "node": "node1",
         "serves": True,
         "synced": True,
@@ -74,9 +76,12 @@ def test_status(static_pair: list[Node]) -> None:
         "primary_changes": 0,
         "version": __version__,
         "backup": {},
+        "failing_servers": {},
+        "unplanned_changes": [],
     }
+    assert {key: status[key] for key in expected} == expected
     replica = {"node": "node2", "role": "replica", "application": second.application_process().pid}
-    assert (status | replica | {"generation": second.node_file.generation()}).items() <= second.status().items()
+    assert (expected | replica | {"generation": second.node_file.generation()}).items() <= second.status().items()
     assert stat.S_IMODE((first.run_path / "control").stat().st_mode) == 0o600
 
 
