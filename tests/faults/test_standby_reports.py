@@ -8,10 +8,11 @@ from tests.support.health import findings
 from tests.support.node import Node
 
 
-def wait_for_standby(node: Node, standby: Node) -> None:
+def wait_for_standby(node: Node, standby: Node, *problems: str) -> None:
     def is_reported() -> bool:
         status = cluster_status(node.settings)
-        return (status.is_healthy, status.standby, status.alone_since) == (True, standby.name, None)
+        ids = tuple(problem.id for problem in status.problems)
+        return (ids, status.standby, status.alone_since) == (problems, standby.name, None)
 
     node.wait_for(is_reported, f"{node.name} reports that {standby.name} is the standby")
 
@@ -38,13 +39,13 @@ def test_standby(start_cluster: MakeCluster) -> None:
 
     replica.litefs["SYNCHRONOUS_MODE"] = "strict"
     cluster.start()
-    wait_for_standby(primary, replica)
+    wait_for_standby(primary, replica, "modes-differ")
     (finding,) = (it for it in findings(primary) if (it["subject"], it["level"]) == ("settings", "warning"))
     assert f"strict on {replica.name}" in finding["message"]
     assert f"True on {primary.name}" in finding["message"]
 
     cluster.promote(replica)
-    wait_for_standby(replica, primary)
+    wait_for_standby(replica, primary, "modes-differ")
     replica.wait_for(replica.votes, "it votes")
     primary.kill("all")
     replica.wait_for(lambda: replica.status()["refuses_writes"], "writes are refused")
