@@ -79,7 +79,7 @@ class SwitchoverCoordinator:
     def _find_obstacles(self, name: str, report: Callable[[str], None], *, migrates: bool) -> Defect:
         """First let the node check its databases: as the primary, it could replicate their damage."""
         try:
-            self._config.peers.client(name, _REQUEST_TIMEOUT).info()
+            self._config.peers.client(name, SwitchoverTimeouts().at_distance(self._distance(name)).answer).info()
         except LiteFSApiError as error:
             raise SupervisorError(f"{error} {self._config.name} is still the primary.") from error
         with suppress(SupervisorError):  # it has an older release

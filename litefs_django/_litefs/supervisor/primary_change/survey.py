@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Collection
 from dataclasses import dataclass, replace
-from functools import partial
 
 from litefs_django._litefs.health.supervisor_status import SupervisorStatus, ask_status
 from litefs_django._litefs.peers.peers import Peers
@@ -53,14 +52,23 @@ class Survey:
         A node that has run since before `started_after`, in time.monotonic(), counts as not ready.
         """
         config, servers = self.config, self.health.servers
+        relays, clocks = Peers({**config.urls, **config.witnesses}, config.identity), {}
+
+        def ask_supervisor(name: str) -> SupervisorStatus:
+            if not config.has_relay:
+                return SupervisorStatus(node=name, serves=config.peers.find_info(name, timeout) is not None)
+            status = ask_status(relays, name, timeout)
+            if status.time:
+                clocks[name] = status.time - time.monotonic()
+            return status
+
         asked = [name for name in names if name in servers and asks_servers]
         working = [name for name in asked if not servers[name].fault]
         readiness = run_in_thread(lambda: call_for_each(working, lambda name: servers[name].is_ready(timeout), timeout))
         witnesses = config.witnesses if self.do_clocks_differ else {}  # they decide between two nodes with data
-        statuses = call_for_each([*names, *witnesses], partial(self._ask_supervisor, timeout=timeout), timeout)
+        statuses = call_for_each([*names, *witnesses], ask_supervisor, timeout)
         ready, now = readiness.result(), time.monotonic()
-        clocks = {name: status.time - now for name, status in statuses.items() if status.time}
-        wrong, found = decision.wrong_clocks(clocks | self._clocks()), {}
+        wrong, found = decision.wrong_clocks(self._clocks() | clocks), {}
         for name in names:
             status = statuses.get(name, SupervisorStatus(node=name))
             is_outdated = started_after is not None and now - (status.uptime or 0.0) < started_after
@@ -71,9 +79,3 @@ class Survey:
                 has_wrong_clock=name in wrong,
             )
         return self.own_defects(has_wrong_clock=config.name in wrong), found
-
-    def _ask_supervisor(self, name: str, timeout: float) -> SupervisorStatus:
-        config = self.config
-        if config.has_relay:
-            return ask_status(Peers({**config.urls, **config.witnesses}, config.identity), name, timeout)
-        return SupervisorStatus(node=name, serves=config.peers.find_info(name, timeout) is not None)
