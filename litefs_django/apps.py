@@ -15,6 +15,7 @@ class LiteFSConfig(AppConfig):
         from litefs_django import checks, conf  # noqa: F401  # importing checks registers them
 
         conf.prepare_tests()
+        conf.hide_alert_urls()
         install_excepthook()
         if conf.is_enabled():
             from litefs_django.forwarding.other_middleware import convert_forward_requests

@@ -123,6 +123,24 @@ def prepare_tests() -> None:
         test["NAME"] = test.get("NAME") or ":memory:"
 
 
+class _SecretURL(str):
+    def __repr__(self) -> str:
+        return repr("*" * 20)
+
+
+def hide_alert_urls() -> None:
+    """Keep the URLs in ALERTS out of Django's debug page and error mails, which hide only keys such as "SECRET"."""
+
+    def hidden(value: object) -> object:
+        if isinstance(value, (list, tuple)):
+            return list(map(hidden, value))
+        return _SecretURL(value) if isinstance(value, str) and "://" in value else value
+
+    configured: object = getattr(settings, "LITEFS", None)
+    if isinstance(configured, dict) and isinstance(alerts := configured.get("ALERTS"), Mapping):
+        configured["ALERTS"] = {key: hidden(value) for key, value in alerts.items()}
+
+
 def _is_in_memory_for_tests(alias: str, database: Mapping[str, Any]) -> bool:
     """Return True if an in-memory database belongs to a test. In production each process would have its own.
 

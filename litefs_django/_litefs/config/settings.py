@@ -164,6 +164,12 @@ class AlertsConfig:
     )
     site: str | None = setting(validators.line, None, "the site's name, like 'example.com'")
 
+    @property
+    def channels(self) -> dict[str, str | None]:
+        """The recipients of messages, by names that are not secret: their URLs, or None for mail."""
+        mail = {"MAIL_ADMINS": None} if self.mail_admins else {}
+        return {**mail, **{f"URLS[{index}]": url for index, url in enumerate(self.urls)}}
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LiteFSSettings:

@@ -149,6 +149,8 @@ def heartbeat_url(value: object) -> str:
     url = str(_http_url(value))
     if not url.isascii():
         raise ValueError("contains a character that is not ASCII")
+    if "@" in urlsplit(url).netloc:
+        raise ValueError("has a user name or a password, which is not supported")
     return url
 
 

@@ -12,7 +12,7 @@ from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.health.disk import wanted_space
 from litefs_django._litefs.health.supervisor_status import SupervisorStatus, ask_own_status, ask_status
 from litefs_django._litefs.peers.clocks import clock_offsets
-from litefs_django._litefs.peers.peers import NodeReport, ask_all_nodes, peers_from_settings
+from litefs_django._litefs.peers.peers import NodeReport, Peers, ask_all_nodes, peers_from_settings
 from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.replication import unreplicated
 from litefs_django._litefs.system.threads import call_for_each, run_in_thread
@@ -50,9 +50,9 @@ class Facts:
         return [report.name for report in self.reports if report.info]
 
 
-def gather_facts(settings: LiteFSSettings, timeout: float = 2.0) -> Facts:
-    """Return within twice `timeout` seconds, even if nodes do not answer."""
-    peers, cluster = peers_from_settings(settings), settings.cluster
+def gather_facts(settings: LiteFSSettings, timeout: float = 2.0, peers: Peers | None = None) -> Facts:
+    """Return within twice `timeout` seconds, even if nodes do not answer. With `peers`, SECRET is not needed."""
+    peers, cluster = peers or peers_from_settings(settings), settings.cluster
     relays = replace(peers, urls={node.name: node.relay_url for node in cluster.nodes})
     patience = timeout + 0.5  # a supervisor itself waits 1 s each for LiteFS and the lease process
 

@@ -11,6 +11,7 @@ from litefs_django._litefs.health.facts import Facts
 from litefs_django._litefs.health.in_sync import in_sync_problems
 from litefs_django._litefs.health.replication import replication_problems
 from litefs_django._litefs.health.rules import Problem, Rule
+from litefs_django._litefs.health.supervisor_status import HEARTBEAT_CHANNEL
 from litefs_django._litefs.replication import unreplicated
 
 _CLOCK_TOLERANCE = 1.0  # seconds; LiteFS reports no fractions
@@ -72,6 +73,9 @@ def _node_problems(facts: Facts) -> Iterator[Problem]:
                 f"commands cannot start. List the processes with `fuser {lock}` on {name}, and kill them.",
                 name,
             )
+        for channel, error in status.alert_errors.items():
+            rule = Rule.HEARTBEAT_FAILS if channel == HEARTBEAT_CHANNEL else Rule.ALERTS_FAIL
+            yield rule.problem(f'{name} cannot send to {channel} of LITEFS["ALERTS"]: {error}.', name)
         yield from disk_problems(name, status.free_space, status.wanted_space)
         for saved in status.unreplicated:
             pages = f"Their changed pages: DATA_PATH/{unreplicated.DIRECTORY}/{saved.database}"

@@ -82,6 +82,8 @@ class Rule(Enum):
     RELEASE_FAILED = "error", "server", _FAILS, "Read `litefs_deploy --logs`. Deploy a correction, or use --rollback."
     BACKUP_FAILS = "error", "backup", _NOTHING, "Run `manage.py litefs_check` on the primary, and read its log."
     BACKUP_UNTESTED = "error", "backup", _NOTHING, "Run `manage.py litefs_backups --verify`."
+    ALERTS_FAIL = "warning", "alerts", _NOTHING, "Correct that, then run `manage.py litefs_alerts --test` on {node}."
+    HEARTBEAT_FAILS = "warning", "alerts", _NOTHING, "Check the URL with `manage.py litefs_alerts --test` on {node}."
 
     def __init__(self, level: Literal["warning", "error"], subject: str, effect: str, fix: str) -> None:
         self.id = self.name.lower().replace("_", "-")

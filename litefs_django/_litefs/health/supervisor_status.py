@@ -16,6 +16,8 @@ from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.replication.unreplicated import UnreplicatedTransactions
 from litefs_django._litefs.system.json_fields import known_fields
 
+HEARTBEAT_CHANNEL = "HEARTBEAT_URL"
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UnplannedChange:
@@ -72,6 +74,9 @@ class SupervisorStatus:
     failing_servers: Mapping[str, str] = field(default_factory=dict)
     orphans_lock: str = ""
     scheduled_runs: Mapping[str, float] = field(default_factory=dict)  # Unix time of each timer's last run here
+
+    alerts: Mapping[str, Any] = field(default_factory=dict)  # what was sent (alerts/ledger.py); empty if they are off
+    alert_errors: Mapping[str, str] = field(default_factory=dict)  # by channel, like "URLS[0]" or HEARTBEAT_CHANNEL
 
     def as_json(self) -> dict[str, Any]:
         # Earlier releases expect pairs as problems, and take any "error" for a missing answer.

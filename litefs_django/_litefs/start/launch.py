@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NoReturn
 
+from litefs_django._litefs.alerts import watch_config
 from litefs_django._litefs.backup.process_config import BackupConfig
 from litefs_django._litefs.config.changed_settings import as_text
 from litefs_django._litefs.config.directories import real_mount_path
@@ -50,6 +51,7 @@ def prepare(
     restore: Command = (),
     migrate: Command = (),
     reload: Command = (),
+    alert: Command = (),
     is_bootstrap: bool = False,
     report: ProgressCallback = lambda text: None,
 ) -> Path:
@@ -78,6 +80,7 @@ def prepare(
     if lease is None:
         (settings.run_path / received_file.NAME).unlink(missing_ok=True)  # left by a start with Raft
     create_application_files(settings)
+    watch_config.write_config(settings, alert)
     config = _basic_config(settings, lease, directory_locks)
     config = replace(
         config,
@@ -104,11 +107,16 @@ def prepare(
 
 
 def prepare_witness(
-    settings: LiteFSSettings, *, is_bootstrap: bool = False, report: ProgressCallback = lambda text: None
+    settings: LiteFSSettings,
+    *,
+    alert: Command = (),
+    is_bootstrap: bool = False,
+    report: ProgressCallback = lambda text: None,
 ) -> Path:
     """Do the same as `prepare` for a witness."""
     directory_locks = _lock_directories(settings)
     wait_for_address(settings, report)
+    watch_config.write_config(settings, alert)
     return _write(_basic_config(settings, _prepare_lease(settings, None, is_bootstrap=is_bootstrap), directory_locks))
 
 

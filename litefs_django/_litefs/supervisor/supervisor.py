@@ -36,6 +36,7 @@ from litefs_django._litefs.supervisor.reports import Reports
 from litefs_django._litefs.supervisor.run_files import RunFiles
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watch import restart_dead_watches
+from litefs_django._litefs.supervisor.watches.alerts import start_alerts
 from litefs_django._litefs.supervisor.watches.fence import ConsulLease, Fence
 from litefs_django._litefs.supervisor.watches.node_health import NodeHealth
 from litefs_django._litefs.supervisor.watches.readiness import ReadinessWatch
@@ -104,7 +105,9 @@ class Supervisor:
             reports=reports,
             run_files=self._run_files,
         )
-        self._control = ControlServer(config.run_path, requests.handlers())
+        handlers = requests.handlers()
+        self._alerts = start_alerts(config, children, handlers)
+        self._control = ControlServer(config.run_path, handlers)
         self._run_files.add_in_use(self._control.path, self._control.listen_again)
         for part in (self._litefs.repair, health, cycle):
             part.start()
@@ -265,6 +268,8 @@ class Supervisor:
         return interruption
 
     def _ensure_running(self) -> None:
+        if self._alerts is not None:
+            self._alerts.run_senders()
         if self._keep_litefs_running:
             self._run_files.restore()
         if self._lease is not None and self._keep_lease_running:

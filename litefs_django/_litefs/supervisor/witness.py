@@ -13,7 +13,7 @@ from litefs_django._litefs.config.directories import free_space
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.health.disk import wanted_space
 from litefs_django._litefs.health.supervisor_status import SupervisorStatus
-from litefs_django._litefs.peers.control import ControlServer, ProgressCallback, ask_primary
+from litefs_django._litefs.peers.control import ControlServer, Handler, ProgressCallback, ask_primary
 from litefs_django._litefs.supervisor.control_requests import request_stop
 from litefs_django._litefs.supervisor.os_signals import STOP, SignalQueue
 from litefs_django._litefs.supervisor.processes.children import ProcessManager
@@ -22,6 +22,7 @@ from litefs_django._litefs.supervisor.processes.output import Output
 from litefs_django._litefs.supervisor.run_files import RunFiles
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watch import restart_dead_watches
+from litefs_django._litefs.supervisor.watches.alerts import start_alerts
 from litefs_django._litefs.supervisor.watches.failing_disk import FailingDiskWatch
 from litefs_django._litefs.supervisor.watches.readiness import ReadinessWatch
 from litefs_django._litefs.system.node_file import HEARTBEAT, NodeFileWriter
@@ -49,16 +50,15 @@ class WitnessSupervisor:
         self._disk.start()
         in_use = {self._node_file.path.name: self._create_node_file, config.lease.path.name: self._lease.listen_again}
         self._run_files = RunFiles(config.run_path, in_use)
-        self._control = ControlServer(
-            config.run_path,
-            {
-                "status": self._status,
-                "promote": self._promote,
-                "members": self._lease.change_members,
-                "accept_data_loss": self._lease.accept_data_loss,
-                "stop": partial(request_stop, config.name),
-            },
-        )
+        handlers: dict[str, Handler] = {
+            "status": self._status,
+            "promote": self._promote,
+            "members": self._lease.change_members,
+            "accept_data_loss": self._lease.accept_data_loss,
+            "stop": partial(request_stop, config.name),
+        }
+        self._alerts = start_alerts(config, self._children, handlers)
+        self._control = ControlServer(config.run_path, handlers)
         self._run_files.add_in_use(self._control.path, self._control.listen_again)
 
     def _create_node_file(self) -> None:
@@ -93,6 +93,8 @@ class WitnessSupervisor:
         self._node_file.beat()
         self._children.reap()
         restart_dead_watches()
+        if self._alerts is not None:
+            self._alerts.run_senders()
 
     def _status(self, request: Mapping[str, Any], report: ProgressCallback) -> dict[str, Any]:
         problems = [*self._disk.problems(), *self._run_files.problems()]

@@ -104,8 +104,9 @@ class Command(LiteFSCommand):
             settings = conf.read()
             self._check_role(settings, command, is_witness=witness, is_bootstrap=bootstrap)
             self._warn_without_volume()
+            alert = _manage(options, "litefs_alerts", "--deliver")
             if witness:
-                description = prepare_witness(settings, is_bootstrap=bootstrap, report=self._report)
+                description = prepare_witness(settings, alert=alert, is_bootstrap=bootstrap, report=self._report)
             else:
                 description = prepare(
                     settings,
@@ -114,6 +115,7 @@ class Command(LiteFSCommand):
                     restore=_recovery(options, settings, restore),
                     migrate=migration,
                     reload=_manage(options, "litefs_reload"),
+                    alert=alert,
                     is_bootstrap=bootstrap,
                     report=self._report,
                 )

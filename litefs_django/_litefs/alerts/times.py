@@ -1,0 +1,23 @@
+"""The durations of alerts, in seconds. docs/howto/alerts.rst states them."""
+
+from __future__ import annotations
+
+INTERVAL = 15.0  # between two checks
+PATIENCE = 120.0  # until a problem is reported; with two checks and the delivery, under 3 minutes
+LONG_PATIENCE = 600.0  # the same for a problem that comes and goes, or that a deploy or a restart explains
+MIGRATION = 3600.0  # the same during a migration
+RESTART = 60.0  # the uptime until which a node counts as restarting
+CALM = 120.0  # without a problem, until its end is reported
+LONGEST_DELAY = 6 * 3600.0
+DAY = 86400.0
+MEMORY = 7 * DAY  # until an end or a change of the primary is forgotten
+
+HEARTBEAT = 60.0
+TIMEOUT = 20.0  # for a mail server or a URL
+RETRY = 60.0  # until the first retry, and until the next node sends instead
+LONGEST_RETRY = 1800.0
+
+
+def damped(delay: float, repetitions: int) -> float:
+    """Return a longer delay for something that keeps happening."""
+    return min(delay * 5.0 ** min(max(repetitions, 0), 10), max(delay, LONGEST_DELAY))

@@ -1,0 +1,100 @@
+"""Decides when a problem has lasted, needs a reminder, or has ended, and writes that into the ledger. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+
+from litefs_django._litefs.alerts import times
+from litefs_django._litefs.alerts.ledger import Entry, Ledger
+from litefs_django._litefs.alerts.view import View
+from litefs_django._litefs.health.rules import Problem
+
+_DECAY = 0.25  # so a problem adds up if it exists more than a fifth of the time
+
+
+class Tracker:
+    """Runs on each node, so that a failure of the sender costs no time."""
+
+    def __init__(self, name: str, channels: Collection[str], ledger: Ledger, now: float) -> None:
+        self._name = name
+        self._channels = frozenset(channels)
+        self._ledger = ledger
+        self._started_at = self._checked_at = now
+        self._since: dict[str, float] = {}  # since when each problem has existed without a break or an explanation
+        self._totals: dict[str, float] = {}  # seconds of each unreported problem, less the decay
+        self._hidden_at: dict[str, float] = {}
+
+    def update(self, view: View, now: float) -> None:
+        """`now` is a time before the nodes were asked. A later one would refresh `seen_at` with each exchange."""
+        for name, status in view.supervisors.items():
+            if name != self._name:
+                self._ledger.merge_json(status.alerts, now)
+            for change in status.unplanned_changes:
+                reason = change.reason or "it failed or was unreachable"
+                problem = Problem(f"{name} replaced {change.previous} as the primary ({reason}).", node=name)
+                self._ledger.setdefault(change.id, replace(self._new_entry(problem, now - change.age), kind="change"))
+        self._ledger.forget_old(now)
+        self._count(view, now)
+        self._open(view, now)
+        self._remind(view, now)
+        self._end(now)
+
+    def _new_entry(self, problem: Problem, now: float) -> Entry:
+        return Entry(
+            kind="open", problem=problem, observer=self._name, pending=self._channels, made_at=now, seen_at=now
+        )
+
+    def _renew(self, entry: Entry, now: float) -> Entry:
+        return replace(entry, serial=entry.serial + 1, pending=self._channels, made_at=now)
+
+    def _count(self, view: View, now: float) -> None:
+        elapsed = min(now - self._checked_at, 2 * times.INTERVAL)  # this process may have been paused
+        self._checked_at = now
+        reported = self._ledger.of_kind("open")
+        found = {key for key in view.problems if key not in view.delegated}
+        self._since = {key: self._since.get(key, now) for key in found if key not in view.planned}
+        rate = times.LONG_PATIENCE / times.MIGRATION if view.is_migrating else 1.0
+        self._totals = {
+            key: total
+            for key in found.union(self._totals).difference(reported)
+            if (total := self._totals.get(key, 0.0) + elapsed * (rate if key in found else -_DECAY)) > 0
+        }
+        for key, entry in reported.items():
+            if key in view.problems:
+                self._ledger[key] = replace(entry, seen_at=now)
+            elif view.may_hide(entry.problem):
+                self._hidden_at[key] = now
+
+    def _open(self, view: View, now: float) -> None:
+        def older_than(unbroken: float, total: float) -> list[str]:
+            new = (key for key in view.problems if key in self._totals)
+            return [key for key in new if now - self._since.get(key, now) >= unbroken or self._totals[key] >= total]
+
+        if not older_than(times.PATIENCE, times.LONG_PATIENCE):
+            return
+        # One event causes several problems, and some of them appear later.
+        for key in older_than(times.PATIENCE / 4, times.LONG_PATIENCE / 4):
+            entry = self._new_entry(view.problems[key], now)
+            if ended := self._ledger.get(key):
+                returns = ended.returns + 1 if now - ended.made_at < times.DAY else 0
+                entry = replace(entry, serial=ended.serial + 1, returns=returns)
+            self._ledger[key] = entry
+
+    def _remind(self, view: View, now: float) -> None:
+        reported = self._ledger.of_kind("open").items()
+        lasting = {key: entry for key, entry in reported if key in view.problems and key not in view.delegated}
+        if any(now - entry.made_at >= times.DAY for entry in lasting.values()):
+            self._ledger.update({key: self._renew(entry, now) for key, entry in lasting.items()})
+
+    def _end(self, now: float) -> None:
+        overdue = {}
+        for key, entry in self._ledger.of_kind("open").items():
+            if (calm := now - max(entry.seen_at, self._hidden_at.get(key, self._started_at))) > 0:
+                overdue[key] = calm - times.damped(times.CALM, entry.returns)
+        # Wait a little for the other problems of the same event.
+        if any(-times.CALM < each < 0 for each in overdue.values()) and max(overdue.values()) < times.CALM:
+            return
+        for key, seconds in overdue.items():
+            if seconds >= 0:
+                self._ledger[key] = replace(self._renew(self._ledger[key], now), kind="ended")

@@ -1,0 +1,82 @@
+"""The problems that one node sees, with the circumstances that matter for alerts. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field, replace
+
+from litefs_django._litefs.alerts import times
+from litefs_django._litefs.health.facts import Facts
+from litefs_django._litefs.health.judge import find_problems
+from litefs_django._litefs.health.rules import Problem, Rule
+from litefs_django._litefs.health.supervisor_status import SupervisorStatus
+
+_NEVER_PLANNED = (Rule.DISK_FULL, Rule.DATABASE_DAMAGED, Rule.TWO_PRIMARIES, Rule.TWO_CLUSTERS, Rule.ALERTS_FAIL)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class View:
+    """The result of one check."""
+
+    problems: Mapping[str, Problem]  # by `key_of`
+    primary: str | None
+    supervisors: Mapping[str, SupervisorStatus] = field(default_factory=dict)
+    planned: Collection[str] = ()  # the keys of problems that a deploy or a restart explains
+    delegated: Collection[str] = ()  # without Raft, the keys of problems that another node reports
+    unknown: Collection[str] = ()  # the nodes that are down or restarting
+
+    @property
+    def is_migrating(self) -> bool:
+        return any(status.migrating for status in self.supervisors.values())
+
+    def may_hide(self, problem: Problem) -> bool:
+        """Return True if the problem could exist although this view lacks it."""
+        if problem.rule.subject == "backup" and self.primary not in self.supervisors:
+            return True
+        return self.primary is None or (problem.node or self.primary) in self.unknown
+
+
+def key_of(problem: Problem) -> str:
+    """Return the identity of a problem. Its message changes, because it contains durations and errors."""
+    return f"{problem.id} {problem.node}"
+
+
+def make_view(facts: Facts) -> View:
+    statuses = facts.supervisors
+    primary = next((report.name for report in facts.reports if report.is_primary), None)
+    silent = {name for name, status in statuses.items() if status.error}
+    down = silent | {report.name for report in facts.reports if report.info is None}
+    dead = {name for name in down if name in silent or name not in statuses}
+    young = {name for name, status in statuses.items() if status.uptime is not None and status.uptime < times.RESTART}
+    busy = young | {name for name, status in statuses.items() if status.stopping}
+    if primary:  # a node copies or restores the databases before it starts the application
+        busy |= {name for name in facts.answering if (each := facts.supervisor(name)).uptime and not each.application}
+    is_deploying = any(status.held or status.migrating for status in statuses.values())
+
+    def is_planned(problem: Problem) -> bool:
+        if problem.node in dead or problem.rule in _NEVER_PLANNED:
+            return False
+        return is_deploying or (problem.node in busy if problem.node else bool(busy))
+
+    # A node in a crash loop may be up at each check.
+    restarts = [Rule.NODE_DOWN.problem(f"{name}: litefs_run has just started again.", name) for name in sorted(young)]
+    problems: dict[str, Problem] = {}
+    for problem in (*find_problems(facts), *restarts):
+        problems.setdefault(key_of(problem), problem)
+    return View(
+        problems=problems,
+        primary=primary,
+        supervisors=statuses,
+        planned={key for key, problem in problems.items() if is_planned(problem)},
+        delegated=_find_delegated(facts, problems),
+        unknown=down | young,
+    )
+
+
+def _find_delegated(facts: Facts, problems: Mapping[str, Problem]) -> Collection[str]:
+    """Without Raft, the first node that answers reports what all nodes see."""
+    this = facts.settings.cluster.this_name
+    if facts.settings.has_relay or min(facts.answering, default=this) == this:
+        return ()
+    public = {key_of(problem) for problem in find_problems(replace(facts, supervisors={}))}
+    return {key for key, problem in problems.items() if key in public or problem.node not in ("", this)}

@@ -1,0 +1,130 @@
+"""Checks the health of the cluster, and starts `manage.py litefs_alerts` for each message (alerts/DESIGN.md)."""
+
+from __future__ import annotations
+
+import json
+import logging
+import signal
+import threading
+import time
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+from litefs_django._litefs.alerts import times
+from litefs_django._litefs.alerts.dispatcher import Dispatcher
+from litefs_django._litefs.alerts.heartbeat import request_heartbeat
+from litefs_django._litefs.alerts.ledger_file import LedgerFile
+from litefs_django._litefs.alerts.message import Message
+from litefs_django._litefs.alerts.tracker import Tracker
+from litefs_django._litefs.alerts.view import make_view
+from litefs_django._litefs.alerts.watch_config import MESSAGES, WatchConfig, read_config
+from litefs_django._litefs.health.facts import gather_facts
+from litefs_django._litefs.health.supervisor_status import HEARTBEAT_CHANNEL
+from litefs_django._litefs.peers.control import Handler, ProgressCallback
+from litefs_django._litefs.peers.peers import Peers
+from litefs_django._litefs.supervisor.processes.children import ChildProcess, ProcessManager
+from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django._litefs.supervisor.watch import Watch
+from litefs_django._litefs.system.threads import run_in_thread
+
+logger = logging.getLogger(__name__)
+
+_COMMAND_TIMEOUT = 90.0  # seconds to load the project and to send
+
+
+class AlertWatch(Watch):
+    name = "alerts"
+
+    def __init__(self, config: WatchConfig, peers: Peers, children: ProcessManager) -> None:
+        self.interval = times.INTERVAL
+        self._config, self._peers, self._children = config, peers, children
+        node, now = config.settings.cluster.this_name, time.monotonic()
+        heartbeat = [HEARTBEAT_CHANNEL] if config.heartbeat_url else []
+        self._lock = threading.RLock()  # for the following attributes; never held during I/O
+        self._file = LedgerFile(config.settings.data_path)
+        self._ledger = self._file.load(now)
+        self._tracker = Tracker(node, config.channels, self._ledger, now)
+        self._dispatcher = Dispatcher(node, [*config.channels, *heartbeat], self._ledger, now)
+        self._outbox: dict[str, Message] = {}
+        self._senders: dict[ChildProcess, set[str]] = {}  # with the channels whose result is missing
+
+    def check(self) -> None:
+        now = time.monotonic()
+        facts = gather_facts(self._config.settings, peers=self._peers)
+        if facts.own.stopping:
+            return
+        view = make_view(facts)
+        with self._lock:
+            self._tracker.update(view, now)
+            self._outbox |= self._dispatcher.take_messages(view, now)
+            self._file.save(self._ledger, now)
+            if (url := self._config.heartbeat_url) and self._dispatcher.take_heartbeat(view, now):
+                try:
+                    run_in_thread(lambda: self._finish(HEARTBEAT_CHANNEL, request_heartbeat(url)))
+                except RuntimeError as error:
+                    self._finish(HEARTBEAT_CHANNEL, str(error))
+
+    def run_senders(self) -> None:
+        """Start and end the processes that send. Call this regularly, in the main thread."""
+        with self._lock:
+            messages, self._outbox = self._outbox, {}
+            for child in list(self._senders):
+                if child.is_running and time.monotonic() - child.start_time > _COMMAND_TIMEOUT:
+                    child.stop(0)
+                if not child.is_running or child.is_gone:
+                    reason = "timed out" if child.is_stopping else f"ended with {child.exit_reason}"
+                    for channel in self._senders.pop(child):
+                        self._finish(channel, "" if child.returncode == 0 else f"litefs_alerts {reason}")
+        if messages:
+            self._start_sender(messages)
+
+    def _start_sender(self, messages: Mapping[str, Message]) -> None:
+        environment = {MESSAGES: json.dumps(messages)}
+        try:
+            child = self._children.start(
+                "alerts", self._config.command, parent_death_signal=signal.SIGKILL, environment=environment
+            )
+        except OSError as error:
+            for channel in messages:
+                self._finish(channel, f"cannot start litefs_alerts: {error.strerror}")
+        else:
+            with self._lock:
+                self._senders[child] = set(messages)
+
+    def _finish(self, channel: str, error: str) -> None:
+        with self._lock:
+            if error and error != self._dispatcher.errors.get(channel):
+                logger.warning("cannot send to %s, retrying: %s", channel, error)
+            self._dispatcher.finish(channel, error)
+            self._file.save(self._ledger, time.monotonic())
+
+    def add_status(self, status: Handler, request: Mapping[str, Any], report: ProgressCallback) -> dict[str, Any]:
+        """Return the result of the handler `status`, with the fields about alerts."""
+        content = status(request, report)
+        with self._lock:
+            return {
+                **content,
+                "alerts": self._dispatcher.as_json(time.monotonic()),
+                "alert_errors": self._dispatcher.errors,
+            }
+
+    def receive_result(self, request: Mapping[str, Any], report: ProgressCallback) -> None:
+        """Record a channel's result at once, while the command may still wait for other channels."""
+        channel, error = request["channel"], request["error"]
+        with self._lock:
+            if not error:
+                self._dispatcher.clear_error(channel)
+            for missing in self._senders.values():
+                if channel in missing and not request["is_test"]:
+                    missing.remove(channel)
+                    self._finish(channel, error)
+
+
+def start_alerts(config: SupervisorConfig, children: ProcessManager, handlers: dict[str, Handler]) -> AlertWatch | None:
+    """Start the watch if alerts are on, and add its part to the `handlers` of the control socket."""
+    if (watch_config := read_config(config.run_path)) is None:
+        return None
+    watch = AlertWatch(watch_config, config.peers, children)
+    handlers.update(status=partial(watch.add_status, handlers["status"]), alert_result=watch.receive_result)
+    return watch.start()

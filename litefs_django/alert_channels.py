@@ -1,0 +1,97 @@
+"""Sends a message with Django's mail or with Apprise."""
+
+from __future__ import annotations
+
+import logging
+import re
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import django
+from django.conf import settings
+from django.core.mail import mail_admins
+
+_LOCAL_BACKENDS = tuple(f"django.core.mail.backends.{name}." for name in ("console", "dummy", "filebased", "locmem"))
+# Apprise passes plain text to these services unchanged, although they render Markdown.
+_MARKDOWN_SERVICES = ("Discord", "Mattermost")
+
+
+def default_site_name() -> str:
+    domains = (host.lstrip(".") for host in settings.ALLOWED_HOSTS if re.search(r"\w\.[A-Za-z]", host))
+    return next(domains, str(settings.SETTINGS_MODULE or "Django").partition(".")[0])
+
+
+def mail_backend() -> str:
+    """Return the path of the backend that mail_admins() uses; "" if there is none."""
+    mailers = getattr(settings, "MAILERS", None) if django.VERSION >= (6, 1) else None
+    if mailers is None:
+        with warnings.catch_warnings(action="ignore"):  # Django 6.1 deprecates the setting
+            return str(getattr(settings, "EMAIL_BACKEND", ""))
+    smtp = "django.core.mail.backends.smtp.EmailBackend"
+    return str(mailers["default"].get("BACKEND", smtp)) if "default" in mailers else ""
+
+
+def mail_problem() -> str:
+    """Return why mail_admins() would reach nobody, or ""."""
+    if not settings.ADMINS:
+        return "ADMINS is empty"
+    if not (backend := mail_backend()):
+        return 'MAILERS has no "default"'
+    return f"the backend {backend!r} delivers no mail" if backend.startswith(_LOCAL_BACKENDS) else ""
+
+
+def send_mail(subject: str, body: str) -> str:
+    """Return the error, or "" if the backend has accepted the message."""
+    if problem := mail_problem():
+        return problem
+    try:
+        mail_admins(subject, body)
+    except Exception as error:  # each backend has its own exceptions
+        return f"{type(error).__name__}: {error}"
+    return ""
+
+
+@contextmanager
+def without_logging() -> Iterator[None]:
+    """Disable logging in all threads. Apprise and urllib3 log the secret parts of URLs."""
+    previous = logging.root.manager.disable
+    logging.disable()
+    try:
+        yield
+    finally:
+        logging.disable(previous)
+
+
+def load_service(url: str) -> Any:
+    """Return Apprise's plugin for a URL; None if it has none. Call this `without_logging`."""
+    from apprise import Apprise
+
+    try:
+        return Apprise.instantiate(url)
+    except Exception:  # its text may contain the URL
+        return None
+
+
+def send_to_service(service: Any, subject: str, body: str) -> str:
+    """Return the error, or "" if the result of `load_service` has accepted the message. Call this `without_logging`."""
+    from apprise import NotifyFormat, OverflowMode
+
+    if service is None:
+        return "Apprise cannot use this URL"
+    if service.overflow_mode == OverflowMode.UPSTREAM:  # the service would reject a long message
+        service.overflow_mode = OverflowMode.TRUNCATE
+    texts = [_without_mentions(text) for text in (subject, body)]
+    if str(service.service_name) in _MARKDOWN_SERVICES and service.resolve_format("text") == NotifyFormat.TEXT:
+        texts = [re.sub(r"[\\*_~`|\[\]]", r"\\\g<0>", text) for text in texts]
+    # With `body_format`, Apprise escapes the text for services that expect HTML or Markdown.
+    if service.notify(title=texts[0], body=texts[1], body_format=NotifyFormat.TEXT):
+        return ""
+    return f"the service ({service.service_name}) is unreachable, or has rejected the message"
+
+
+def _without_mentions(text: str) -> str:
+    """Break @everyone, Slack's <!channel> and <URL|label>, and Markdown's links, which Apprise may leave active."""
+    text = re.sub(r"@|\](?=\()", "\\g<0>\N{ZERO WIDTH SPACE}", text)
+    return text.replace("<", "\N{FULLWIDTH LESS-THAN SIGN}")

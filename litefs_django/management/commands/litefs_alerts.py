@@ -1,0 +1,82 @@
+"""`manage.py litefs_alerts --test`: send a test message. The supervisor sends its alerts with --deliver."""
+
+from __future__ import annotations
+
+import json
+import os
+from argparse import SUPPRESS
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import as_completed
+from contextlib import suppress
+from functools import partial
+
+from django.conf import settings
+from django.core.management.base import CommandError, CommandParser
+
+from litefs_django import alert_channels
+from litefs_django._litefs.alerts import times
+from litefs_django._litefs.alerts.heartbeat import request_heartbeat, timeout_error
+from litefs_django._litefs.alerts.message import one_line
+from litefs_django._litefs.alerts.watch_config import MESSAGES
+from litefs_django._litefs.config.settings import AlertsConfig
+from litefs_django._litefs.errors import SupervisorError
+from litefs_django._litefs.health.supervisor_status import HEARTBEAT_CHANNEL
+from litefs_django._litefs.peers.control import ask
+from litefs_django._litefs.system.threads import run_in_thread
+from litefs_django.management.base import LiteFSCommand, require_settings
+
+
+class Command(LiteFSCommand):
+    help = 'Sends a test message to each recipient in LITEFS["ALERTS"]. Fails unless all of them accept it.'
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        parser.add_argument("--test", action="store_true", help="Send a test message, and request the heartbeat URL.")
+        parser.add_argument("--deliver", action="store_true", help=SUPPRESS)
+
+    def handle(self, *, test: bool, deliver: bool, **options: object) -> None:
+        if not test and not (deliver and MESSAGES in os.environ):
+            raise CommandError("Add --test to send a test message.", returncode=2)
+        configured = require_settings()
+        alerts = configured.alerts or AlertsConfig()
+        text = f"Sent by {configured.cluster.this_name}. This is only a test, so visitors notice nothing."
+        messages = (
+            dict.fromkeys(alerts.channels, ("Test of alerts", text)) if test else json.loads(os.environ[MESSAGES])
+        )
+        failed = []
+        with alert_channels.without_logging():
+            senders = {channel: _make_sender(alerts, channel, *message) for channel, message in messages.items()}
+            if test and alerts.heartbeat_url:
+                senders[HEARTBEAT_CHANNEL] = partial(request_heartbeat, alerts.heartbeat_url)
+            if not senders:
+                raise CommandError(
+                    'Nobody gets alerts. Set "MAIL_ADMINS", "URLS" or "HEARTBEAT_URL" in LITEFS["ALERTS"].'
+                )
+            for channel, error in _send_all(senders):
+                with suppress(SupervisorError):  # a test needs no supervisor, and a supervisor also reads the exit code
+                    ask(configured.run_path, "alert_result", timeout=5, channel=channel, error=error, is_test=test)
+                self.log(f"{channel}: failed: {error}" if error else f"{channel}: accepted")
+                if error:
+                    failed.append(channel)
+        if failed:
+            raise CommandError(f'Cannot send to {", ".join(sorted(failed))} of LITEFS["ALERTS"].')
+
+
+def _make_sender(alerts: AlertsConfig, channel: str, subject: str, body: str) -> Callable[[], str]:
+    if channel not in alerts.channels:
+        return lambda: "it is no longer in the settings, so restart litefs_run"
+    subject = f"{alerts.site or one_line(alert_channels.default_site_name())}: {subject}"
+    command = "litefs_deploy --status" if hasattr(settings, "LITEFS_DEPLOY") else "litefs_status"
+    body = f"For the current state, run: python manage.py {command}\n{body}"
+    if url := alerts.channels[channel]:
+        return partial(alert_channels.send_to_service, alert_channels.load_service(url), subject, body)
+    return partial(alert_channels.send_mail, subject, body)
+
+
+def _send_all(senders: Mapping[str, Callable[[], str]]) -> Iterator[tuple[str, str]]:
+    """Call all senders at once. Yield each channel with its error as soon as it is known."""
+    waiting = {run_in_thread(send): channel for channel, send in senders.items()}
+    with suppress(TimeoutError):
+        for done in as_completed(list(waiting), times.TIMEOUT):
+            error = done.exception()  # its text may contain a URL
+            yield waiting.pop(done), type(error).__name__ if error else one_line(done.result())
+    yield from ((channel, timeout_error()) for channel in waiting.values())

@@ -1,0 +1,25 @@
+"""Shortens the times of alerts in a supervisor. Python imports this if it is on PYTHONPATH.
+
+Nodes do not start faster in a test. So PATIENCE and CALM are short only while the file LITEFS_TEST_HURRY exists.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+
+if "litefs_django._litefs.supervisor" in sys.orig_argv:
+    from litefs_django._litefs.alerts import times
+    from litefs_django._litefs.health import backup
+
+    times.INTERVAL = times.HEARTBEAT = backup._PATIENCE = 2.0
+    times.RESTART = times.LONGEST_DELAY = 6.0
+    short = {"PATIENCE": 16.0, "CALM": 6.0}
+    real = {name: vars(times).pop(name) for name in short}
+
+    def read_time(name: str) -> float:
+        if name not in short:
+            raise AttributeError(name)
+        return float((short if os.path.exists(os.environ["LITEFS_TEST_HURRY"]) else real)[name])
+
+    vars(times)["__getattr__"] = read_time
