@@ -128,6 +128,10 @@ class NodeFileWriter:
         """Seconds since the lease process's last heartbeat."""
         return (boottime_ns() - self.lease_heartbeat) / 1e9
 
+    def is_replaced(self, node: str) -> bool:
+        """Return True if another node holds the lease. Always False without Raft."""
+        return self._words[_HOLDER] not in (0, name_digest(node))
+
     def mark_mount_up(self) -> None:
         """Start a new generation: LiteFS serves a new mount."""
         self._words[_GENERATION] += self._words[_GENERATION] & 1

@@ -105,7 +105,7 @@ class LiteFSProcess:
             self._node_file.mark_mount_down()
         elif self._mount_watch is None:  # `_start` ran out of descriptors or threads
             self._observe(self._litefs)
-        elif self._is_up and not is_mounted(self._config.mount_path):
+        elif self._is_up and not self._mount_watch.report.is_up and not is_mounted(self._config.mount_path):
             self._node_file.mark_mount_down()  # no commit is confirmed from now on
             if not self._litefs.is_stopping:
                 logger.error("%s was unmounted by another process, restarting LiteFS", self._config.mount_path)
@@ -213,7 +213,10 @@ class LiteFSProcess:
     def _observe(self, litefs: ChildProcess) -> None:
         if self._pidfd < 0:
             self._pidfd = system_calls.open_process(litefs.pid)
-        self._mount_watch = MountWatch(self._config.mount_path, self._config.databases, self._wake).start()
+        config = self._config
+        self._mount_watch = MountWatch(
+            config.mount_path, config.databases, self._wake, self._node_file.is_replaced
+        ).start()
 
     def _check_line(self, line: bytes) -> None:
         """React to a line that LiteFS has logged. Called in the thread of the output."""

@@ -7,7 +7,7 @@ import signal
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TypeVar
 
@@ -22,6 +22,7 @@ T = TypeVar("T")
 _SILENCE = 2.0  # seconds; a primary sends a message every second
 _INTERVAL = 0.2  # seconds
 _INTERVAL_UNTIL_MOUNTED = 0.01
+_FILES_INTERVAL = 1.0  # while the role and the primary stay the same
 _SIGNALS = signal.valid_signals()
 
 
@@ -61,17 +62,26 @@ class MountWatch(Watch):
     """Observes the mount of one LiteFS process.
 
     `report` is the latest state. `blocked_since` is time.monotonic() at the start of the current read, if there is one.
+    `is_replaced` returns True if a node is known to have lost the lease.
     """
 
     name = "observer"
     interval = _INTERVAL_UNTIL_MOUNTED
 
-    def __init__(self, mount_path: Path, databases: Sequence[str], on_change: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        mount_path: Path,
+        databases: Sequence[str],
+        on_change: Callable[[], None],
+        is_replaced: Callable[[str], bool] = lambda name: False,
+    ) -> None:
         self.report = MountReport()
         self.blocked_since: float | None = None
         self._mount = LiteFSMount(mount_path)
         self._database = next(iter(databases), None)
         self._on_change = on_change
+        self._is_replaced = is_replaced
+        self._files_read_at = 0.0
 
     def is_surely_replica(self) -> bool:
         """Return True if the mount says that this node is a replica. Blocks while LiteFS hangs."""
@@ -89,10 +99,14 @@ class MountWatch(Watch):
             self._on_change()
 
     def _read(self) -> MountReport:
-        start, database = time.monotonic(), self._database
-        with suppress(OSError):  # one call shows that a primary still has its role
-            if self.report.is_primary and database and (self._mount.mount_path / database).stat().st_mode & WRITABLE:
-                return MountReport(is_up=True, has_primary=True, is_synced=True, is_primary=True, time=start)
+        start, last = time.monotonic(), self.report
+        follows = last.has_primary and last.primary and not self._is_replaced(last.primary)
+        is_settled = last.is_synced and not last.primary if last.is_primary else follows
+        if self._database and is_settled and start < self._files_read_at + _FILES_INTERVAL:
+            with suppress(OSError):  # one cheap call shows the role
+                if bool((self._mount.mount_path / self._database).stat().st_mode & WRITABLE) == last.is_primary:
+                    return replace(last, time=start)
+        self._files_read_at = start
         return read_mount(lambda: self._read_files(start))
 
     def _read_files(self, start: float) -> MountReport:
