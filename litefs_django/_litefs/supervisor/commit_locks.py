@@ -5,18 +5,25 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from litefs_django._litefs.system.file_lock import FileLock, commit_lock_path, migration_lock_path, writer_lock_path
+from litefs_django._litefs.system.file_lock import (
+    ADDED_DATABASES,
+    FileLock,
+    commit_lock_path,
+    migration_lock_path,
+    writer_lock_path,
+)
 
 
 class CommitLocks:
-    """Blocks all commits on this machine while held. Creates the lock files."""
+    """Blocks all commits on this machine while held. Creates the lock files of `databases`, and finds all others."""
 
     def __init__(self, run_path: Path, databases: Sequence[str]) -> None:
         self._run_path = run_path
-        self._commit_locks = {name: _create_locks(run_path, name) for name in databases}
+        self._configured = (*databases, ADDED_DATABASES)
+        self._commit_locks = {name: _create_locks(run_path, name) for name in self._configured}
         self._lock = threading.Lock()  # a switchover and a stop can overlap
         self._is_permanent = False
 
@@ -30,8 +37,11 @@ class CommitLocks:
         missing, errors = [], []
         with self._lock:
             self._is_permanent = self._is_permanent or permanently
-            for name, commit_lock in self._commit_locks.items():
+            for name in self._names():
                 try:
+                    if name not in self._commit_locks:
+                        self._commit_locks[name] = FileLock(commit_lock_path(self._run_path, name))
+                    commit_lock = self._commit_locks[name]
                     if not commit_lock.is_held and not commit_lock.acquire(max(0.0, deadline - time.monotonic())):
                         missing.append(name)
                 except (OSError, RuntimeError) as error:
@@ -39,6 +49,13 @@ class CommitLocks:
         if errors:
             raise errors[0]
         return missing
+
+    def _names(self) -> Iterator[str]:
+        """Yield all databases. The others are listed only after the caller has dealt with ADDED_DATABASES."""
+        yield from self._configured
+        for path in sorted(self._run_path.iterdir()):
+            if path == commit_lock_path(self._run_path, path.stem) and path.stem not in self._configured:
+                yield path.stem
 
     def renew(self) -> bool:
         """Replace the lock files of all databases before LiteFS is restarted, except where this holds the commit lock.
@@ -49,9 +66,9 @@ class CommitLocks:
         if not self._lock.acquire(blocking=False):
             return False
         try:
-            for name, commit_lock in self._commit_locks.items():
-                if not commit_lock.is_held:
-                    for path in (writer_lock_path(self._run_path, name), commit_lock.path):
+            for name in self._names():
+                if name not in self._commit_locks or not self._commit_locks[name].is_held:
+                    for path in (writer_lock_path(self._run_path, name), commit_lock_path(self._run_path, name)):
                         new = path.with_name(f".{path.name}.{os.getpid()}")
                         new.touch(mode=0o644)
                         new.chmod(0o644)
@@ -62,8 +79,10 @@ class CommitLocks:
 
     def release(self) -> None:
         with self._lock:
-            for commit_lock in () if self._is_permanent else self._commit_locks.values():
-                commit_lock.release()
+            for name in () if self._is_permanent else list(self._commit_locks):
+                self._commit_locks[name].release()
+                if name not in self._configured:
+                    self._commit_locks.pop(name).close()
 
 
 def _create_locks(run_path: Path, database: str) -> FileLock:

@@ -26,6 +26,8 @@ from weakref import WeakSet
 
 IDLE_TIMEOUT = 10.0  # seconds until an unused helper thread ends
 GIVE_UP_INTERVAL = 0.1  # seconds between two calls of `should_give_up`
+# The supervisor takes this name's commit lock before it lists the others. A writer waits for it after creating one.
+ADDED_DATABASES = "added-lock"  # no database can have this name
 
 ShouldGiveUp = Callable[[], bool]
 

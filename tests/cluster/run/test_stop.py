@@ -13,8 +13,9 @@ import pytest
 
 from tests.cluster.run.starting import run_once, without_raft
 from tests.support.applications import IDLE, WRITERS, acknowledged, python
+from tests.support.damage import execute
 from tests.support.fixtures import LONG_LEASE, MakeCluster
-from tests.support.node import Node
+from tests.support.node import DATABASE, Node
 
 
 @without_raft
@@ -71,21 +72,25 @@ def test_writers_outside_of_litefs_run(node: Node) -> None:
 
 
 @pytest.mark.slow
-def test_replica_that_lags(start_cluster: MakeCluster) -> None:
+@pytest.mark.parametrize("name", [DATABASE, "not-in-the-settings"])
+def test_replica_that_lags(start_cluster: MakeCluster, name: str) -> None:
     """The stop waits until the replica has the last transaction. Here, a read blocks replication for a while."""
-    primary, replica = start_cluster(2, election="static").nodes
-    with closing(sqlite3.connect(f"file:{replica.database()}?mode=ro", uri=True)) as reader:
+    cluster = start_cluster(2, election="static")
+    primary, replica = cluster.nodes
+    execute(primary.database(name), "PRAGMA journal_mode = WAL", "CREATE TABLE first (x)")
+    cluster.wait_equal(name)
+    with closing(sqlite3.connect(f"file:{replica.database(name)}?mode=ro", uri=True)) as reader:
         reader.execute("BEGIN")
         reader.execute("SELECT count(*) FROM sqlite_schema").fetchone()
-        with closing(sqlite3.connect(primary.database())) as writer:
+        with closing(sqlite3.connect(primary.database(name))) as writer:
             writer.execute("CREATE TABLE last (x)")
-        position = primary.position()
-        assert replica.position() != position
+        position = primary.position(name)
+        assert replica.position(name) != position
         os.kill(primary.pid, signal.SIGTERM)
         primary.wait_for_line("waiting for replication")
         time.sleep(2)
     assert primary.wait() == 0
-    assert replica.position() == position
+    assert replica.position(name) == position
     assert not primary.found("no other node confirmed"), primary.output()
     assert replica.stop() == 0
 

@@ -10,14 +10,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
-from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.errors import LiteFSApiError, LiteFSError
 from litefs_django._litefs.peers.peers import Peers
 from litefs_django._litefs.supervisor.commit_locks import CommitLocks
 from litefs_django._litefs.supervisor.primary_change.coordinator import SwitchoverCoordinator
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
-from litefs_django._litefs.supervisor.processes.mount_watch import read_mount
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.system.node_file import HEARTBEAT
 from litefs_django._litefs.system.threads import run_in_thread
@@ -75,9 +73,7 @@ class CleanStop:
         """Wait until another node has all transactions. Others are lost when a new primary is elected."""
 
         def replicate() -> None:
-            mount = LiteFSMount(self.config.mount_path)
-            found = read_mount(lambda: {name: mount.position(name) for name in self.config.databases})
-            positions = {name: position for name, position in found.items() if position is not None and position.txid}
+            positions = self.config.peers.client(self.config.name, timeout).positions()
             if not _wait_until_replicated(positions, self.config.peers, self.config.others, timeout):
                 logger.warning("no other node confirmed that it has all transactions of this node")
 

@@ -8,13 +8,19 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Protocol, TypeVar
 from weakref import WeakSet
 
 from litefs_django import metrics
-from litefs_django._litefs.system.file_lock import FileLock, ShouldGiveUp, commit_lock_path, writer_lock_path
+from litefs_django._litefs.system.file_lock import (
+    ADDED_DATABASES,
+    FileLock,
+    ShouldGiveUp,
+    commit_lock_path,
+    writer_lock_path,
+)
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 
 T = TypeVar("T")
@@ -71,10 +77,18 @@ class WriteLocks:
 
     def take_commit_lock(self, should_give_up: ShouldGiveUp, deadline: float | None = None) -> bool:
         """Take the commit lock and return True if another holder had it before."""
+        file, deadline = self._database_file, deadline or time.monotonic() + self.timeout - self._waited
+        has_waited = False
         if self._commit_lock is None:
-            self._commit_lock = open_lock(self._database_file, commit_lock_path)
-        self._acquire(self._commit_lock, deadline or time.monotonic() + self.timeout - self._waited, should_give_up)
-        return self._commit_lock.has_waited
+            lock = open_lock(file, commit_lock_path)
+            # The supervisor may be blocking commits, and have listed the locks before this one existed.
+            if os.path.exists(path := commit_lock_path(file.settings.run_path, ADDED_DATABASES)):
+                with closing(open_lock(file, lambda *_: path)) as added:
+                    self._acquire(added, deadline, should_give_up)
+                has_waited = added.has_waited
+            self._commit_lock = lock
+        self._acquire(self._commit_lock, deadline, should_give_up)
+        return self._commit_lock.has_waited or has_waited
 
     @contextmanager
     def having_waited(self, seconds: float) -> Iterator[None]:
