@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
+from urllib.parse import quote, urlsplit
 
 from django.core.management.base import CommandError, CommandParser
 
 from litefs_django import conf
-from litefs_django._litefs.backup.errors import NotInBackup
-from litefs_django._litefs.config.validators import backup_url
+from litefs_django._litefs.backup.errors import IS_MOUNTED, NotInBackup
+from litefs_django._litefs.config.validators import backup_url, database_name_problem
 from litefs_django._litefs.peers.peers import missing_packages
 from litefs_django.management.moments import format_exactly
 
@@ -41,21 +43,23 @@ def database_names() -> dict[str, str]:
     return {alias: Path(str(name)).name for alias, name in conf.database_files().items()}
 
 
-def find_file(name: str, url: str | None) -> str:
-    """Return the file name of a database. With --url, it need not be in the settings. Raise CommandError."""
-    names = database_names()
-    if name not in names and name not in names.values() and url is None:
-        known = ", ".join(f"{alias} ({file})" for alias, file in names.items())
-        raise CommandError(f"{name!r} is not a database on LiteFS. Choose from: {known or 'none'}.")
-    return names.get(name, name)
+def find_file(name: str) -> str:
+    """Return the file name of a database, which need not be in the settings. Raise CommandError."""
+    file = database_names().get(name, name)
+    if problem := database_name_problem(file):
+        raise CommandError(f"{name!r} {problem}. Write an alias, or a file name that litefs_backups lists.")
+    return file
 
 
 def open_store(url: str, file: str) -> BackupStore:
-    """Return the backup of one database, for reading. Raise BackupError."""
+    """Return the backup of one database, for reading. Raise BackupError; NotInBackup if its directory is missing."""
     # These need packages that only sites with a backup have.
     from litefs_django._litefs.backup.restore import PATIENCE
     from litefs_django._litefs.backup.store import BackupStore, database_url
 
+    base = urlsplit(url)
+    if base.scheme == "file" and os.path.isdir(base.path) and not os.path.isdir(Path(base.path, quote(file))):
+        raise NotInBackup(f"{url} has no backup of {file!r}. litefs_backups lists the databases. {IS_MOUNTED}")
     return BackupStore(database_url(url, file), mkdir=False, patience=PATIENCE)
 
 

@@ -16,7 +16,7 @@ import inspect
 import os
 import sqlite3
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, cast
@@ -25,7 +25,10 @@ from urllib.parse import quote
 from django.core.management.base import CommandError
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.utils import ConnectionHandler
+from django.utils.connection import ConnectionDoesNotExist
 
+from litefs_django import conf
+from litefs_django._litefs.config.validators import database_name_problem
 from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.databases.wal import leave_wal_mode
 from litefs_django._litefs.errors import LiteFSError
@@ -55,14 +58,29 @@ class Snapshot:
 
 
 def find_database(name: str) -> DatabaseWrapper:
-    """Return the connection for an alias or a file name. Raise CommandError if there is none."""
-    databases = require_settings().databases
-    aliases = {database.name: database.alias for database in databases}
-    aliases |= {database.alias: database.alias for database in databases}
-    if name not in aliases:
-        known = ", ".join(f"{database.alias} ({database.name})" for database in databases)
-        raise CommandError(f"{name!r} is not a database on LiteFS. Choose from: {known or 'none'}.")
-    return cast(DatabaseWrapper, connections[aliases[name]])
+    """Return the connection for an alias, a file name, or a path on the mount. Raise CommandError if there is none.
+
+    Only a path can name a database that LiteFS has never had, so that a typo creates none.
+    """
+    settings = require_settings()
+    is_path = Path(name).parent == settings.mount_path
+    file = Path(name).name if is_path else name
+    aliases = {database.name: database.alias for database in settings.databases}
+    if alias := name if name in aliases.values() else aliases.get(file):
+        return cast(DatabaseWrapper, connections[alias])
+    if database_name_problem(file) or not (is_path or os.path.exists(settings.mount_path / f"{file}-pos")):
+        known = "".join(f"{alias} ({file}), " for file, alias in aliases.items())
+        raise CommandError(
+            f"{name!r} is not a database on LiteFS. Choose from: {known}any file in {settings.mount_path}. To import "
+            "a new one, write its whole path."
+        )
+    # The first database's ENGINE and OPTIONS may load extensions that this one needs, too.
+    like = connections.settings[settings.databases[0].alias] if aliases else {"ENGINE": conf.ENGINE}
+    alias = str(settings.mount_path / file) if file in connections else file
+    with suppress(ConnectionDoesNotExist):
+        return cast(DatabaseWrapper, connections[alias])  # of an earlier call
+    connections[alias] = ConnectionHandler({DEFAULT_DB_ALIAS: {}, alias: {**like, "NAME": file}})[alias]
+    return cast(DatabaseWrapper, connections[alias])
 
 
 @contextmanager

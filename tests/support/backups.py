@@ -14,22 +14,22 @@ from tests.support.plain import names_in
 from tests.unit._litefs.backup.transactions import restored
 
 
-def backup_status(node: Node) -> BackupStatus:
-    return read(node.run_path).get(DATABASE, BackupStatus())
+def backup_status(node: Node, database: str = DATABASE) -> BackupStatus:
+    return read(node.run_path).get(database, BackupStatus())
 
 
-def wait_until_stored(primary: Node) -> None:
+def wait_until_stored(primary: Node, database: str = DATABASE) -> None:
     """Wait until the backup has the last transaction."""
-    position = primary.position()
+    position = primary.position(database)
     assert position is not None
-    primary.wait_for(lambda: backup_status(primary).stored == position.txid, "everything is stored")
+    primary.wait_for(lambda: backup_status(primary, database).stored == position.txid, "everything is stored")
 
 
-def add_names(primary: Node, *names: str) -> None:
+def add_names(primary: Node, *names: str, database: str = DATABASE, journal: str = "WAL") -> None:
     """Insert each name into the table `t` in its own transaction, with plain SQLite."""
     table = "CREATE TABLE IF NOT EXISTS t (id INTEGER PRIMARY KEY, name TEXT)"
     inserts = (f"INSERT INTO t (name) VALUES ('{name}')" for name in names)
-    execute(primary.database(), "PRAGMA journal_mode = WAL", table, *inserts)
+    execute(primary.database(database), f"PRAGMA journal_mode = {journal}", table, *inserts)
 
 
 def restored_names(store: BackupStore, at: float | None = None) -> list[str]:

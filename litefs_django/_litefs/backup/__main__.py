@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from pathlib import Path
 
@@ -9,4 +10,5 @@ from litefs_django._litefs.backup.process import run
 from litefs_django._litefs.backup.process_config import BackupConfig
 
 if __name__ == "__main__":
-    sys.exit(run(BackupConfig.read(Path(sys.argv[1]))))
+    # sys.exit() would wait for the copy of a large database, which is of no use any more.
+    os._exit(run(BackupConfig.read(Path(sys.argv[1]))))

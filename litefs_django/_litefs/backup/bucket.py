@@ -94,7 +94,7 @@ class Bucket:
     def directories(self, directory: str) -> list[str]:
         found = self._repeating(lambda: obstore.list_with_delimiter(self._client(0), directory))
         paths = [*found["common_prefixes"], *(each["path"].rpartition("/")[0] for each in found["objects"])]
-        return sorted({path.split("/")[1] for path in paths if "/" in path})
+        return sorted({path.removeprefix(directory).lstrip("/").partition("/")[0] for path in paths} - {""})
 
     def read(self, path: str, start: int = 0, end: int | None = None) -> bytes:
         if end is None:

@@ -25,6 +25,7 @@ class ClusterMemory:
 
     name: str
     place: str
+    site: tuple[str, ...] = ()
     cluster: str | None = None
     token: str = field(default_factory=partial(token_hex, 8))
     nodes: dict[str, str] | None = None

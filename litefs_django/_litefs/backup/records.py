@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple
@@ -59,6 +59,7 @@ class Mark:
     - `history`, `start`, `end`, `takeovers`: the history that it writes; only the takeovers of the last minutes
     - `nodes`: the id of each LiteFS process that it has seen in its cluster, by node; None if it cannot ask them
     - `place`: identifies its DATA_PATH until the machine restarts
+    - `site`: the databases in its settings, which tell two sites with one URL apart; None before format version 4
     - `written_at`: Unix time; None once the process has ended, when nobody needs to wait for it
     - `uploading_at`, `unfinished_at`: Unix times of a running upload in parts, and of the last one that was cut off
     """
@@ -75,6 +76,7 @@ class Mark:
     takeovers: tuple[Takeover, ...] = ()
     nodes: Mapping[str, str] | None = None
     place: str = ""
+    site: Sequence[str] | None = None
     written_at: float | None = None
     uploading_at: float | None = None
     unfinished_at: float | None = None

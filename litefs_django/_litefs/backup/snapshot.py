@@ -46,6 +46,9 @@ def take_snapshot(litefs_url: str, database: str, ltx: Path, directory: Path) ->
     `ltx` is the directory with the database's transactions. Raise LiteFSApiError or OSError.
     """
     before = LtxFiles(ltx).last
+    if not (last := _transactions(ltx, before)[0]).size:  # LiteFS cannot export a deleted database
+        yield replace(last, first=1, before=0), lambda: iter(())
+        return
     connection = HTTPConnection(urlsplit(litefs_url).netloc, timeout=_TIMEOUT)
     try:
         with TemporaryFile(dir=directory) as file:

@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +15,7 @@ from litefs_django._litefs.system.atomic_file import AtomicFile
 from litefs_django._litefs.system.json_fields import known_fields
 
 NAME = "backup_status"
+_VERSION = 2  # in each entry; a process that writes none stores only the databases in the settings
 
 NOT_DELETED = "CannotDelete:"  # an id in an error, like those of S3
 UNFINISHED_UPLOAD = (
@@ -26,7 +27,7 @@ _UNFINISHED_DAYS = 7  # for which such an upload is reported
 _REPLICA_INTERVAL = 10.0  # seconds between two writes while the node is a replica
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class BackupStatus:
     """Times are Unix times. The process leaves `error_since` to StatusFile.
 
@@ -53,12 +54,18 @@ def is_recent_upload(unfinished_at: float | None) -> bool:
 
 
 class StatusFile:
-    """The file RUN_PATH/backup_status. Thread-safe."""
+    """The file RUN_PATH/backup_status, which only `write` changes. Thread-safe."""
 
     def __init__(self, run_path: Path) -> None:
         self._path = run_path / NAME
         self._lock = threading.Lock()
-        self._statuses = dict(read(run_path))
+        self._statuses = read(run_path)
+        self._written: dict[str, BackupStatus] = {}
+
+    def add(self, database: str) -> None:
+        """Store that a database exists. If it is new, its backup is behind from now on."""
+        with self._lock:
+            self._statuses.setdefault(database, BackupStatus(time.time()))
 
     def set(self, database: str, status: BackupStatus) -> None:
         """Store the status of a database on the primary."""
@@ -66,7 +73,7 @@ class StatusFile:
             previous = self._statuses.get(database, BackupStatus())
             error_since = (previous.error_since or time.time()) if status.error else None
             complete_at = status.complete_at or previous.complete_at
-            self._replace(database, replace(status, complete_at=complete_at, error_since=error_since))
+            self._statuses[database] = replace(status, complete_at=complete_at, error_since=error_since)
 
     def set_replica(self, database: str) -> None:
         """Store that this node has nothing to store."""
@@ -75,20 +82,19 @@ class StatusFile:
             previous = self._statuses.get(database, BackupStatus())
             is_recent = 0 <= now - (previous.complete_at or 0.0) < _REPLICA_INTERVAL
             if not is_recent or previous != BackupStatus(previous.complete_at):
-                self._replace(database, BackupStatus(now))
+                self._statuses[database] = BackupStatus(now)
 
-    def _replace(self, database: str, status: BackupStatus) -> None:
-        if status != self._statuses.get(database):
-            self._statuses[database] = status
-            # If RUN_PATH is full, the status becomes old, which is reported like a backup that is behind.
-            with suppress(OSError):
-                self._write()
-
-    def _write(self) -> None:
-        content = json.dumps({name: asdict(each) for name, each in self._statuses.items()})
-        with AtomicFile(self._path) as part:
+    def write(self) -> None:
+        with self._lock:
+            statuses = dict(self._statuses)
+        if statuses == self._written:
+            return
+        content = json.dumps({name: {"version": _VERSION, **vars(each)} for name, each in statuses.items()})
+        # If RUN_PATH is full, the status becomes old, which is reported like a backup that is behind.
+        with suppress(OSError), AtomicFile(self._path) as part:
             part.path.write_text(content, "utf-8")
             part.path.rename(self._path)  # without a sync: the file is written every second, and short-lived
+            self._written = statuses
 
 
 def read_json(run_path: Path) -> dict[str, Any]:

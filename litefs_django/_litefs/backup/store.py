@@ -21,6 +21,7 @@ from litefs_django._litefs.backup.storage import Storage
 from litefs_django._litefs.databases.transaction_files import HEADER, Page
 from litefs_django._litefs.system.threads import run_in_thread
 
+F = TypeVar("F")
 T = TypeVar("T")
 
 SNAPSHOTS = 9
@@ -162,7 +163,7 @@ class BackupStore:
         self.storage.write(path, [content], len(content))
 
 
-def in_parallel(work: Callable[[StoredFile], T], files: Sequence[StoredFile]) -> Iterator[T]:
+def in_parallel(work: Callable[[F], T], files: Sequence[F]) -> Iterator[T]:
     """Yield the result for each file, in order. One request after the other cannot keep up with a slow storage."""
     for at in range(0, len(files), _READERS):
         for running in [run_in_thread(partial(work, file)) for file in files[at : at + _READERS]]:

@@ -128,7 +128,7 @@ class Successor:
         permit = self._record.permit()
         if permit is None or permit.token != (mark.token if mark else ""):
             return None
-        if not permit.is_forced and newest.size <= 1:
+        if not permit.is_forced and newest.size == 1:
             raise Waiting(f"waiting until the database is restored from {self._store.url}")
         return permit
 
@@ -231,6 +231,7 @@ class Successor:
             term=max(terms) + 1,
             nodes=cluster.nodes,
             place=cluster.place,
+            site=cluster.site,
             unfinished_at=former.uploading_at or former.unfinished_at,
         )
 

@@ -21,6 +21,11 @@ class Position:
             raise ValueError(f"{text!r} is not a LiteFS position")
         return cls(int(txid, 16), checksum)
 
+    @property
+    def is_deletion(self) -> bool:
+        """True if the transaction has deleted the database, whose position LiteFS keeps (db.go, Drop)."""
+        return self.checksum == "8000000000000000"
+
     def __str__(self) -> str:
         return f"{self.txid:016x}/{self.checksum}"
 

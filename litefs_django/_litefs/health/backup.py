@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
 from litefs_django._litefs.backup.status_file import BackupStatus, is_recent_upload, parse
+from litefs_django._litefs.config.validators import database_name_problem
+from litefs_django._litefs.databases.positions import parse_positions
 from litefs_django._litefs.health.facts import Facts
 from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django._litefs.health.storage_errors import explain
 
 _PATIENCE = 60.0  # seconds until an interruption is a problem
 _TEST_INTERVAL = 8 * 86400.0  # seconds; the largest databases are tested each week
+_MAX_NAMED = 3  # databases with the same kind of problem
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -27,6 +30,7 @@ class BackupReport:
     - `failing_for`: seconds since the errors began
     - `needs_decision`: True if the error lasts until an admin acts
     - `has_unfinished_upload`: True if one was cut off in the last days, so that its parts may be billed
+    - `is_left_out`: True if the node does not try to store it
     """
 
     database: str
@@ -38,17 +42,31 @@ class BackupReport:
     failing_for: float = 0.0
     needs_decision: bool = False
     has_unfinished_upload: bool = False
+    is_left_out: bool = False
 
 
 def backup_reports(facts: Facts) -> Iterator[BackupReport]:
     """Yield a report for each database if there is a backup. Without Raft, only the primary knows its state."""
     for name, supervisor in facts.supervisors.items() if facts.settings.backup else ():
         if supervisor.role == "primary" and supervisor.backup is not None:
-            statuses = parse(supervisor.backup)
-            for database in facts.settings.databases:
+            statuses, uptime = parse(supervisor.backup), supervisor.uptime or 0.0
+            configured = [database.name for database in facts.settings.databases]
+            for database in configured:
                 # Without a status, the backup process has not been able to start.
-                status = statuses.get(database.name, BackupStatus())
-                yield _report(database.name, name, status, supervisor.uptime or 0.0)
+                yield _report(database, name, statuses.get(database, BackupStatus()), uptime)
+            stores_all = (
+                any("version" in each for each in supervisor.backup.values()) if statuses else uptime < _PATIENCE
+            )
+            for database, position in sorted(parse_positions(supervisor.positions).items()):
+                if database in configured or position.is_deletion:
+                    continue
+                if fault := database_name_problem(database):
+                    error = f"its name {fault}"
+                else:
+                    error = "" if stores_all or database in statuses else f"{name} stores only those in DATABASES"
+                # The backup process finds a new database within a second.
+                status = BackupStatus(error=error) if error else statuses.get(database, BackupStatus(time.time()))
+                yield replace(_report(database, name, status, uptime), is_left_out=bool(error))
 
 
 def _report(database: str, node: str, status: BackupStatus, uptime: float) -> BackupReport:
@@ -70,9 +88,23 @@ def _report(database: str, node: str, status: BackupStatus, uptime: float) -> Ba
 
 
 def backup_problems(reports: Iterable[BackupReport]) -> Iterator[Problem]:
+    """Name only the first databases: an outage of the storage can affect hundreds."""
+    problems = list(_all_problems(reports))
+    for id in dict.fromkeys(problem.id for problem in problems):
+        same = [problem for problem in problems if problem.id == id]
+        yield from same[:_MAX_NAMED]
+        if rest := same[_MAX_NAMED:]:
+            yield replace(rest[0], message=f"{len(same)} databases have this problem. litefs_status lists each backup.")
+
+
+def _all_problems(reports: Iterable[BackupReport]) -> Iterator[Problem]:
     for report in reports:
         backup, (reason, fix) = f"The backup of {report.database}", explain(report.error)
-        if report.needs_decision:
+        if report.is_left_out:
+            fix = "Copy it to another name, and delete it." if database_name_problem(report.database) else ""
+            message = f"The database {report.database!r} is in no backup: {report.error}."
+            yield Rule.NOT_BACKED_UP.problem(message, report.node, fix)
+        elif report.needs_decision:
             yield Rule.BACKUP_FAILS.problem(f"{backup} on {report.node}: {report.error}")
         elif report.behind > _PATIENCE:
             why = f": {reason}" if report.error else ". This is normal for the first copy of a large database"

@@ -81,6 +81,7 @@ class Rule(Enum):
     RELEASE_OUTDATED = "warning", "server", _NOTHING, "Run `manage.py litefs_deploy` while {node} is up."
     RELEASE_FAILED = "error", "server", _FAILS, "Read `litefs_deploy --logs`. Deploy a correction, or use --rollback."
     BACKUP_FAILS = "error", "backup", _NOTHING, "Run `manage.py litefs_check` on the primary, and read its log."
+    NOT_BACKED_UP = "error", "backup", _NOTHING, "Upgrade litefs-django on {node}, and restart it."
     BACKUP_UNTESTED = "error", "backup", _NOTHING, "Run `manage.py litefs_backups --verify`."
     ALERTS_FAIL = "warning", "alerts", _NOTHING, "Correct that, then run `manage.py litefs_alerts --test` on {node}."
     HEARTBEAT_FAILS = "warning", "alerts", _NOTHING, "Check the URL with `manage.py litefs_alerts --test` on {node}."

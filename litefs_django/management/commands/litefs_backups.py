@@ -2,14 +2,20 @@ from __future__ import annotations
 
 import os
 import time
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from django.core.management.base import CommandError, CommandParser
 
+from litefs_django import conf
 from litefs_django._litefs.backup import status_file
-from litefs_django._litefs.backup.errors import LateFile
+from litefs_django._litefs.backup.errors import DamagedBackup, LateFile, NotInBackup
 from litefs_django._litefs.backup.node_record import NodeRecord, Permit
+from litefs_django._litefs.config.validators import database_name_problem
 from litefs_django._litefs.databases.mount import LiteFSMount
+from litefs_django._litefs.databases.page_checksums import EMPTY
+from litefs_django._litefs.databases.positions import Position
+from litefs_django._litefs.databases.transaction_files import last_positions
 from litefs_django.management.backup_options import (
     add_url_argument,
     database_names,
@@ -49,14 +55,21 @@ class Command(LiteFSCommand):
         if take_over and (verify or url is not None):
             raise CommandError("--take-over cannot be combined with --verify or --url.")
         base = find_url(url)
+        with command_errors("Nothing was changed."):
+            if take_over:
+                files = [find_file(name)] if name else [*database_names().values(), *_local_positions()]
+                self._take_over(base, list(dict.fromkeys(files)))
+                return
+            files = [find_file(name)] if name else _all_files(base, is_own=url is None)
         problems = set()
-        for file in database_names().values() if name is None else [find_file(name, url)]:
-            with command_errors("Nothing was changed."), offering_moments("--at"):
-                store = open_store(base, file)
-                if take_over:
-                    self._take_over(store, file)
-                elif problem := self._show(store, file, verify=verify):
-                    problems.add(problem)
+        for file in files:
+            with command_errors("Nothing was changed."):
+                try:
+                    with offering_moments("--at"):
+                        problems.add(self._show(open_store(base, file), file, verify=verify))
+                except (NotInBackup, DamagedBackup) as error:  # the other databases are still shown
+                    problems.add(str(error))
+        problems.discard("")
         if problems:
             raise CommandError(" ".join(sorted(problems)))
 
@@ -79,6 +92,8 @@ class Command(LiteFSCommand):
         span = _format_span(min(each.first for each in ranges), max(each.last for each in ranges))
         self.stdout.write(f"{file}: {span}; {format_size(sum(each.size for each in ranges))}; {proved}")
         self._show_histories(ranges, current=catalog.histories[-1].name)
+        if mark is not None and mark.end is not None and mark.end.checksum == EMPTY:
+            self.stdout.write("  the database was deleted; earlier moments can be restored with --at")
         if mark is not None and status_file.is_recent_upload(mark.unfinished_at):
             self.stdout.write(f"  {status_file.UNFINISHED_UPLOAD}.")
         damage = [error for error in catalog.unusable.values() if not isinstance(error, LateFile)]
@@ -107,32 +122,60 @@ class Command(LiteFSCommand):
                     f"{indent}nothing after {format_moment(each.last)}: later transactions are incomplete"
                 )
 
-    def _take_over(self, store: BackupStore, file: str) -> None:
+    def _take_over(self, url: str, files: list[str]) -> None:
         from litefs_django._litefs.backup.cluster_memory import place_of
         from litefs_django._litefs.backup.records import read_mark
+        from litefs_django._litefs.backup.store import BackupStore, database_url
 
         settings = require_settings()
         if os.geteuid() != settings.data_path.stat().st_uid:
             raise CommandError(
                 f"--take-over writes into {settings.data_path}. Run it as the user that runs litefs_run."
             )
-        if not LiteFSMount(settings.mount_path).is_primary(file):
-            raise CommandError(f"{settings.cluster.this_name!r} is not the primary. Run --take-over on the primary.")
-        record, former = NodeRecord(settings.data_path, file, store.url), read_mark(store)
-        if former is not None and former.place == place_of(settings.data_path) and not record.memory.refusal:
-            self.log(f"{file}: this node already writes {store.url}.")
+        if not files:
             return
-        record.grant(Permit(former.token if former else "", is_forced=True))
+        if not LiteFSMount(settings.mount_path).is_primary(files[0]):
+            raise CommandError(f"{settings.cluster.this_name!r} is not the primary. Run --take-over on the primary.")
+        open_store(url, files[0])  # fails if the disk is not mounted
+        granted: dict[str, NodeRecord] = {}
         try:
-            deadline = time.monotonic() + _TAKEOVER_TIMEOUT
-            while record.permit() is not None:  # the backup process removes it
-                if time.monotonic() > deadline:
-                    reason = status_file.read(settings.run_path).get(file, status_file.BackupStatus()).error
-                    raise CommandError(f"litefs_run has not taken over {store.url}. {reason}".strip())
-                time.sleep(0.2)
+            for file in reversed(files):  # the backup process begins the others after the first one
+                store = BackupStore(database_url(url, file))
+                record, former = NodeRecord(settings.data_path, file, store.url), read_mark(store)
+                if former is not None and former.place == place_of(settings.data_path) and not record.memory.refusal:
+                    self.log(f"{file}: this node already writes {store.url}.")
+                else:
+                    granted[file] = record
+                    record.grant(Permit(former.token if former else "", is_forced=True))
+            for file, record in reversed(granted.items()):
+                where, deadline = database_url(url, file), time.monotonic() + _TAKEOVER_TIMEOUT
+                # The backup process removes the permit.
+                while record.permit() is not None:
+                    if time.monotonic() > deadline:
+                        reason = status_file.read(settings.run_path).get(file, status_file.BackupStatus()).error
+                        raise CommandError(f"litefs_run has not taken over {where}. {reason}".strip())
+                    time.sleep(0.2)
+                self.log(f"{file}: this node now writes {where}. litefs_status shows when the backup is complete.")
         finally:
-            record.revoke()
-        self.log(f"{file}: this node now writes {store.url}. litefs_status shows when the backup is complete.")
+            for record in granted.values():
+                record.revoke()
+
+
+def _local_positions() -> dict[str, Position]:
+    """Return the positions of this node's databases that a backup can store; none on another computer."""
+    with suppress(PermissionError):
+        found = last_positions(conf.read().data_path) if conf.is_enabled() else {}
+        return {name: found[name] for name in sorted(found) if not database_name_problem(name)}
+    return {}
+
+
+def _all_files(url: str, *, is_own: bool) -> list[str]:
+    """Return the databases that the backup has, or should have. `is_own` is True if this node writes to `url`."""
+    from litefs_django._litefs.backup.discovery import find_added
+
+    configured = database_names().values()
+    local = [name for name, position in _local_positions().items() if not position.is_deletion] if is_own else []
+    return [*configured, *sorted({*find_added(url, configured), *local}.difference(configured))]
 
 
 def _format_span(first: float, last: float) -> str:

@@ -20,6 +20,7 @@ from litefs_django.management.copying import CopyError, begin_snapshot
 from litefs_django.management.progress import InterruptibleProgress
 
 _CHUNK = 1 << 20  # bytes
+_WRITE_VERSION = 18  # offset in SQLite's header: 1 with a rollback journal, 2 in WAL mode
 
 
 class Command(LiteFSCommand):
@@ -68,6 +69,8 @@ def _export(database: DatabaseWrapper, target: Path, progress: InterruptibleProg
     database_file = database.database_file
     name = f"database {database.alias!r} ({database_file.path.name})"
     if database_file.mount.device() is not None and not exists(database_file.path):
+        if (position := database_file.mount.position(database_file.path.name)) and position.is_deletion:
+            raise CopyError(f"The {name} was deleted. litefs_restore can restore it from a backup.")
         raise CopyError(f"Node {database_file.settings.cluster.this_name!r} does not have {name} yet.")
     copying.connect(database)
     with AtomicFile(target) as part:
@@ -120,6 +123,8 @@ def copy_live(database: DatabaseWrapper, path: Path, progress: InterruptibleProg
     if begin is None or not _is_complete(directory):
         return None
     with (directory / "database").open("rb", buffering=0) as source, path.open("r+b") as target:
+        if os.pread(source.fileno(), 1, _WRITE_VERSION) == b"\1" and file.mount.is_primary(file.path.name):
+            return None  # with a rollback journal, the file can contain pages that are never committed
         # Pages that LiteFS appends later are in its transaction files.
         total = os.fstat(source.fileno()).st_size
         for done in range(0, total, _CHUNK):

@@ -1,10 +1,10 @@
 from __future__ import annotations
 
 import time
-from contextlib import suppress
+from collections.abc import Collection, Iterator
+from contextlib import closing, contextmanager, suppress
 from functools import partial
-from typing import cast
-from urllib.parse import quote
+from typing import TYPE_CHECKING, cast
 
 from django.core.management import call_command
 from django.core.management.base import CommandError, CommandParser
@@ -12,6 +12,8 @@ from django.db import OperationalError, connections
 
 from litefs_django._litefs.backup.errors import BackupError, NotInBackup
 from litefs_django._litefs.backup.node_record import NodeRecord, Permit
+from litefs_django._litefs.databases.mount import LiteFSMount
+from litefs_django._litefs.databases.transaction_files import ltx_files, read_header
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.system.atomic_file import AtomicFile
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
@@ -19,6 +21,9 @@ from litefs_django.management import copying
 from litefs_django.management.backup_options import database_names, find_url, offering_moments, open_store
 from litefs_django.management.base import LiteFSCommand, command_errors, require_settings
 from litefs_django.management.moments import format_moment, parse_moment
+
+if TYPE_CHECKING:
+    from litefs_django._litefs.backup.catalog import Catalog
 
 _PAUSE = 0.5  # seconds
 
@@ -32,10 +37,16 @@ class Command(LiteFSCommand):
     def handle(self, *, at: str | None, **options: object) -> None:
         self._settings, self._url = require_settings(), find_url(None)
         self._moment = parse_moment(at).timestamp() if at is not None else None
-        for alias, file in database_names().items():
-            database = cast(DatabaseWrapper, connections[alias])
-            database.database_file.mount.check_access()
-            with command_errors(f"{file} was not restored."), offering_moments("--restore"):
+        LiteFSMount(self._settings.mount_path).check_access()
+        configured = {file: cast(DatabaseWrapper, connections[alias]) for alias, file in database_names().items()}
+        # Added databases come first. So tables in any other one show that they are complete, without the storage.
+        with _errors_of("The site"):
+            if not any(map(_has_tables, configured.values())):
+                for file, absence in self._plan_added(configured).items():
+                    with _errors_of(file):
+                        self._recover_added(file, absence, configured.values())
+        for file, database in configured.items():
+            with _errors_of(file):
                 if _has_tables(database):
                     self.log(f"{file} has data, so it is not restored. Only a node with an empty DATA_PATH is.")
                 elif self._prepare(file):
@@ -46,20 +57,68 @@ class Command(LiteFSCommand):
                         'first start, stop it, and check LITEFS["BACKUP"] and that its disk is mounted.'
                     )
 
-    def _prepare(self, file: str) -> bool:
-        """Let this node continue the backup. Return False if the newest state is wanted, and there is none."""
+    def _plan_added(self, configured: Collection[str]) -> dict[str, str]:
+        """Return `why_absent` for each added database. Fail before any change if one database lacks the moment."""
         # These need packages that only sites with a backup have.
-        from litefs_django._litefs.backup.catalog import Catalog
+        from litefs_django._litefs.backup.discovery import find_added, why_absent
         from litefs_django._litefs.backup.plan import plan
-        from litefs_django._litefs.backup.store import BackupStore
+        from litefs_django._litefs.backup.store import in_parallel
 
-        base = BackupStore(self._url, mkdir=False)  # fails if the disk is not mounted
-        if self._moment is None and base.is_directory and quote(file) not in base.storage.directories(""):
-            return False
+        def check(file: str) -> str:
+            with _errors_of(file):
+                return why_absent(self._open(file), self._moment)
+
+        added = [file for file in find_added(self._url, configured) if not self._is_done(file)]
+        if added:
+            self.log(f"The primary first restores the databases that are not in DATABASES ({len(added)}).")
+        for file in configured if added else ():
+            if self._prepare(file):
+                plan(self._open(file), self._moment)
+        return dict(zip(added, in_parallel(check, added), strict=True))
+
+    def _recover_added(self, file: str, absence: str, configured: Collection[DatabaseWrapper]) -> None:
+        with closing(copying.find_database(str(self._settings.mount_path / file))) as database:
+            while not (self._is_done(file) or any(map(_has_tables, configured))):
+                if not _is_primary(database):
+                    if absence and database.database_file.path.exists():
+                        return
+                    time.sleep(_PAUSE)
+                elif absence:
+                    # LiteFS and the backup record this deletion. Otherwise, the next recovery could restore the file.
+                    self.stderr.write(f"WARNING: {file} is not restored: {absence}. litefs_backups lists its moments.")
+                    copying.connect(database)
+                    database.close()
+                    database.database_file.path.unlink()
+                else:
+                    self._restore(database, file)
+
+    def _is_done(self, file: str) -> bool:
+        """Return True if this node has the database with more than the schema's page, or its deletion."""
+        files = ltx_files(self._settings.data_path, file)
+        with suppress(FileNotFoundError):  # a snapshot has replaced the file
+            return (last := files.ending(files.last)) is not None and read_header(last).size != 1
+        return False
+
+    def _open(self, file: str) -> Catalog:
+        """Return a database's backup, and let this node continue it."""
+        from litefs_django._litefs.backup.catalog import Catalog
+
         catalog = Catalog(open_store(self._url, file))
         record = NodeRecord(self._settings.data_path, file, catalog.store.url)
         if catalog.mark is not None or catalog.all_snapshots:
             record.grant(Permit(catalog.mark.token if catalog.mark else "", is_forced=False))
+        return catalog
+
+    def _prepare(self, file: str) -> bool:
+        """Let this node continue the backup. Return False if the newest state is wanted, and there is none."""
+        from litefs_django._litefs.backup.plan import plan
+
+        try:
+            catalog = self._open(file)
+        except NotInBackup:
+            if self._moment is None:
+                return False
+            raise
         if self._moment is not None:
             return True
         with suppress(NotInBackup):
@@ -88,12 +147,18 @@ class Command(LiteFSCommand):
             if _has_tables(database):
                 return
             try:
-                call_command("litefs_import", database.alias, part.path, interactive=False, verbosity=0)
+                call_command("litefs_import", database.database_file.path, part.path, interactive=False, verbosity=0)
             except CommandError:
                 if _is_primary(database):
                     raise
                 return  # the next primary does it
         self.log(f"Restored {file} as it was after its last transaction at {format_moment(chosen.end.time / 1000)}.")
+
+
+@contextmanager
+def _errors_of(subject: str) -> Iterator[None]:
+    with command_errors(f"{subject} was not restored."), offering_moments("--restore"):
+        yield
 
 
 def _has_tables(database: DatabaseWrapper) -> bool:

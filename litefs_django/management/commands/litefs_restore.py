@@ -36,12 +36,15 @@ class Command(LiteFSCommand):
         # This needs packages that only sites with a backup have.
         from litefs_django._litefs.backup.restore import restore
 
-        file, output = find_file(name, url), Path(output)
+        file, output = find_file(name), Path(output)
         _check_output(output)
         with command_errors(f"{output} was not created."), self.progress() as progress:
             store = open_store(base, file)
             with AtomicFile(output.absolute()) as part, offering_moments("--at"):
                 chosen = restore(store, part.path, moment, history, partial(progress.step, "Restoring"))
+                if not chosen.end.size:
+                    deleted = format_moment(chosen.end.time / 1000)
+                    raise CommandError(f"{file} was deleted at {deleted}. Choose an earlier time with --at.")
                 size = format_size(part.path.stat().st_size)
                 _check_output(output)
                 part.put(part.target)

@@ -130,6 +130,8 @@ def _role_rows(status: ClusterStatus) -> Iterator[tuple[str, str]]:
 
 
 def _backup_row(backup: BackupReport) -> tuple[str, str]:
+    if backup.is_left_out:
+        return "BACKUP", f"{backup.database}: none"
     tested = "not tested yet"
     if backup.tested_at is not None:
         tested = f"last tested {formatted_duration(backup.untested_for)} ago"

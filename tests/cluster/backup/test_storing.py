@@ -13,6 +13,8 @@ from litefs_django._litefs.backup import snapshot
 from litefs_django._litefs.backup.catalog import Catalog
 from litefs_django._litefs.backup.cluster_memory import ClusterMemory
 from litefs_django._litefs.backup.database_backup import DatabaseBackup
+from litefs_django._litefs.backup.discovery import why_absent
+from litefs_django._litefs.backup.errors import NotInBackup
 from litefs_django._litefs.backup.maintenance import Maintenance
 from litefs_django._litefs.backup.node_record import NodeRecord
 from litefs_django._litefs.backup.restore import prove
@@ -88,6 +90,23 @@ def test_snapshot_while_writing(node: Node, store: BackupStore) -> None:
     backup.finish(0)
     assert restored_names(store)[-100:] == ["more"] * 100
     assert prove(Catalog(store)) == txid(node)
+
+
+def test_a_deleted_database_expires(node: Node, store: BackupStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    backup, maintenance = backup_of(node, store)
+    assert why_absent(Catalog(store), None) == "its backup has no snapshot"
+    maintenance.run()
+    later = time.time() + 3 * 86400
+    with pytest.raises(NotInBackup):
+        why_absent(Catalog(store), later)
+    node.database().unlink()
+    backup.finish(0)
+    assert why_absent(Catalog(store), later) == "it was deleted"
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "time", lambda: later)
+        maintenance.run()
+    assert not maintenance.error
+    assert [store.header(file).size for level in range(10) for file in store.files(level)] == [0]
 
 
 def test_no_room_for_a_snapshot(node: Node, store: BackupStore, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -111,6 +111,15 @@ def test_a_replica_keeps_replicating(filled: Cluster, out: Path, django_connecti
     assert set(names_in(file)) >= set(steps)
 
 
+def test_a_primary_with_a_rollback_journal(pair: Cluster, out: Path, django_connection: DjangoConnections) -> None:
+    """Its file can contain uncommitted pages, so the copy needs a read transaction."""
+    make_file(pair.primary.database(), "a", before="PRAGMA journal_mode = DELETE")
+    succeed(pair.primary, "litefs_export", "default", out / "copy")
+    assert names_in(out / "copy") == ["a"]
+    progress = InterruptibleProgress(OutputWrapper(io.StringIO()), 0)
+    assert copy_live(django_connection(pair.primary), out / "copy", progress) is None
+
+
 def test_replacing_a_file_needs_confirmation(filled: Cluster, out: Path) -> None:
     file = out / "copy"
     file.write_text("precious")

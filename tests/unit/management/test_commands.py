@@ -12,6 +12,7 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.test import override_settings
 
+from litefs_django._litefs.backup.discovery import find_added
 from litefs_django._litefs.backup.store import BackupStore
 from litefs_django.management.moments import format_moment, parse_moment
 from tests.unit._litefs.backup.conftest import clock, node
@@ -174,6 +175,14 @@ def test_histories(node: Node, tmp_path: Path, clock: Clock) -> None:
     assert "the newest in history 0" in output
     with pytest.raises(CommandError, match="has no history '7'"):
         restore(tmp_path, "--history", "7")
+
+
+def test_an_added_database_without_its_mark(node: Node, tmp_path: Path) -> None:
+    node.write(1)
+    node.stop()
+    assert find_added(f"file://{tmp_path}/store", ["of another site"]) == []
+    (tmp_path / "store/my%20db.sqlite3/litefs_django.json").unlink()
+    assert find_added(f"file://{tmp_path}/store", ["db.sqlite3"]) == [NAME]
 
 
 def test_no_backup(tmp_path: Path) -> None:

@@ -45,7 +45,7 @@ def test_progress_shows_the_commit(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_an_unknown_database(command: str, tmp_path: Path) -> None:
     with pytest.raises(CommandError) as caught:
         call_command(command, "defualt", str(tmp_path / "file"))
-    assert str(caught.value) == "'defualt' is not a database on LiteFS. Choose from: default (db.sqlite3)."
+    assert str(caught.value).startswith("'defualt' is not a database on LiteFS. Choose from: default (db.sqlite3), any")
 
 
 @pytest.mark.parametrize("command", ["litefs_export", "litefs_import"])

@@ -44,12 +44,37 @@ def test_report_of_another_node(tmp_path: Path) -> None:
 
 
 def test_report_of_this_node(tmp_path: Path) -> None:
-    StatusFile(tmp_path).set("db", BackupStatus(time.time() - 5, 7))
+    file = StatusFile(tmp_path)
+    file.set("db", BackupStatus(time.time() - 5, 7))
+    file.write()
     (report,) = reports(tmp_path, node="a", backup=read_json(tmp_path))
     assert report.behind == pytest.approx(5, abs=1)
     assert report.untested_for == 1000
     (report,) = reports(tmp_path, node="a", backup=read_json(tmp_path), uptime=2.0)
     assert report.behind == 2  # the file is older than this litefs_run
+
+
+def test_added_databases(tmp_path: Path) -> None:
+    """Also one that the backup process has not found yet, and one that it cannot store; but none that was deleted."""
+    positions = dict.fromkeys(["db", "acme", "new", ".hidden"], f"{7:016x}/{2**63 + 1:x}")
+    positions["gone"] = f"{7:016x}/{2**63:x}"
+    file = StatusFile(tmp_path)
+    for name, age in {"db": 0, "acme": 100, "gone": 100}.items():
+        file.set(name, BackupStatus(time.time() - age, 7))
+    file.write()
+    found = reports(tmp_path, node="a", backup=read_json(tmp_path), positions=positions)
+    assert [report.database for report in found] == ["db", ".hidden", "acme", "new"]
+    hidden, acme = backup_problems(found)
+    assert (hidden.id, acme.id) == ("not-backed-up", "backup-fails")
+    assert hidden.message.startswith("The database '.hidden' is in no backup: its name begins with '.'")
+    status = SupervisorStatus(role="primary", backup={}, positions=positions, uptime=1000)
+    assert not list(backup_reports(Facts(parse_settings(TWO_NODES, {"default": "db"}), supervisors={"a": status})))
+
+
+def test_many_databases_with_one_problem() -> None:
+    problems = list(backup_problems(replace(HEALTHY, database=str(number), behind=61) for number in range(300)))
+    assert len(problems) == 4
+    assert problems[-1].message.startswith("300 databases have this problem.")
 
 
 def test_process_that_cannot_start(tmp_path: Path) -> None:

@@ -1,0 +1,152 @@
+"""Databases that the site adds while it runs, and that are in no DATABASES."""
+
+from __future__ import annotations
+
+import time
+from datetime import UTC, datetime
+from pathlib import Path
+from urllib.parse import quote
+
+import pytest
+
+from litefs_django._litefs.backup.records import Mark, write_mark
+from litefs_django._litefs.backup.store import BackupStore, database_url
+from tests.released import THIRD, unpack
+from tests.support.backups import add_names, backup_status, restored_names, wait_until_stored
+from tests.support.damage import execute
+from tests.support.fixtures import LONG_LEASE, MakeCluster
+from tests.support.health import problems, wait_until_healthy
+from tests.support.machine import ROOT, wait_until
+from tests.support.node import DATABASE, Node
+from tests.support.plain import names_in
+
+ODD = "-Müller & Söhne #1 100%25+?[*].db"
+
+
+def wait_for_all(node: Node) -> None:
+    for name in node.status()["positions"]:
+        wait_until_stored(node, name)
+
+
+def moment(node: Node) -> str:
+    """Return a second in which the backup has all databases as they are now."""
+    wait_for_all(node)
+    second = int(time.time())
+    wait_until(lambda: (backup_status(node).complete_at or 0) > second + 1, "the second has ended")
+    return datetime.fromtimestamp(second, UTC).isoformat()
+
+
+def content(node: Node) -> dict[str, str]:
+    files = [path.name.removesuffix("-pos") for path in node.mount.glob("*-pos")]
+    return {file: "".join(name for (name,) in node.query("SELECT name FROM t", quote(file))) for file in files}
+
+
+@pytest.mark.parametrize("url", ["file", "s3"], indirect=True)
+def test_all_machines_are_lost(url: str, make_cluster: MakeCluster, tmp_path: Path) -> None:
+    first, second = (make_cluster(1, tmp_path / name, election="static", BACKUP=url).primary for name in "12")
+    third = make_cluster(2, tmp_path / "3", election="static", tables=False, BACKUP=url)
+    BackupStore(database_url(url, "litefs_check-web1")).write_json("files/small", {})
+    for folder in ("other.sqlite3", f"staging/{DATABASE}"):
+        write_mark(BackupStore(database_url(url, folder)), Mark(node="", cluster="", token="", site=["other.sqlite3"]))
+    first.start_and_wait()
+    for name in (DATABASE, ODD, "gone"):
+        add_names(first, "a", database=name)
+    add_names(first, "a", database="journal", journal="DELETE")
+    execute(first.database("empty"), "PRAGMA journal_mode = WAL")
+    wait_for_all(first)
+    first.database("gone").unlink()
+    add_names(first, "b", database="journal", journal="DELETE")
+    early = moment(first)
+    for name in (ODD, "later"):
+        add_names(first, "b", database=name)
+    wait_for_all(first)
+    first.stop()
+    listed = [line.partition(": ")[0] for line in second.succeed("litefs_backups", "--verify").splitlines()]
+    assert [name for name in listed if name[0] != " "] == [DATABASE, ODD, "empty", "gone", "journal", "later"]
+
+    second.start("--restore", "2020-01-01 12:00")
+    assert (second.wait(), list(second.data.glob("dbs/*"))) == (1, [])
+    # The recovery fails halfway, and continues at the next start.
+    obstacle = second.data / ".journal-restored.litefs_part"
+    obstacle.mkdir()
+    second.start("--restore", early)
+    assert second.wait() == 1
+    assert second.found(f"Restored {ODD}")
+    obstacle.rmdir()
+    second.start_and_wait("--restore", early)
+    assert content(second) == {DATABASE: "a", ODD: "a", "journal": "ab"}
+    assert second.found("later is not restored: its backup begins after that time")
+    add_names(second, "c", database="gone")
+    wait_for_all(second)
+    second.stop()
+
+    third.start("--restore")
+    third.wait_equal(DATABASE, ODD, "journal", "gone", "later")
+    assert content(third.replica) == {DATABASE: "a", ODD: "a", "journal": "ab", "gone": "c"}
+    wait_for_all(third.primary)
+    wait_until_healthy(third.primary)
+
+
+@pytest.mark.parametrize("url", ["file"], indirect=True)
+def test_life_of_a_database(url: str, start_cluster: MakeCluster, tmp_path: Path) -> None:
+    cluster, copy = start_cluster(2, BACKUP=url, LEASE_TTL=LONG_LEASE), tmp_path / "copy"
+    old, new = cluster.primary, cluster.replica
+    add_names(old, "a", database="acme")
+    execute(old.database("acme"), "CREATE TABLE large AS SELECT randomblob(2e6)", "PRAGMA wal_checkpoint")
+    wait_for_all(old)
+    cluster.promote(new)
+    add_names(new, "b", database="acme")
+    before = moment(new)
+    assert [each["database"] for each in old.report()["backups"]] == [DATABASE, "acme"]
+    old.succeed("litefs_export", "acme", str(copy))
+    assert names_in(copy) == ["a", "b"]
+    copy.unlink()
+
+    new.database("acme").unlink()
+    wait_for_all(new)
+    assert "acme was deleted at" in old.run_command("litefs_restore", "acme", f"--output={copy}").stdout
+    old.succeed("litefs_restore", "acme", f"--output={copy}", f"--at={before}")
+    cluster.promote(old)
+    old.succeed("litefs_import", "acme", str(copy))
+    add_names(old, "c", database="acme")
+    wait_for_all(old)
+    assert restored_names(BackupStore(database_url(url, "acme"))) == ["a", "b", "c"]
+    wait_until_healthy(new)
+
+
+@pytest.mark.parametrize("url", ["file"], indirect=True)
+def test_another_cluster_adds_nothing(url: str, start_cluster: MakeCluster, tmp_path: Path) -> None:
+    site = start_cluster(1, directory=tmp_path / "site", election="static", BACKUP=url).primary
+    wait_for_all(site)
+    site.stop()
+    other = start_cluster(1, directory=tmp_path / "other", election="static", BACKUP=url).primary
+    add_names(other, "a", database="acme")
+    other.wait_for(lambda: backup_status(other).needs_decision and backup_status(other, "acme").error, "it refuses")
+    assert BackupStore(url).storage.directories("") == [DATABASE]
+    assert "has no backup of 'acme'" in other.run_command("litefs_backups").stdout
+    assert "acme: this node now writes" in other.succeed("litefs_backups", "--take-over")
+    wait_for_all(other)
+
+
+@pytest.mark.parametrize("url", ["file"], indirect=True)
+def test_earlier_release(url: str, make_cluster: MakeCluster, tmp_path: Path) -> None:
+    """It stores no added database, but restores one, and continues the others."""
+    node = make_cluster(1, election="static", BACKUP=url).primary
+    node.start_and_wait()
+    for name in (DATABASE, "acme"):
+        add_names(node, "a", database=name)
+    wait_for_all(node)
+    node.stop()
+    node.environment["PYTHONPATH"] = f"{unpack(THIRD, tmp_path / 'release')}:{ROOT}"
+    node.start_and_wait()
+    for name in ("new", DATABASE):
+        add_names(node, "b", database=name)
+    wait_until_stored(node)
+    assert "The database 'new' is in no backup" in problems(node)
+    node.succeed("litefs_restore", "acme", f"--url={url}", f"--output={tmp_path}/copy")
+    assert names_in(tmp_path / "copy") == ["a"]
+    node.stop()
+    node.environment["PYTHONPATH"] = str(ROOT)
+    node.start_and_wait()
+    wait_for_all(node)
+    wait_until_healthy(node)
