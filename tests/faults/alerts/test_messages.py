@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from litefs_django._litefs.peers.control import ask
 from tests.faults.alerts.recipients import TOKEN, Recipients
 from tests.support.cluster import Cluster
 from tests.support.fixtures import MakeCluster
@@ -121,14 +122,32 @@ def test_one_message_for_each_event(make_cluster: MakeCluster, tmp_path: Path) -
         assert new.status()["alert_errors"] == {}
 
 
+def test_a_single_node_keeps_a_message_until_it_can_send(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    cluster = make_cluster(1, network=True, election="static")
+    (node,) = cluster.nodes
+    script, node.manage = node.manage.read_text(), tmp_path / "manage.py"
+    node.manage.write_text(script)
+    with alerting(cluster) as owner:
+        node.manage.write_text("raise SystemExit(3)")
+        ask(node.run_path, "report", timeout=30, source="test", problems=[{"message": "It broke.", "id": "node-fault"}])
+        owner.hurry.touch()
+        node.wait_for_line("cannot send to URLS[0], retrying: litefs_alerts ended with exit code 3")
+        node.wait_for((node.data / "alerts.json").exists, "the ledger is saved")
+        owner.hurry.unlink()
+        node.stop()
+        node.manage.write_text(script)
+        cluster.start()
+        owner.expect("Resolved: problem with node1", "It broke.")
+
+
 @pytest.mark.exhaustive
 def test_fixed_primary(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(network=True, election="static")
     with alerting(cluster) as owner:
         cluster.primary.kill("all")
-        owner.expect("Problem with node1, node2, node3, no primary", "Sent by node2")
+        owner.expect("Problem with node1, no primary", "Sent by node2")
         owner.start_nodes()
-        owner.expect("Resolved: problem with node1, node2, node3")
+        owner.expect("Resolved: problem with node1")
 
 
 @pytest.mark.exhaustive
