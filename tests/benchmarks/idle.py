@@ -1,67 +1,78 @@
-"""What a node costs that does nothing: supervisor and lease process, beside supervisor and a Consul server.
+"""The cost of a node without requests: this version, with and without alerts, an earlier version, and Consul.
 
-Memory is what each process has for itself, and once what they share: the libraries, of which one has all that the other
-has. LITEFS_BENCH_SECONDS says how long the CPU time is counted.
+All clusters run at the same time, each with three nodes and gunicorn. The figures are the mean of a cluster's nodes.
+Processor time counts all processes of a node, also those that have ended. Memory counts the supervisor, and the lease
+process or a Consul server: what each has for itself, and once what they share. LITEFS_BENCH_SECONDS is the duration.
 """
 
 from __future__ import annotations
 
 import os
 import time
-from collections.abc import Sequence
+from contextlib import ExitStack
+from statistics import mean
 from typing import Any
 
 import psutil
 
 from tests.benchmarks.sides import running
+from tests.faults.alerts.recipients import Recipients
+from tests.released import THIRD
+from tests.support.cluster import Cluster
+from tests.support.network import address
+from tests.support.node import Node
 
-SECONDS = float(os.environ.get("LITEFS_BENCH_SECONDS", "60"))
-MAXIMUM_MIB = 80.0
-MAXIMUM_CPU = 6.0
+SECONDS = float(os.environ.get("LITEFS_BENCH_SECONDS", "120"))
+EARLIER = f"Raft, version {THIRD}"
 
 
 def run() -> list[dict[str, Any]]:
-    """Three idle nodes of each kind; the figures are of the one that takes most."""
-    return [_raft(), _consul()]
+    with ExitStack() as stack:
+
+        def start(**options: Any) -> Cluster:
+            return stack.enter_context(running(server="gunicorn", **options))
+
+        clusters = {
+            "Consul": start(election="consul"),
+            EARLIER: start(network=True, release=THIRD),
+            "Raft": start(network=True),
+            "Raft, alerts": start(network=True, ALERTS={"HEARTBEAT_URL": f"http://{address(1)}/"}),
+        }
+        recipients = stack.enter_context(Recipients(clusters["Raft, alerts"].network))
+        clusters["Raft, alerts"].wait_for(lambda: recipients.heartbeats, "a heartbeat arrives", timeout=200)
+        before, since = {side: _cpu_seconds(cluster) for side, cluster in clusters.items()}, time.monotonic()
+        time.sleep(SECONDS)
+        used = {side: _cpu_seconds(cluster) - before[side] for side, cluster in clusters.items()}
+        took = time.monotonic() - since
+        return [
+            {
+                "side": side,
+                "mib": mean(_memory(cluster, node) for node in cluster.nodes) / 2**20,
+                "cpu_percent": 100 * used[side] / took,
+                "ratio": used[side] / used[EARLIER],
+            }
+            for side, cluster in clusters.items()
+        ]
 
 
 def table(figures: list[dict[str, Any]]) -> list[list[str]]:
-    """The head and one line for each side, a target in brackets."""
-    lines = [["idle node", "MiB", "% of a core"]]
-    for row in figures:
-        targets = row["targets"]
-        memory = f"{row['mib']:.1f}" + (f" ({targets['mib']:g})" if targets else "")
-        lines.append([row["side"], memory, f"{row['cpu_percent']:.1f}" + (f" ({targets['cpu']:g})" if targets else "")])
-    return lines
+    """Return the head, with the targets in brackets, and one line for each side."""
+    rows = [[row["side"], f"{row['mib']:.1f}", f"{row['cpu_percent']:.1f}", f"{row['ratio']:.2f}"] for row in figures]
+    return [["idle node", "MiB (80)", "% of a core", f"times {THIRD} (1)"], *rows]
 
 
-def _raft() -> dict[str, Any]:
-    with running(tables=False) as cluster:
-        groups = [[psutil.Process(node.pid), *node.processes("lease")] for node in cluster.nodes]
-        targets = {"mib": MAXIMUM_MIB, "cpu": MAXIMUM_CPU}
-        return {"side": "supervisor and lease process", **_most(groups), "targets": targets}
+def _consul(cluster: Cluster) -> list[psutil.Process]:
+    return [psutil.Process(cluster.consul.pid)] if cluster.election == "consul" else []
 
 
-def _consul() -> dict[str, Any]:
-    with running(election="consul", tables=False) as cluster:
-        groups = [[psutil.Process(node.pid), psutil.Process(cluster.consul.pid)] for node in cluster.nodes]
-        return {"side": "supervisor and a Consul server", **_most(groups), "targets": {}}
-
-
-def _most(groups: Sequence[Sequence[psutil.Process]]) -> dict[str, float]:
-    before = [sum(map(_cpu_seconds, group)) for group in groups]
-    since = time.monotonic()
-    time.sleep(SECONDS)
-    took = time.monotonic() - since
-    used = [sum(map(_cpu_seconds, group)) - earlier for group, earlier in zip(groups, before, strict=True)]
-    return {"mib": max(map(_memory, groups)) / 2**20, "cpu_percent": 100 * max(used) / took}
-
-
-def _memory(group: Sequence[psutil.Process]) -> int:
-    found = [process.memory_full_info() for process in group]
+def _memory(cluster: Cluster, node: Node) -> int:
+    found = [
+        each.memory_full_info() for each in (psutil.Process(node.pid), *node.processes("lease"), *_consul(cluster))
+    ]
     return sum(each.uss for each in found) + max(each.rss - each.uss for each in found)
 
 
-def _cpu_seconds(process: psutil.Process) -> float:
-    times = process.cpu_times()
-    return float(times.user + times.system)
+def _cpu_seconds(cluster: Cluster) -> float:
+    supervisors = [psutil.Process(node.pid) for node in cluster.nodes]
+    nodes = [[each, *each.children(recursive=True), *_consul(cluster)] for each in supervisors]
+    return mean(sum(sum(process.cpu_times()[:4]) for process in node) for node in nodes)

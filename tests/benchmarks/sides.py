@@ -19,6 +19,7 @@ from django.db.utils import ConnectionHandler
 
 from litefs_django._litefs.install import binary
 from litefs_django._litefs.system.node_file import NOT_WAITING
+from tests.released import unpack
 from tests.support.cluster import Cluster
 from tests.support.connections import create_tables, open_connection
 from tests.support.machine import SECRET, fuse_problem
@@ -56,11 +57,13 @@ def new_cluster(count: int = 3, **options: Any) -> Iterator[Cluster]:
 
 
 @contextmanager
-def running(count: int = 3, **options: Any) -> Iterator[Cluster]:
-    """Like `new_cluster`, but the nodes run. gunicorn has two workers."""
+def running(count: int = 3, release: str = "", **options: Any) -> Iterator[Cluster]:
+    """Like `new_cluster`, but the nodes run. gunicorn has two workers. `release` is one of tests/released."""
     with new_cluster(count, **options) as nodes:
         for node in nodes.nodes:
             node.server_options = ["--workers=2"] if node.server == "gunicorn" else []
+            if release:
+                node.install(unpack(release, nodes.directory / "released"))
         nodes.start()
         yield nodes
 

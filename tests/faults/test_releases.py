@@ -19,11 +19,12 @@ from typing import Any
 
 import pytest
 
-from tests.released import FIRST, RELEASES, SECOND, unpack
+from tests.released import FIRST, RELEASES, SECOND, THIRD, unpack
 from tests.support.applications import python
 from tests.support.backups import wait_until_stored
 from tests.support.cluster import Cluster
 from tests.support.fixtures import MakeCluster
+from tests.support.health import problems
 from tests.support.machine import ROOT, wait_until
 from tests.support.node import Node
 from tests.support.visitor import Outcome, Visitor
@@ -113,6 +114,23 @@ def test_nodes_upgrade_one_by_one_and_go_back(
         restart(changed, release)
         check(cluster)
         wait_for_package(changed, released if release is released else ROOT)
+
+
+@pytest.mark.parametrize("released", [THIRD], indirect=True)
+def test_both_releases_judge_health(make_cluster: MakeCluster, check: Check, released: Path, under_test: Path) -> None:
+    """A new node sees that the server of an old one hangs, and hands its role to the other old one."""
+    cluster = make_cluster(server="gunicorn", django={"INSTALLED_APPS": APPS})
+    start(cluster, released)
+    old, (new, hanging) = cluster.primary, cluster.replicas
+    restart(new, under_test)
+    cluster.wait_settled()
+    cluster.promote(new)
+    check(cluster)
+    cluster.wait_for(lambda: new.report()["healthy"] and old.report()["healthy"], "both releases find no problem")
+    with hanging.paused("application"):
+        new.wait_for(lambda: f"the server of {hanging.name}" in problems(new), "the server is reported")
+        assert new.stop() == 0
+        assert cluster.wait_primary() is old
 
 
 def test_old_supervisor_runs_new_code(

@@ -27,7 +27,7 @@ from litefs_django._litefs.start import launch
 from litefs_django._litefs.supervisor.processes import on_primary
 from litefs_django._litefs.system import file_lock
 from litefs_django._litefs.system.node_file import NodeFileWriter
-from tests.released import FIRST, RELEASES, SECOND, unpack
+from tests.released import FIRST, RELEASES, SECOND, THIRD, unpack
 from tests.support.machine import ROOT, SECRET, CleanedUp, free_ports, wait_until
 
 
@@ -135,7 +135,10 @@ WORKER = """
 import importlib, os, pkgutil, sys
 import django
 django.setup()
-import litefs_django.forwarding.middleware
+try:
+    import litefs_django.forwarding.middleware
+except ModuleNotFoundError:
+    import litefs_django.forwarding.flow_runner
 assert litefs_django.__file__.startswith(os.getcwd()), litefs_django.__file__
 os.replace("next", "current")
 importlib.invalidate_caches()
@@ -160,9 +163,10 @@ LATE_IMPORTS[SECOND] = (
     "_litefs.diagnosis.status:cluster_status",
     "_litefs.supervisor.primary_change:HOW_TO_CHANGE_FIXED_PRIMARY",
 )
+LATE_IMPORTS[THIRD] = LATE_IMPORTS[SECOND]
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", LATE_IMPORTS)
 def test_late_imports_of_the_application(tmp_path: Path, release: str) -> None:
     """Until they are reloaded, workers of an earlier release load modules of this one beside their own."""
     (tmp_path / "current").symlink_to(unpack(release, tmp_path / "released"))
