@@ -50,28 +50,30 @@ def backup_reports(facts: Facts) -> Iterator[BackupReport]:
     for name, supervisor in facts.supervisors.items() if facts.settings.backup else ():
         if supervisor.role == "primary" and supervisor.backup is not None:
             statuses, uptime = parse(supervisor.backup), supervisor.uptime or 0.0
+            now = supervisor.time or time.time()  # the times are of the primary's clock
             configured = [database.name for database in facts.settings.databases]
             for database in configured:
                 # Without a status, the backup process has not been able to start.
-                yield _report(database, name, statuses.get(database, BackupStatus()), uptime)
+                yield _report(database, name, statuses.get(database, BackupStatus()), uptime, now)
             stores_all = (
                 any("version" in each for each in supervisor.backup.values()) if statuses else uptime < _PATIENCE
             )
             for database, position in sorted(parse_positions(supervisor.positions).items()):
-                if database in configured or position.is_deletion:
+                # Workers of earlier releases import this module late, and their Position lacks the property.
+                if database in configured or getattr(position, "is_deletion", False):
                     continue
                 if fault := database_name_problem(database):
                     error = f"its name {fault}"
                 else:
                     error = "" if stores_all or database in statuses else f"{name} stores only those in DATABASES"
                 # The backup process finds a new database within a second.
-                status = BackupStatus(error=error) if error else statuses.get(database, BackupStatus(time.time()))
-                yield replace(_report(database, name, status, uptime), is_left_out=bool(error))
+                status = BackupStatus(error=error) if error else statuses.get(database, BackupStatus(now))
+                yield replace(_report(database, name, status, uptime, now), is_left_out=bool(error))
 
 
-def _report(database: str, node: str, status: BackupStatus, uptime: float) -> BackupReport:
+def _report(database: str, node: str, status: BackupStatus, uptime: float, now: float) -> BackupReport:
     def since(moment: float | None) -> float:
-        return max(0.0, time.time() - moment) if moment else uptime
+        return max(0.0, now - moment) if moment else uptime
 
     return BackupReport(
         database=database,

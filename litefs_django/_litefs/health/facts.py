@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -55,16 +56,22 @@ def gather_facts(settings: LiteFSSettings, timeout: float = 2.0, peers: Peers | 
     peers, cluster = peers or peers_from_settings(settings), settings.cluster
     relays = replace(peers, urls={node.name: node.relay_url for node in cluster.nodes})
     patience = timeout + 0.5  # a supervisor itself waits 1 s each for LiteFS and the lease process
+    witness_clocks = {}  # they have no LiteFS to ask, and decide between two nodes with data
 
     def ask_supervisor(name: str) -> SupervisorStatus:
-        return _read_own_status(settings, patience) if name == cluster.this_name else ask_status(relays, name, patience)
+        if name == cluster.this_name:
+            return _read_own_status(settings, patience)
+        began, status = time.time(), ask_status(relays, name, patience)
+        if status.time and name not in peers.urls:
+            witness_clocks[name] = status.time - time.time(), status.time - began
+        return status
 
     names = list(relays.urls) if settings.has_relay else [cluster.this_name]
     reports = run_in_thread(lambda: ask_all_nodes(peers, list(peers.urls), timeout))
     clocks = run_in_thread(lambda: clock_offsets(peers, [node.name for node in cluster.others], timeout))
     silent = {name: SupervisorStatus(node=name, error="litefs_run did not answer.", hangs=True) for name in names}
     supervisors = silent | call_for_each(names, ask_supervisor, patience)
-    return Facts(settings, reports.result(), supervisors, clocks.result())
+    return Facts(settings, reports.result(), supervisors, clocks.result() | witness_clocks)
 
 
 def _read_own_status(settings: LiteFSSettings, timeout: float) -> SupervisorStatus:

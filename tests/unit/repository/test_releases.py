@@ -146,6 +146,17 @@ for name in sys.argv[1:]:
     pkgutil.resolve_name(f"litefs_django.{name}")
 """
 
+# The new modules get the old ones' objects. No node runs, so the primary's answer is made up.
+CALLS = """
+from litefs_django._litefs.health import supervisor_status
+from litefs_django.monitoring.node_metrics import render
+answer = {"role": "primary", "uptime": 99, "backup": {}, "positions": {"added": "0000000000000001/8000000000000001"}}
+supervisor_status.ask = lambda *arguments, **options: answer
+settings = litefs_django.conf.get_settings()
+assert "not-backed-up" in [problem.id for problem in litefs_django.cluster_status().problems]
+assert b"litefs_django_healthy 0" in render(settings)
+"""
+
 # What a worker imports only when it first needs it.
 LATE_IMPORTS: dict[str, tuple[str, ...]] = {
     FIRST: (
@@ -171,15 +182,21 @@ def test_late_imports_of_the_application(tmp_path: Path, release: str) -> None:
     """Until they are reloaded, workers of an earlier release load modules of this one beside their own."""
     (tmp_path / "current").symlink_to(unpack(release, tmp_path / "released"))
     (tmp_path / "next").symlink_to(ROOT)
+    alone = {
+        "NODES": {"node1": {"ADDRESS": "127.0.0.1"}},
+        "HTTP_PORT": free_ports(1)[0],
+        "BACKUP": "file:///nonexistent/b",
+    }
     (tmp_path / "first_settings.py").write_text(
-        "from tests.unit.settings import *\nINSTALLED_APPS.remove('litefs_django.files')"
+        "from tests.unit.settings import *\nINSTALLED_APPS.remove('litefs_django.files')\n"
+        + (f"LITEFS.update({alone})" if release == THIRD else "")
     )
     environment = {
         **{name: value for name, value in os.environ.items() if name != "COVERAGE_PROCESS_START"},
         "DJANGO_SETTINGS_MODULE": "first_settings",
         "PYTHONPATH": os.pathsep.join(map(str, [tmp_path / "current", ROOT, tmp_path])),
     }
-    command = [sys.executable, "-P", "-c", WORKER, *LATE_IMPORTS[release]]
+    command = [sys.executable, "-P", "-c", WORKER + (CALLS if release == THIRD else ""), *LATE_IMPORTS[release]]
     ended = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stderr
 

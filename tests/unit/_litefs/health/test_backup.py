@@ -43,6 +43,13 @@ def test_report_of_another_node(tmp_path: Path) -> None:
     assert (report.behind, report.untested_for, report.failing_for) == pytest.approx((5, 7200, 30), abs=1)
 
 
+@pytest.mark.parametrize("offset", [-3600, 3600])
+def test_ages_do_not_depend_on_this_clock(tmp_path: Path, offset: int) -> None:
+    now = time.time() + offset
+    (report,) = reports(tmp_path, node="b", time=now, backup={"db": asdict(BackupStatus(now - 90, 7))})
+    assert report.behind == pytest.approx(90)
+
+
 def test_report_of_this_node(tmp_path: Path) -> None:
     file = StatusFile(tmp_path)
     file.set("db", BackupStatus(time.time() - 5, 7))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import time
 from dataclasses import replace
 from typing import Any
 
@@ -13,7 +14,7 @@ from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.diagnosis.checkup import check_health
 from litefs_django._litefs.diagnosis.local_checkup import LocalState
 from litefs_django._litefs.diagnosis.results import NodeStatus
-from litefs_django._litefs.health.facts import Facts
+from litefs_django._litefs.health.facts import Facts, gather_facts
 from litefs_django._litefs.health.judge import find_problems
 from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django._litefs.health.supervisor_status import SupervisorStatus
@@ -102,6 +103,17 @@ def test_the_majority_has_the_right_time(this: str, wrong: str, seconds: float, 
     problems = find_problems(replace(facts(this), clocks={name: (s - 0.5, s + 0.5) for name, s in ahead.items()}))
     assert [problem.node for problem in problems] == [wrong] * bool(expected)
     assert all(f" s {expected} that of" in problem.message for problem in problems)
+
+
+def test_a_witness_decides_between_two_clocks(monkeypatch: pytest.MonkeyPatch) -> None:
+    nodes = {name: {"ADDRESS": f"127.0.0.{number}", "WITNESS": name == "c"} for number, name in enumerate(NAMES, 1)}
+    settings = parse_settings({"LEADER_ELECTION": "raft", "SECRET": SECRET, "NODE": "a", "NODES": nodes}, {})
+    module = gather_facts.__module__
+    monkeypatch.setattr(f"{module}._read_own_status", lambda *_: SupervisorStatus())
+    monkeypatch.setattr(f"{module}.ask_all_nodes", lambda *_: [])
+    monkeypatch.setattr(f"{module}.clock_offsets", lambda *_: {"b": (3599.5, 3600.5)})
+    monkeypatch.setattr(f"{module}.ask_status", lambda *_: SupervisorStatus(time=time.time() + 3600))
+    assert [node for id, node in ids(gather_facts(settings, 30)) if id == "clock-wrong"] == ["a"]
 
 
 def test_status_as_json() -> None:
