@@ -96,10 +96,7 @@ class Dispatcher:
         }
         if channel.failures:  # it retries even without news: only a success shows that the channel works again
             is_new = not due <= {(key, each.revision) for key, each in channel.news.items()}
-            pause = (
-                times.RETRY if is_new else min(times.RETRY * 2.0 ** min(channel.failures - 1, 10), times.LONGEST_RETRY)
-            )
-            is_ready = now - channel.tried_at >= pause
+            is_ready = now - channel.tried_at >= (times.RETRY if is_new else times.retry_pause(channel.failures))
         else:
             is_ready = bool(due)
         if not is_ready:

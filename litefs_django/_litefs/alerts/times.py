@@ -15,7 +15,11 @@ MEMORY = 7 * DAY  # until an end or a change of the primary is forgotten
 HEARTBEAT = 60.0
 TIMEOUT = 20.0  # for a mail server or a URL
 RETRY = 60.0  # until the first retry, and until the next node sends instead
-LONGEST_RETRY = 1800.0
+
+
+def retry_pause(failures: int) -> float:
+    """Retries become rare after 3 hours: a slow server, or a URL with one bad target of two, delivers each of them."""
+    return RETRY * min(2.0 ** (failures - 1), 30) if failures <= 10 else LONGEST_DELAY
 
 
 def damped(delay: float, repetitions: int) -> float:

@@ -6,9 +6,10 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from litefs_django._litefs.alerts import times
-from litefs_django._litefs.alerts.ledger import Entry, Ledger
+from litefs_django._litefs.alerts.ledger import VERSION, Entry, Ledger
 from litefs_django._litefs.alerts.view import View
 from litefs_django._litefs.health.rules import Problem
+from litefs_django._litefs.health.supervisor_status import HEARTBEAT_CHANNEL
 
 _DECAY = 0.25  # so a problem adds up if it exists more than a fifth of the time
 
@@ -28,8 +29,11 @@ class Tracker:
     def update(self, view: View, now: float) -> None:
         """`now` is a time before the nodes were asked. A later one would refresh `seen_at` with each exchange."""
         for name, status in view.supervisors.items():
-            if name != self._name:
+            if name != self._name and status.alerts.get("version") == VERSION:
                 self._ledger.merge_json(status.alerts, now)
+                # The nodes' settings may differ, and a channel that is missing from an entry counts as told.
+                self._channels |= {*status.alerts["channels"]} - {HEARTBEAT_CHANNEL}
+        for name, status in view.supervisors.items():
             for change in status.unplanned_changes:
                 reason = change.reason or "it failed or was unreachable"
                 problem = Problem(f"{name} replaced {change.previous} as the primary ({reason}).", node=name)
@@ -38,7 +42,9 @@ class Tracker:
         self._count(view, now)
         self._open(view, now)
         self._remind(view, now)
-        self._end(now)
+        # A problem that is too new for a report may be the old one in another form.
+        if view.problems.keys() <= {*self._ledger.of_kind("open"), *view.delegated}:
+            self._end(now)
 
     def _new_entry(self, problem: Problem, now: float) -> Entry:
         return Entry(

@@ -12,6 +12,15 @@ from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django._litefs.health.supervisor_status import SupervisorStatus
 
 _NEVER_PLANNED = (Rule.DISK_FULL, Rule.DATABASE_DAMAGED, Rule.TWO_PRIMARIES, Rule.TWO_CLUSTERS, Rule.ALERTS_FAIL)
+# For each rule, those that the judge reports instead of it.
+_HIDDEN_BY = {
+    Rule.DISK_LOW: (Rule.DISK_FULL, Rule.DISK_FAILS),
+    Rule.DISK_FULL: (Rule.DISK_FAILS,),
+    Rule.UNREPLICATED: (Rule.DISK_FAILS,),
+    Rule.SERVER_DOWN: (Rule.SERVER_HELD, Rule.CADDY_DOWN, Rule.RELEASE_OUTDATED),
+    Rule.SERVER_UNREACHABLE: (Rule.SERVER_DOWN, Rule.SERVER_HELD, Rule.CADDY_DOWN, Rule.RELEASE_OUTDATED),
+    Rule.NO_STANDBY: (Rule.WRITES_REFUSED, Rule.NO_CANDIDATE, Rule.LEASE_UNKNOWN),
+}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,6 +41,9 @@ class View:
     def may_hide(self, problem: Problem) -> bool:
         """Return True if the problem could exist although this view lacks it."""
         if problem.rule.subject == "backup" and self.primary not in self.supervisors:
+            return True
+        rules = _HIDDEN_BY.get(problem.rule, ())
+        if any(each.rule in rules and problem.node in ("", each.node) for each in self.problems.values()):
             return True
         return self.primary is None or (problem.node or self.primary) in self.unknown
 
@@ -58,11 +70,13 @@ def make_view(facts: Facts) -> View:
             return False
         return is_deploying or (problem.node in busy if problem.node else bool(busy))
 
-    # A node in a crash loop may be up at each check.
-    restarts = [Rule.NODE_DOWN.problem(f"{name}: litefs_run has just started again.", name) for name in sorted(young)]
     problems: dict[str, Problem] = {}
-    for problem in (*find_problems(facts), *restarts):
-        problems.setdefault(key_of(problem), problem)
+    for problem in find_problems(facts):
+        first = problems.get(key := key_of(problem))
+        problems[key] = replace(first, message=f"{first.message} {problem.message}") if first else problem
+    for name in sorted(young):  # a node in a crash loop may be up at each check
+        restart = Rule.NODE_DOWN.problem(f"{name}: litefs_run has just started again.", name)
+        problems.setdefault(key_of(restart), restart)
     return View(
         problems=problems,
         primary=primary,

@@ -12,8 +12,11 @@ import pytest
 
 from litefs_django._litefs.peers.control import ask
 from tests.faults.alerts.recipients import TOKEN, Recipients
+from tests.released import THIRD, unpack
 from tests.support.cluster import Cluster
 from tests.support.fixtures import MakeCluster
+from tests.support.machine import fill_disk, small_disk
+from tests.support.node import Node
 from tests.support.verdicts import check_duration
 
 pytestmark = pytest.mark.timeout(340)
@@ -43,7 +46,9 @@ class Owner:
     def expect_nothing(self) -> None:
         def is_all_sent() -> bool:
             time.sleep(0.5)  # a status costs CPU time
-            ledgers = [node.status()["alerts"]["entries"] for node in self.cluster.nodes if node.is_running]
+            ledgers = [
+                node.status().get("alerts", {}).get("entries", {}) for node in self.cluster.nodes if node.is_running
+            ]
             return not any(entry["pending"] for ledger in ledgers for entry in ledger.values())
 
         self.cluster.wait_for(is_all_sent, "no node has anything left to send")
@@ -61,12 +66,12 @@ class Owner:
 
 
 @contextmanager
-def alerting(cluster: Cluster, *, host: int = 1, has_real_times: bool = False) -> Iterator[Owner]:
-    """Start the cluster. The recipients are on `host`."""
+def alerting(cluster: Cluster, *only: Node, host: int = 1, has_real_times: bool = False) -> Iterator[Owner]:
+    """Start the cluster, with alerts on all nodes or `only` some. The recipients are on `host`."""
     cluster.start_services()
     with Recipients(cluster.network, host) as recipients:
         owner = Owner(cluster, recipients)
-        for node in cluster.nodes:
+        for node in only or cluster.nodes:
             node.litefs["ALERTS"] = recipients.alerts
             node.django |= recipients.django
             node.environment |= {"no_proxy": "*", "LITEFS_TEST_HURRY": str(owner.hurry)}
@@ -138,6 +143,19 @@ def test_a_single_node_keeps_a_message_until_it_can_send(make_cluster: MakeClust
         node.manage.write_text(script)
         cluster.start()
         owner.expect("Resolved: problem with node1", "It broke.")
+
+
+@pytest.mark.exhaustive
+def test_sender_with_a_full_disk_beside_an_earlier_release(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    cluster = make_cluster(2, network=True, disks=lambda path: small_disk(path, 32), LEASE_TTL=5)
+    old, new = cluster.nodes
+    old.install(unpack(THIRD, tmp_path / "released"))
+    with alerting(cluster, new) as owner:
+        cluster.promote(old)
+        filler = fill_disk(new.data)
+        owner.expect("Problem with node2", "Sent by node2", "(disk-full)")
+        filler.unlink()
+        owner.expect("Resolved: problem with node2")
 
 
 @pytest.mark.exhaustive

@@ -24,12 +24,12 @@ CHANNELS = ("mail", "chat")
 class Node:
     """A supervisor that has just started, without a saved ledger."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, channels: tuple[str, ...] = CHANNELS) -> None:
         self.started_at = self.now = 1e6 * ord(name)
         self.settings = facts(name).settings
         ledger = Ledger()
-        self.tracker = Tracker(name, CHANNELS, ledger, self.now)
-        self.dispatcher = Dispatcher(name, [*CHANNELS, HEARTBEAT_CHANNEL], ledger, self.now)
+        self.tracker = Tracker(name, channels, ledger, self.now)
+        self.dispatcher = Dispatcher(name, [*channels, HEARTBEAT_CHANNEL], ledger, self.now)
 
 
 class Simulation:
@@ -42,7 +42,7 @@ class Simulation:
         self.failing: set[tuple[str, str]] = set()  # nodes and channels
         self.stuck: set[str] = set()  # nodes that answer, but do not check
         self.received: dict[str, list[Message]] = {channel: [] for channel in CHANNELS}
-        self.heartbeats = 0
+        self.heartbeats = self.failures = 0
         self._lease = lease()
         self.run(2)
 
@@ -89,4 +89,5 @@ class Simulation:
     def _send(self, name: str, channel: str) -> bool:
         works = (name, channel) not in self.failing
         self.nodes[name].dispatcher.finish(channel, "" if works else "refused")
+        self.failures += not works
         return works

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import random
+from typing import Any
 
 import pytest
 
 from litefs_django._litefs.health.rules import Rule
 from litefs_django._litefs.health.supervisor_status import HEARTBEAT_CHANNEL, UnplannedChange
-from tests.unit._litefs.alerts.simulation import CHANNELS, Simulation
+from tests.unit._litefs.alerts.simulation import CHANNELS, Node, Simulation
 
 FULL = {"free_space": 0}
 
@@ -89,6 +90,44 @@ def test_no_end_while_the_node_cannot_be_seen(site: Simulation) -> None:
     assert "Ended" not in site.received["mail"][-1].body
 
 
+@pytest.mark.parametrize(
+    ("first", "then"),
+    [
+        ({"free_space": 10**8, "wanted_space": 10**9}, FULL),
+        (FULL, {"problems": [Rule.DISK_FAILS.problem("It hangs.")]}),
+        ({"failing_servers": {"c": "hangs"}}, {"problems": [Rule.CADDY_DOWN.problem("It is stopped.")]}),
+    ],
+)
+def test_no_end_while_another_problem_hides_it(site: Simulation, first: dict[str, Any], then: dict[str, Any]) -> None:
+    for status in (first, then):
+        site.status["c"] = status
+        assert site.run(4) == ["Problem with c"]
+        assert "Ended" not in site.received["mail"][-1].body
+    site.status["c"] = {}
+    assert site.run(3) == ["Resolved: problem with c"]
+
+
+def test_a_machine_that_returns_without_its_server_is_not_resolved(site: Simulation) -> None:
+    del site.nodes["c"]
+    site.run(3)
+    site.start("c")
+    site.status["c"] = {"application": None, "failing_servers": {"c": "refuses"}}
+    assert site.run(11, step=30) == ["Problem with c"]
+    assert "Ended (node-down" in site.received["mail"][-1].body
+
+
+def test_a_node_without_a_channel_does_not_silence_it(site: Simulation) -> None:
+    site.nodes["b"] = Node("b", channels=())
+    site.status["b"] = {"unplanned_changes": [UnplannedChange(id="1", age=0.0, previous="a")]}
+    assert site.run(4) == ["b has become the primary"]
+
+
+def test_each_problem_of_a_kind_is_named(site: Simulation) -> None:
+    site.status["c"] = {"problems": [Rule.SCHEDULE_FAILED.problem(f"{job} failed.") for job in ("clean", "bill")]}
+    site.run(3)
+    assert "c: clean failed. c: bill failed." in site.received["mail"][0].body
+
+
 def test_nodes_that_disagree_do_not_take_turns(site: Simulation) -> None:
     site.cut = [{"a", "c"}]
     assert site.run(20) == ["Problem with c", "Problem with a"]
@@ -131,6 +170,15 @@ def test_mail_fails_during_the_whole_problem(site: Simulation) -> None:
     site.run(40)
     assert sum("Ended (disk-full" in message.body for message in site.received["mail"]) == 1
     assert (site.run(5), site.heartbeats) == ([], 5)
+
+
+def test_retries_become_rare(site: Simulation) -> None:
+    """A message may arrive although the attempt fails."""
+    site.failing, site.status["c"] = {(name, "chat") for name in "abc"}, FULL
+    site.run(12 * 60, step=1800)
+    site.failures = 0
+    site.run(8 * 60, step=1800)
+    assert 1 <= site.failures <= 6
 
 
 def test_a_failing_heartbeat_recovers(site: Simulation) -> None:
