@@ -19,8 +19,8 @@ from tests.benchmarks.sides import running
 from tests.faults.alerts.recipients import Recipients
 from tests.released import THIRD
 from tests.support.cluster import Cluster
-from tests.support.network import address
 from tests.support.node import Node
+from tests.support.switch import address
 
 SECONDS = float(os.environ.get("LITEFS_BENCH_SECONDS", "120"))
 EARLIER = f"Raft, version {THIRD}"

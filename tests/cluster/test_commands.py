@@ -33,7 +33,7 @@ def test_check_of_a_healthy_cluster(start_cluster: MakeCluster) -> None:
         assert set(others.values()) == {"ok"}
         # One machine has one clock.
         assert re.match(r"differ by at most [01]\.\d s", of(found, "clocks")["message"])
-        assert "databases use" in of(found, "disk")["message"]
+        assert "free for DATA_PATH" in of(found, "disk")["message"]
         assert level(found, "migrations") == "ok"
 
 

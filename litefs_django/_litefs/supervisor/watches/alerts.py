@@ -59,6 +59,8 @@ class AlertWatch(Watch):
             self._tracker.update(view, now)
             self._outbox |= self._dispatcher.take_messages(view, now)
             self._file.save(self._ledger, now)
+            is_busy = view.problems or any(entry.pending or entry.kind == "open" for entry in self._ledger.values())
+            self._loop.interval = times.INTERVAL if is_busy else times.IDLE_INTERVAL
             if (url := self._config.heartbeat_url) and self._dispatcher.take_heartbeat(view, now):
                 try:
                     run_in_thread(lambda: self._finish(HEARTBEAT_CHANNEL, request_heartbeat(url)))

@@ -12,7 +12,7 @@ if "litefs_django._litefs.supervisor" in sys.orig_argv:
     from litefs_django._litefs.alerts import times
     from litefs_django._litefs.health import backup
 
-    times.INTERVAL = times.HEARTBEAT = backup._PATIENCE = 2.0
+    times.INTERVAL = times.IDLE_INTERVAL = times.HEARTBEAT = backup._PATIENCE = 2.0
     times.RESTART = times.LONGEST_DELAY = 6.0
     short = {"PATIENCE": 16.0, "CALM": 6.0}
     real = {name: vars(times).pop(name) for name in short}
