@@ -55,8 +55,9 @@ def test_life_of_a_site(project: Project, machines: Machines) -> None:
         deploy_code(project, machines)
         deploy_migrations(project, machines)
         assert received(machines, "hunter2") == ""
+        assert not run_scheduled(machines, first)  # now, because its alert takes over 2 minutes
+        deploy_more_migrations(project, machines)
         assert primary(machines) == first
-        assert not run_scheduled(machines, first)  # now, because its alert takes a while
         deploy_broken_releases(project, machines)
     assert visits.failures == []
     report_failures(project, machines, first)
@@ -150,9 +151,17 @@ def deploy_migrations(project: Project, machines: Machines) -> None:
     assert "Migrations to unapply: guestbook.0002_stars" in project.deploy("--rollback", answers="y\n")
     assert page(machines, 1)["release"] == release - 1
 
+
+def deploy_despite_failed_command(project: Project, answers: str = "") -> str:
+    output = project.deploy(answers=answers, code=1)
+    assert re.search(r"Not healthy:\n- .*\n  Fix \(schedule-failed\).*\n.* is deployed nevertheless", output)
+    return output
+
+
+def deploy_more_migrations(project: Project, machines: Machines) -> None:
     project.replace(MODELS, "title =", "heading =")
     project.manage("makemigrations", "--name=heading", answers="y\n")
-    assert "Migrations: guestbook.0002_stars, guestbook.0003_heading" in project.deploy()
+    assert "Migrations: guestbook.0002_stars, guestbook.0003_heading" in deploy_despite_failed_command(project)
 
     for name in ("0002_stars", "0003_heading"):
         (project.path / f"guestbook/migrations/{name}.py").rename(project.path / f"{name}.txt")
@@ -170,7 +179,7 @@ def deploy_migrations(project: Project, machines: Machines) -> None:
     project.manage("makemigrations", "--name=no_note")
     release = project.next_release()
     warning = "guestbook.0004_no_note deletes data (Remove field note from entry)"
-    assert f"a rollback will not be possible: {warning}" in project.deploy(answers="y\n")
+    assert f"a rollback will not be possible: {warning}" in deploy_despite_failed_command(project, "y\n")
     assert f"is not possible: {warning}" in project.deploy("--rollback", code=1)
     assert [page(machines, number)["release"] for number in (1, 2, 3)] == [release] * 3
 
@@ -228,7 +237,8 @@ def deploy_with_interruption(project: Project, machines: Machines) -> None:
 def report_failures(project: Project, machines: Machines, failed: int) -> None:
     """The scheduled command has `failed` on this machine, which is the primary."""
     wait_until(lambda: "scheduled command" in received(machines, "hunter2"), "the alert has arrived", timeout=180)
-    assert DOMAIN in received(machines, "hunter2")
+    (message,) = received(machines, "hunter2").splitlines()
+    assert DOMAIN in message
     assert received(machines, "beat/hunter2")
 
     other = failed % 3 + 1
