@@ -5,17 +5,26 @@ import shutil
 import sys
 import tempfile
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.support.requirements import require, require_program
-from tests.system.deploy.machines import PROGRAMS, Machines, debian_mirror, fill_with_wheels, image
+from tests.system.deploy.machines import PROGRAMS, Machines, debian_mirror, fill_with_wheels, image, run
 from tests.system.deploy.project import DOMAIN, Project, start_pebble, start_receiver
 
 LOG = (
     "journalctl -u 'litefs-site*' -u caddy -o short-precise | grep -v 'health\\|readiness' | tail -n 200 | cut -c 8-330"
 )
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Start with the longest test. xdist gives its worker the second test, too, so that is the shortest one."""
+    first = {"test_life_of_a_site": 0, "test_refusals": 1, "test_upgrade_and_rollback[12]": 2}
+    if all(item.path.parent == Path(__file__).parent for item in items):
+        items.sort(key=lambda item: first.get(item.name, len(first)))
 
 
 @pytest.fixture(scope="session")
@@ -53,13 +62,20 @@ def wheels(can_boot: None, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def machines(debs: Path, debian: int) -> Iterator[Machines]:
-    """No machine is on yet. After a failure, their logs are printed."""
+def disks(can_boot: None) -> Iterator[Path]:
+    """A directory, in memory if there is enough: writing and removing the machines' files on a disk is slow."""
     # /tmp may be an overlay, on which no other overlay can be written.
-    with (
-        tempfile.TemporaryDirectory(dir="/var/tmp") as directory,
-        Machines(Path(directory), debs, image(debian)) as machines,
-    ):
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as directory, ExitStack() as stack:
+        if psutil.virtual_memory().available > 12 << 30:
+            run("mount", "-t", "tmpfs", "-o", "size=8G,mode=700", "tmpfs", directory)
+            stack.callback(run, "umount", "--lazy", directory)
+        yield Path(directory)
+
+
+@pytest.fixture
+def machines(disks: Path, debs: Path, debian: int) -> Iterator[Machines]:
+    """No machine is on yet. After a failure, their logs are printed."""
+    with Machines(disks, debs, image(debian)) as machines:
         yield machines
         for number in machines.running if hasattr(sys, "last_value") else ():  # pytest sets it
             print(f"Machine {number}:\n{machines.ssh(number, LOG).stdout}")

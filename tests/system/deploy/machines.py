@@ -48,7 +48,6 @@ def image(debian: int = 12) -> Path:
     def build(root: Path) -> None:
         run("mmdebstrap", "--variant=important", f"--include={_DEBIAN}", _KEYRING, _SUITES[debian], root)
         (root / "etc/apt/sources.list").write_text("deb [trusted=yes] file:/mirror/debs ./\n")
-        (root / "etc/pip.conf").write_text("[global]\nno-index = true\nfind-links = /mirror/wheels\n")
         for path in (root / "etc/machine-id", root / "etc/resolv.conf"):
             path.write_text("")
         for path in root.glob("etc/ssh/ssh_host_*"):
@@ -210,6 +209,8 @@ class Machines(CleanedUp):
             "hosts": f"127.0.0.1 localhost\n127.0.1.1 machine{number}\n",
             "resolv.conf": f"nameserver {COMPUTER}\n",  # without one, Docker would use public servers
             "passwd": f"{(system / 'etc/passwd').read_text()}admin:*:1000:100::/:/bin/sh\n",
+            # Python compiles the few modules that are used.
+            "pip.conf": "[global]\nno-index = true\nfind-links = /mirror/wheels\n[install]\ncompile = false\n",
             "sudoers.d/admin": "admin ALL=(ALL) NOPASSWD: ALL\n",
             "ssh/authorized_keys": key,
             "ssh/sshd_config.d/keys.conf": "AuthorizedKeysFile /etc/ssh/authorized_keys\n",

@@ -88,8 +88,8 @@ class Installation:
     def __init__(self, directory: Path, requirement: str) -> None:
         self.directory = directory
         self.python = directory / "venv" / "bin" / "python"
-        run(sys.executable, "-m", "venv", directory / "venv")
-        run(self.python, "-m", "pip", "install", "--quiet", requirement)
+        run(sys.executable, "-m", "venv", "--without-pip", directory / "venv")
+        run(sys.executable, "-m", "pip", "--python", self.python, "install", "--quiet", requirement)
         (directory / "settings.py").write_text(SETTINGS.format(port=free_ports(1)[0], directory=directory))
         (directory / "application.py").write_text(APPLICATION)
         # Without this test's Python, nor a Go of the machine's own beside it.
