@@ -94,6 +94,7 @@ class Deployment:
                 data if copies_data else None,
                 keeps_serving=keeps_serving,
                 is_new_site=self._is_new_site,
+                has_alert_urls="alerts" in site.extras,
                 backup=redacted(self._loaded.values["LITEFS"].get("BACKUP") or "BACKUP") * ("backup" in site.extras),
             )
 

@@ -20,7 +20,15 @@ _CHALLENGE_TIME = 20.0
 _SETTLE_TIME = 10.0
 _PAGE_PATIENCE = 5.0  # Caddy or a balancer may not have noticed yet that a server is ready
 # Waiting does not end these problems.
-_LASTING = {Rule.BACKUP_UNTESTED, Rule.DISK_LOW, Rule.SCHEDULE_FAILED, Rule.UNREPLICATED, Rule.WORKER_EXITS}
+_LASTING = {
+    Rule.ALERTS_FAIL,
+    Rule.BACKUP_UNTESTED,
+    Rule.DISK_LOW,
+    Rule.HEARTBEAT_FAILS,
+    Rule.SCHEDULE_FAILED,
+    Rule.UNREPLICATED,
+    Rule.WORKER_EXITS,
+}
 
 
 def finish(cluster: Cluster, console: Console, release: Release) -> None:

@@ -39,6 +39,7 @@ class Rollout:
         *,
         keeps_serving: bool,
         is_new_site: bool,
+        has_alert_urls: bool,
         backup: str,
     ) -> None:
         """`is_new_site` is True if the user has named the domain and the machines. `backup` is its URL, or ""."""
@@ -53,6 +54,8 @@ class Rollout:
             new_cluster.mark_as_new_site(cluster)
         installing.install(cluster, self._console, release, archive)
         is_migrated = self._try(release)
+        if has_alert_urls:
+            self._check_alerts(release)
         self._ensure_primary(release)
         if not self._current and not (may_have_data and self._primary().task(release.id, "databases_with_tables")):
             self._begin_without_data(backup, data)
@@ -80,6 +83,12 @@ class Rollout:
         if not self._current:
             self._check_stored_domains(release)
         finish(self._cluster, self._console, release)
+
+    def _check_alerts(self, release: Release) -> None:
+        machine = self._cluster.machines[0]
+        if machine.facts["fingerprint"] != release.fingerprint:  # otherwise, the URLs have not changed
+            for warning in machine.task(release.id, "check_alerts"):
+                self._console.note(f"Warning: {warning}")
 
     def _check_stored_domains(self, release: Release) -> None:
         try:

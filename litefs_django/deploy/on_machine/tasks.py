@@ -21,6 +21,7 @@ from django.core.management import call_command
 from django.db import OperationalError, connections
 
 from litefs_django import conf
+from litefs_django.checks.alerts import check_alert_urls
 from litefs_django.checks.base import is_litefs_mounted
 from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError
@@ -112,12 +113,18 @@ def unapply(known: list[str]) -> str:
     return str(directory)
 
 
+def check_alerts() -> list[str]:
+    """Return the warnings about URLs that Apprise cannot use. The user's computer may lack Apprise."""
+    return check_texts(check_alert_urls(None))
+
+
 def databases_with_tables() -> list[str]:
     return [alias for alias in conf.databases() if connections[alias].introspection.table_names()]
 
 
 _ALL: list[Callable[..., object]] = [
     certificates,
+    check_alerts,
     check_stored_domains,
     databases_with_tables,
     describe,

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.released import THIRD, unpack
-from tests.system.deploy.machines import Machines
-from tests.system.deploy.project import DOMAIN, Project, alert_variables, received, request, visitors
+from tests.system.deploy.machines import COMPUTER, Machines
+from tests.system.deploy.project import DOMAIN, Project, received, request, visitors
 
 STATE = "/var/lib/litefs-site"
 MEDIA = 'MEDIA_ROOT, MEDIA_URL = BASE_DIR / "media", "media/"'
@@ -53,7 +53,7 @@ def test_upgrade_and_rollback(project: Project, machines: Machines) -> None:
     project.variables = {}
     advice = re.findall(r"\t    (.*LITEFS_(?:ALERT|HEARTBEAT)_URL.*)", project.deploy("--dry-run"))
     project.append("litefs_settings.py", "\n".join(advice))
-    project.write(".env.production", alert_variables("new"))
+    project.write(".env.production", f"LITEFS_ALERT_URLS='json://{COMPUTER}/new typo://hunter2'\n")
     old, settings = current(machines), (project.path / "litefs_settings.py").read_text()
     for number in (1, 2, 3):
         as_site(machines, number, "mkdir invoices; printf $NODE > invoices/1.pdf; touch -d 2001-01-01 invoices/1.pdf")
@@ -68,8 +68,10 @@ def test_upgrade_and_rollback(project: Project, machines: Machines) -> None:
         assert f"web1: 1 file in {STATE}/rescued/{older}/site " in output
         assert 'LITEFS_DEPLOY["DIRECTORIES"] = ["invoices"]' in output
 
+        assert '["URLS"][1]: Apprise cannot use this URL' in output
+        assert "hunter2" not in output
         assert received(machines, "new") == ""
-        machines.run(2, "/run/litefs-site/started/run python manage.py litefs_alerts --test")
+        assert "URLS[0]: accepted" in project.deploy("--manage", "litefs_alerts", "--test", code=1)
         assert DOMAIN in received(machines, "new")
 
         new = current(machines)
