@@ -199,6 +199,7 @@ class Machines(CleanedUp):
         for directory in (
             etc / "ssh" / "sshd_config.d",
             etc / "sudoers.d",
+            etc / "systemd/system/litefs-site.service.d",
             disk / "work",
             disk / "root",
             disk / "docker",
@@ -212,6 +213,8 @@ class Machines(CleanedUp):
             # Python compiles the few modules that are used.
             "pip.conf": "[global]\nno-index = true\nfind-links = /mirror/wheels\n[install]\ncompile = false\n",
             "sudoers.d/admin": "admin ALL=(ALL) NOPASSWD: ALL\n",
+            # LimitNICE has no effect on a host without CAP_SYS_RESOURCE, and a busy primary would lose its lease.
+            "systemd/system/litefs-site.service.d/nice.conf": "[Service]\nAmbientCapabilities=CAP_SYS_NICE\n",
             "ssh/authorized_keys": key,
             "ssh/sshd_config.d/keys.conf": "AuthorizedKeysFile /etc/ssh/authorized_keys\n",
         }
