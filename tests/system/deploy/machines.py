@@ -93,6 +93,7 @@ class Machines(CleanedUp):
         self._system = system
         self._stack = ExitStack()
         self.running: dict[int, ExitStack] = {}
+        self.is_preparing = False  # a deploy is in a step that does not touch the running site
 
     def start(self) -> None:
         self.wheels.mkdir(parents=True, exist_ok=True)

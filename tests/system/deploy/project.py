@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import re
@@ -26,6 +27,7 @@ from tests.system.deploy.machines import COMPUTER, Machines, address, run
 
 DOMAIN = "guestbook.test"
 
+_PREPARING = ("Checking the ", "Installing ", "Trying ", "Comparing ")
 _FILES = {
     "guestbook/models.py": """
         from django.db import models
@@ -182,10 +184,17 @@ class Project:
 
     def manage(self, *arguments: str, answers: str = "", code: int = 0) -> str:
         """Run a command, which must exit with `code`. Return its output, and print it with its time."""
-        began = time.monotonic()
+        began, output = time.monotonic(), ""
         with self.start(*arguments) as process:
             try:
-                output = process.communicate(answers)[0]
+                assert process.stdin is not None
+                assert process.stdout is not None
+                with process.stdin:
+                    process.stdin.write(answers)
+                while character := process.stdout.read(1):
+                    output += character
+                    self.machines.is_preparing = output.startswith(_PREPARING, output.rfind("\n") + 1)
+                process.wait()
             finally:
                 process.kill()
         print(f"$ manage.py {' '.join(arguments)}\n{output}({time.monotonic() - began:.1f} s)\n", flush=True)
@@ -247,7 +256,10 @@ def visitors(machines: Machines, *numbers: int) -> Iterator[Visits]:
     visits, stop = Visits(), threading.Event()
 
     def visit(number: int, writes: bool) -> None:
+        ticks = itertools.count()
         while not stop.wait(0.2 if writes else 0.5):
+            if machines.is_preparing and next(ticks) % 5:  # visits use much of the test's CPU time
+                continue
             text, began = f"{number}-{time.monotonic_ns()}" if writes else None, time.monotonic()
             status, body = request(machines, number, text=text)
             visits.longest = max(visits.longest, time.monotonic() - began)

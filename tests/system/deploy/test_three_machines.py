@@ -55,7 +55,7 @@ def test_life_of_a_site(project: Project, machines: Machines) -> None:
         deploy_code(project, machines)
         deploy_migrations(project, machines)
         assert received(machines, "hunter2") == ""
-        assert not run_scheduled(machines, first)  # now, because its alert takes over 2 minutes
+        assert not run_scheduled(machines, first)
         deploy_more_migrations(project, machines)
         assert primary(machines) == first
         deploy_broken_releases(project, machines)
@@ -236,9 +236,7 @@ def deploy_with_interruption(project: Project, machines: Machines) -> None:
 
 def report_failures(project: Project, machines: Machines, failed: int) -> None:
     """The scheduled command has `failed` on this machine, which is the primary."""
-    wait_until(lambda: "scheduled command" in received(machines, "hunter2"), "the alert has arrived", timeout=180)
-    (message,) = received(machines, "hunter2").splitlines()
-    assert DOMAIN in message
+    assert all("scheduled command" in message for message in received(machines, "hunter2").splitlines())
     assert received(machines, "beat/hunter2")
 
     other = failed % 3 + 1
@@ -256,6 +254,8 @@ def report_failures(project: Project, machines: Machines, failed: int) -> None:
     assert f"- web{other}: This computer cannot connect to port 443 of {address(other)}" in output
     machines.run(failed, "systemctl start caddy")
     machines.run(other, "nft delete table ip t")
+    wait_until(lambda: "scheduled command" in received(machines, "hunter2"), "the alert has arrived", timeout=180)
+    assert DOMAIN in received(machines, "hunter2")
     for number in (1, 2, 3):
         machines.run(number, "touch /var/tmp/works")
         assert run_scheduled(machines, number)
