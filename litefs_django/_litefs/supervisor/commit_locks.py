@@ -53,9 +53,10 @@ class CommitLocks:
     def _names(self) -> Iterator[str]:
         """Yield all databases. The others are listed only after the caller has dealt with ADDED_DATABASES."""
         yield from self._configured
-        for path in sorted(self._run_path.iterdir()):
-            if path == commit_lock_path(self._run_path, path.stem) and path.stem not in self._configured:
-                yield path.stem
+        # Without a Path for each file: the fence calls this every 10 ms while it blocks commits.
+        suffix = commit_lock_path(self._run_path, "").name
+        found = {file.removesuffix(suffix) for file in os.listdir(self._run_path) if file.endswith(suffix)}
+        yield from sorted(found.difference(self._configured))
 
     def renew(self) -> bool:
         """Replace the lock files of all databases before LiteFS is restarted, except where this holds the commit lock.

@@ -17,6 +17,7 @@ from tests.support.cluster import Cluster
 from tests.support.commands import Running, succeed
 from tests.support.connections import open_connection
 from tests.support.damage import execute
+from tests.support.fixtures import LONG_LEASE, MakeCluster
 from tests.support.health import wait_until_healthy
 from tests.support.locks import held
 from tests.support.migrations import NOT_ATOMIC, project
@@ -101,6 +102,18 @@ def test_a_switchover_excludes_others_and_outlives_its_command(cluster: Cluster)
             cluster.promote(target)
     cluster.wait_for(target.is_primary, "the target is the primary")
     assert_unharmed(cluster, "before")
+
+
+@pytest.mark.slow
+def test_commit_to_a_database_that_is_not_in_the_settings(start_cluster: MakeCluster) -> None:
+    cluster = start_cluster(2, LEASE_TTL=LONG_LEASE)
+    primary, target = cluster.primary, cluster.replica
+    with closing(open_connection(primary, "acme")) as connection:
+        connection.cursor().execute("CREATE TABLE t AS SELECT 1")
+    with held(commit_lock_path(primary.run_path, "acme")), pytest.raises(SupervisorError, match="a commit on acme"):
+        ask(primary.run_path, "promote", timeout=60, node=target.name)
+    cluster.promote(target)
+    assert target.query("SELECT * FROM t", "acme") == [[1]]
 
 
 def test_open_transaction(cluster: Cluster) -> None:
