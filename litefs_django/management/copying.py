@@ -228,7 +228,8 @@ def check_integrity(cursor: sqlite3.Cursor, name: str, schema: str = "main") -> 
     if not _check(cursor, name, f"{schema}.integrity_check(5)"):
         return "integrity check passed"
     reasons = {
-        table: _check(cursor, name, f"{schema}.integrity_check({_quoted(table)})") for table in _tables(cursor, schema)
+        table: _check(cursor, name, f"{schema}.integrity_check({_quoted(table)})")
+        for table in table_names(cursor, schema)
     }
     unchecked = [f"{table} ({reason})" for table, reason in reasons.items() if reason]
     return f"integrity check passed, except for tables that SQLite cannot check here: {', '.join(unchecked)}"
@@ -253,14 +254,14 @@ def _check(cursor: sqlite3.Cursor, name: str, pragma: str) -> str:
 def count_rows(cursor: sqlite3.Cursor, schema: str = "main") -> dict[str, int]:
     """Return the number of rows per table, without the tables of SQLite and its extensions."""
     counts = {}
-    for table in _tables(cursor, schema):
+    for table in table_names(cursor, schema):
         # An index can have a collation that is not registered.
         cursor.execute(f"SELECT count(*) FROM {schema}.{_quoted(table)} NOT INDEXED")
         (counts[table],) = cursor.fetchone()
     return counts
 
 
-def _tables(cursor: sqlite3.Cursor, schema: str) -> list[str]:
+def table_names(cursor: sqlite3.Cursor, schema: str) -> list[str]:
     cursor.execute(
         f"SELECT name FROM {schema}.sqlite_master WHERE type = 'table' AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\' "
         "AND sql NOT LIKE 'CREATE VIRTUAL%'"

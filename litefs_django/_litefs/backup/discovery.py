@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection
 from urllib.parse import quote, unquote
 
@@ -33,16 +34,26 @@ def find_added(url: str, configured: Collection[str]) -> list[str]:
     return [name for name, is_own in zip(names, in_parallel(is_added, names), strict=True) if is_own]
 
 
-def why_absent(catalog: Catalog, at: float | None) -> str:
-    """Return why there is nothing to restore at a Unix time or at the end, or "". Raise BackupError in doubt."""
+def why_absent(catalog: Catalog, at: float | None, keep: float) -> str:
+    """Return why there is nothing to restore at a Unix time or at the end, or "". Raise BackupError in doubt.
+
+    `keep` is BACKUP_KEEP in seconds.
+    """
     try:
         chosen = plan(catalog, at)
     except NotInBackup as error:
         if not catalog.all_snapshots:
+            if catalog.mark is not None and catalog.mark.proved_at is not None:
+                raise  # it has had one
             return "its backup has no snapshot"
-        if at is not None and catalog.header(catalog.all_snapshots[0]).time > at * SECOND:
+        time = math.inf if at is None else at * SECOND
+        if (first := catalog.header(catalog.all_snapshots[0]).time) > time:
+            if any(each.end and first <= each.end.until - keep * SECOND for each in catalog.histories):
+                raise  # earlier ones may have expired
             return "its backup begins after that time"
         # The owner confirms a deletion only once an hour.
         if error.before is None or (chosen := plan(catalog, error.before)).end.size or not chosen.is_newest:
             raise
+        if any(each.number > chosen.history.number and each.since <= time for each in catalog.histories):
+            raise  # it may have existed again
     return {0: "it was deleted", 1: "it had no tables"}.get(chosen.end.size, "")

@@ -193,7 +193,7 @@ class Job:
 
     def _take_over(self) -> tuple[DatabaseBackup, _MaintenanceRuns]:
         config = self._config
-        if self._leader is not None and not self._record.has_written:
+        if self._leader is not None and (self._leader._record.memory.refusal or not self._record.has_written):
             self._leader._check_owner()  # DESIGN.md, rule 10
         if self._successor is None:
             store = BackupStore(database_url(config.url, self._name), mkdir=not self._record.has_written)

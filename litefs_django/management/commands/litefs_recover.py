@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import sqlite3
 import time
 from collections.abc import Collection, Iterator
 from contextlib import closing, contextmanager, suppress
@@ -26,6 +27,10 @@ if TYPE_CHECKING:
     from litefs_django._litefs.backup.catalog import Catalog
 
 _PAUSE = 0.5  # seconds
+
+
+class _NoTables(BackupError):
+    """The restored database is empty."""
 
 
 class Command(LiteFSCommand):
@@ -66,7 +71,7 @@ class Command(LiteFSCommand):
 
         def check(file: str) -> str:
             with _errors_of(file):
-                return why_absent(self._open(file), self._moment)
+                return why_absent(self._open(file), self._moment, self._settings.backup_keep)
 
         added = [file for file in find_added(self._url, configured) if not self._is_done(file)]
         if added:
@@ -90,7 +95,10 @@ class Command(LiteFSCommand):
                     database.close()
                     database.database_file.path.unlink()
                 else:
-                    self._restore(database, file)
+                    try:
+                        self._restore(database, file)
+                    except _NoTables:  # dropped tables leave free pages, so the size did not show it
+                        absence = "it had no tables"
 
     def _is_done(self, file: str) -> bool:
         """Return True if this node has the database with more than the schema's page, or its deletion."""
@@ -142,8 +150,10 @@ class Command(LiteFSCommand):
             with self.progress() as progress:
                 report = partial(progress.step, "Restoring")
                 chosen = restore(open_store(self._url, file), part.path, self._moment, report=report)
-            if chosen.end.size <= 1:
-                raise BackupError(f"{file} had no tables at that time.")
+            # litefs_import explains the errors.
+            with suppress(sqlite3.Error), closing(sqlite3.connect(part.path)) as restored:
+                if not copying.table_names(restored.cursor(), "main"):
+                    raise _NoTables(f"{file} had no tables at that time.")
             if _has_tables(database):
                 return
             try:

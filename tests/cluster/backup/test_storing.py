@@ -94,14 +94,14 @@ def test_snapshot_while_writing(node: Node, store: BackupStore) -> None:
 
 def test_a_deleted_database_expires(node: Node, store: BackupStore, monkeypatch: pytest.MonkeyPatch) -> None:
     backup, maintenance = backup_of(node, store)
-    assert why_absent(Catalog(store), None) == "its backup has no snapshot"
+    assert why_absent(Catalog(store), None, 86400) == "its backup has no snapshot"
     maintenance.run()
     later = time.time() + 3 * 86400
     with pytest.raises(NotInBackup):
-        why_absent(Catalog(store), later)
+        why_absent(Catalog(store), later, 86400)
     node.database().unlink()
     backup.finish(0)
-    assert why_absent(Catalog(store), later) == "it was deleted"
+    assert why_absent(Catalog(store), later, 86400) == "it was deleted"
     with monkeypatch.context() as patch:
         patch.setattr(time, "time", lambda: later)
         maintenance.run()

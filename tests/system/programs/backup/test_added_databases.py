@@ -52,6 +52,7 @@ def test_all_machines_are_lost(url: str, make_cluster: MakeCluster, tmp_path: Pa
     for name in (DATABASE, ODD, "gone"):
         add_names(first, "a", database=name)
     add_names(first, "a", database="journal", journal="DELETE")
+    execute(first.database("dropped"), "CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT)", "DROP TABLE t")
     execute(first.database("empty"), "PRAGMA journal_mode = WAL")
     wait_for_all(first)
     first.database("gone").unlink()
@@ -62,7 +63,15 @@ def test_all_machines_are_lost(url: str, make_cluster: MakeCluster, tmp_path: Pa
     wait_for_all(first)
     first.stop()
     listed = [line.partition(": ")[0] for line in second.succeed("litefs_backups", "--verify").splitlines()]
-    assert [name for name in listed if name[0] != " "] == [DATABASE, ODD, "empty", "gone", "journal", "later"]
+    assert [name for name in listed if name[0] != " "] == [
+        DATABASE,
+        ODD,
+        "dropped",
+        "empty",
+        "gone",
+        "journal",
+        "later",
+    ]
 
     second.start("--restore", "2020-01-01 12:00")
     assert (second.wait(), list(second.data.glob("dbs/*"))) == (1, [])

@@ -1,0 +1,82 @@
+"""A database that is not in the settings is neither taken for deleted, nor taken over by a copy of the site."""
+
+from __future__ import annotations
+
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from litefs_django._litefs.backup.catalog import Catalog
+from litefs_django._litefs.backup.discovery import why_absent
+from litefs_django._litefs.backup.errors import NotInBackup
+from litefs_django._litefs.backup.job import Job, Shared
+from litefs_django._litefs.backup.node_record import NodeRecord
+from litefs_django._litefs.backup.process_config import BackupConfig
+from litefs_django._litefs.backup.records import read_mark
+from litefs_django._litefs.backup.status_file import StatusFile
+from litefs_django._litefs.backup.store import SNAPSHOTS, BackupStore
+from tests.unit._litefs.backup.simulation import DAY, Node
+
+
+def test_lost_snapshots(node: Node, store: BackupStore) -> None:
+    store.delete(store.files(SNAPSHOTS))
+    with pytest.raises(NotInBackup, match="no complete backup"):
+        why_absent(Catalog(store), None, node.keep)
+
+
+def test_expired_moment(node: Node, store: BackupStore) -> None:
+    at = time.time()
+    assert why_absent(Catalog(store), at - 60, node.keep) == "its backup begins after that time"
+    node.write()
+    node.wait(node.keep + DAY)
+    with pytest.raises(NotInBackup, match="begins after this time"):
+        why_absent(Catalog(store), at, node.keep)
+
+
+def test_deleted_only_in_a_former_history(node: Node, store: BackupStore, tmp_path: Path) -> None:
+    node.disk.commit({}, 0)
+    node.wait(2)
+    deleted = time.time() + 30
+    time.sleep(60)
+    other = Node(tmp_path / "other", store)
+    other.write()
+    other.take_over()
+    assert why_absent(Catalog(store), None, node.keep) == ""
+    store.delete(store.files(SNAPSHOTS, 1))
+    assert why_absent(Catalog(store), deleted, node.keep) == "it was deleted"
+    with pytest.raises(NotInBackup, match="lacks a snapshot"):
+        why_absent(Catalog(store), None, node.keep)
+
+
+@pytest.mark.usefixtures("clock")
+@pytest.mark.parametrize(("refusal", "term"), [("", 2), ("is written by another primary", 1)])
+def test_a_refused_node_continues_none(tmp_path: Path, refusal: str, term: int) -> None:
+    url = f"file://{tmp_path}/store"
+    node = Node(tmp_path / "dbs/acme", BackupStore(f"{url}/acme"))
+    node.write()
+    node.stop()
+    node.start()
+    (tmp_path / "dbs/db/ltx").mkdir(parents=True)
+    NodeRecord(tmp_path, "acme", node.store.url).record_takeover("", node.disk.last)
+    NodeRecord(tmp_path, "db", f"{url}/db").remember(refusal=refusal)
+    config = BackupConfig(
+        name="a",
+        url=url,
+        keep=DAY,
+        databases=("db",),
+        mount_path=tmp_path,
+        data_path=tmp_path,
+        run_path=tmp_path,
+        litefs_url="",
+        is_raft=False,
+    )
+    shared = Shared(config, node.cluster, StatusFile(tmp_path), threading.Event(), lambda: True, lambda: None)
+    with ThreadPoolExecutor(1) as maintaining, ThreadPoolExecutor(1) as storing:
+        leader = Job("db", shared, storing, maintaining, None)
+        Job("acme", shared, storing, maintaining, leader).advance(int(time.time()), is_primary=True)
+    mark = read_mark(node.store)
+    assert mark is not None
+    assert mark.term == term
