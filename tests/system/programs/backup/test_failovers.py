@@ -69,7 +69,8 @@ def test_any_moment(start_cluster: MakeCluster, tmp_path: Path) -> None:
     assert len(seconds) >= CHANGES
     for number, moment in enumerate(seconds):
         target = tmp_path / f"{number}.sqlite3"
-        litestream_restore(f"{url}/{DATABASE}", target, moment)
+        # Litestream leaves out a file whose time is exactly the moment.
+        litestream_restore(f"{url}/{DATABASE}", target, moment + 0.0005)
         restored(BackupStore(f"{url}/{DATABASE}"), tmp_path / "restored", moment)
         found = rows(target)
         assert rows(tmp_path / "restored") == found
