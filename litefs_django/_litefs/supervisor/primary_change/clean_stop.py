@@ -27,7 +27,7 @@ LITEFS_TIME = 2.0  # seconds of STOP_TIMEOUT for `stop_litefs`
 _LEAVE_TIME = 1.0  # seconds for LiteFS to hand over its lease
 # Seconds for requests that other nodes have forwarded to this node before it lost the primary role.
 _LAST_REQUESTS = 0.5
-_COMMIT_LOCKS_TIMEOUT = 0.5
+_MIN_COMMIT_TIMEOUT, _MAX_COMMIT_TIMEOUT = 0.5, 1.5
 _MIN_REPLICATION_TIMEOUT = 1.0
 _ANSWER_TIMEOUT = 1.0
 _EXIT_TIME = 0.5  # seconds of LITEFS_TIME for LiteFS to exit
@@ -55,19 +55,20 @@ class CleanStop:
     def stop_litefs(self, deadline: float) -> Generator[str, None, None]:
         """Stop LiteFS without losing a commit. A large transaction may need all the time until `deadline`."""
         if self.litefs.mount_report.is_up:
-            yield from self._block_commits()
+            yield from self._block_commits(deadline - _MIN_REPLICATION_TIMEOUT - _EXIT_TIME)
         if self.litefs.mount_report.is_primary and self.config.others:
             yield from self._replicate(max(_MIN_REPLICATION_TIMEOUT, deadline - _EXIT_TIME - time.monotonic()))
         yield from self.litefs.stop()
 
-    def _block_commits(self) -> Generator[str, None, None]:
+    def _block_commits(self, deadline: float) -> Generator[str, None, None]:
         """Take all commit locks: processes outside of litefs_run may be writing, for instance a shell."""
+        timeout = min(max(_MIN_COMMIT_TIMEOUT, deadline - time.monotonic()), _MAX_COMMIT_TIMEOUT)
 
         def take() -> None:
-            if missing := self.commit_locks.take(_COMMIT_LOCKS_TIMEOUT, permanently=True):
+            if missing := self.commit_locks.take(timeout, permanently=True):
                 logger.warning("timed out waiting for a commit: %s", ", ".join(missing))
 
-        yield from self._wait_for(take, _COMMIT_LOCKS_TIMEOUT + HEARTBEAT, "waiting for commits in flight")
+        yield from self._wait_for(take, timeout + HEARTBEAT, "waiting for commits in flight")
 
     def _replicate(self, timeout: float) -> Generator[str, None, None]:
         """Wait until another node has all transactions. Others are lost when a new primary is elected."""
