@@ -97,7 +97,7 @@ class FailingWritesWatch(Watch):
         is_failing = self._failing.is_hanging(writes.generation if is_primary and self._has_failed(writes) else None)
         if is_stopped:
             return f"process {self._stopped_holder} is stopped in the middle of a write to {name}"
-        if self._disk.probe.is_waiting:
+        if self._disk.probe.is_waiting and not self.fault:  # a gap in a fault would start the check for damage anew
             return ""  # the FailingDiskWatch decides: a restart does not help with a disk that hangs
         if is_hanging:
             return f"a write to {name} has made no progress for {activity.TIMEOUT:g} s"

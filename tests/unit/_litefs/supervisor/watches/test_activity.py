@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -17,6 +18,8 @@ from litefs_django._litefs.health.rules import Problem
 from litefs_django._litefs.supervisor.watches import activity
 from litefs_django._litefs.supervisor.watches.activity import INTERVAL, TIMEOUT, HangDetector
 from litefs_django._litefs.supervisor.watches.failing_disk import FailingDiskWatch
+from litefs_django._litefs.supervisor.watches.failing_writes import FailingWritesWatch
+from litefs_django._litefs.system import write_counters
 from tests.support.machine import wait_until
 
 Run = Callable[[Callable[[float], object]], float | None]
@@ -94,6 +97,24 @@ def test_other_writes_excuse_a_disk_for_two_minutes(
     assert seconds_until(check) == pytest.approx(TIMEOUT, abs=1)
     assert "is overloaded or hangs" in watch.problems()[0].message
     assert seconds_until(lambda now: check(now) and watch.problem) == pytest.approx(120 - TIMEOUT, abs=1)
+
+
+def test_a_write_fault_outlasts_a_probe_of_the_disk(
+    seconds_until: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the check of a large database, which precedes the restart of a single node, would never end."""
+    counts = (write_counters.WriteCounts(transactions=count, failures=1, generation=2) for count in itertools.count(1))
+    monkeypatch.setattr(write_counters, "read", lambda path: next(counts))
+    disk = FailingDiskWatch(tmp_path)
+    watch = FailingWritesWatch(Mock(run_path=tmp_path), "db", Mock(generation=2), disk)
+
+    def check(is_waiting: bool) -> bool:
+        disk.probe.is_waiting = is_waiting
+        watch.check()
+        return bool(watch.fault)
+
+    assert seconds_until(lambda now: check(True)) is None
+    assert [check(False), check(True)] == [True, True]
 
 
 def test_a_thread_that_sleeps() -> None:
