@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from pytest_django import DjangoDbBlocker
 
+from litefs_django._litefs.replication import unreplicated
 from tests.support.clock import clock_problem
 from tests.support.cluster import Cluster
 from tests.support.disks import disk_problem
@@ -121,6 +122,7 @@ class _Shared:
         cluster.wait_equal()
         for node in cluster.nodes:
             node.forget_output()
+            unreplicated.dismiss(node.data)  # with those of an earlier test, the cluster would never be healthy
 
     def close(self) -> None:
         cluster, self._cluster, self._options = self._cluster, None, None
