@@ -9,6 +9,7 @@ import pytest
 from litefs_django._litefs.errors import SupervisorError
 from tests.support.fixtures import MakeCluster
 from tests.support.health import problems, wait_until_healthy
+from tests.support.machine import free_ports
 from tests.support.node import Node
 from tests.support.visitor import Visitor
 
@@ -40,6 +41,19 @@ def test_the_server_of_a_replica_hangs(start_cluster: MakeCluster) -> None:
         assert Visitor().tag(first).status == 200
     cluster.start()
     wait_until_healthy(first)
+
+
+def test_only_the_primary_reaches_its_server(start_cluster: MakeCluster) -> None:
+    cluster = start_cluster(server="gunicorn", witnesses=1)
+    old, new = cluster.primary, cluster.replica
+    assert new.stop() == 0
+    (closed,) = free_ports(1)
+    new.litefs["NODES"] = cluster.members | {old.name: old.member | {"URL": f"http://127.0.0.1:{closed}"}}
+    cluster.start()
+    changes = cluster.wait_for(lambda: unplanned_changes(new), "the role moves")
+    assert changes == [(old.name, "application not responding")]
+    assert [Visitor().tag(node).status for node in (old, new)] == [200, 200]
+    cluster.wait_for(lambda: f"Seen from {new.name}, the server of {old.name}" in problems(old), "it is reported")
 
 
 def test_a_witness_decides_between_two_clocks(start_cluster: MakeCluster) -> None:

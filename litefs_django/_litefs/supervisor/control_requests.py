@@ -78,6 +78,8 @@ class ControlRequests:
                 "members": self.litefs.lease.change_members,
                 "accept_data_loss": self._accept_data_loss,
             }
+        if server := self.health.server:
+            handlers["unreachable"] = lambda request, report: server.add_complaint()
         return handlers
 
     def _status_json(self, request: Mapping[str, Any], report: ProgressCallback) -> dict[str, Any]:

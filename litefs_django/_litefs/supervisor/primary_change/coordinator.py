@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import math
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -42,7 +41,6 @@ class SwitchoverCoordinator:
         self._survey = survey
         self._commit_locks = commit_locks
         self._commands = commands
-        self._lease = survey.litefs.lease
         self._switchover_lock = threading.Lock()
         self.is_stopping = False  # True refuses requests, and cancels a switchover unless LiteFS is handing over
 
@@ -140,7 +138,9 @@ class SwitchoverCoordinator:
             self._switchover_lock.release()
 
     def _try_to_step_down(self, deadline: float) -> bool:
-        _, others = self.ask_members(max(_RETRY_INTERVAL, (deadline - time.monotonic()) / 4))
+        # Writes continue during the survey, unless the server has exited.
+        limit = (deadline - time.monotonic()) / 4 if self._survey.health.app.is_serving else 0.0
+        _, others = self.ask_members(max(_RETRY_INTERVAL, limit))
         name = self.best_successor(rank(others))
         left = deadline - time.monotonic()
         timeouts = SwitchoverTimeouts().at_distance(self._distance(name))
@@ -162,17 +162,17 @@ class SwitchoverCoordinator:
         return True
 
     def lease_status(self) -> LeaseStatus | None:
-        return self._lease.status() if self._lease is not None else None
+        return lease.status() if (lease := self._survey.litefs.lease) else None
 
     def ask_members(
-        self, limit: float = math.inf, started_after: float | None = None
+        self, limit: float = _SURVEY_TIMEOUT, started_after: float | None = None
     ) -> tuple[Defect, dict[str, Defect]]:
-        """Return `Survey.ask` for the connected members, within `limit` seconds. Without Raft, all are members."""
-        names, timeout = self._config.others, _SURVEY_TIMEOUT
+        """Return `Survey.ask` for the connected members (without Raft: all), in `limit` s plus their distance."""
+        names, timeout = self._config.others, min(limit, _SURVEY_TIMEOUT)
         if status := self.lease_status():
             names = [name for name in names if name in status.members and name in status.reachable]
             timeout += REQUEST_TRIPS * status.layout.farthest(self._config.name)
-        return self._survey.ask(names, min(limit, timeout), started_after=started_after)
+        return self._survey.ask(names, timeout, started_after=started_after)
 
     def _distance(self, name: str) -> float:
         status = self.lease_status()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from dataclasses import replace
+from concurrent.futures import Future
 
 from litefs_django._litefs.errors import LiteFSError
 from litefs_django._litefs.supervisor.primary_change.coordinator import SwitchoverCoordinator
@@ -40,6 +40,7 @@ class Cycle(Watch):
         self._successor = Probe("successor-probe", self._health.has_successor, self.wake).start()
         self._databases = Probe("database-probe", self._health.check_databases, self.wake).start()
         self._cluster = Probe("cluster-probe", self._ask_cluster, self.wake, _SURVEY_INTERVAL).start()
+        self._switchover: Future[None] | None = None
         self._next_switchover = 0.0
         self._logged: set[str] = set()  # since the problem began
 
@@ -48,56 +49,49 @@ class Cycle(Watch):
         self.chosen_at = time.monotonic()
 
     def check(self) -> None:
-        facts = self._add_faults(self._read_cluster())
+        facts = self._read_facts()
         decision = decide(facts)
         if isinstance(decision, Restart):
             self._litefs.suspend(decision.pause)
             self._log_once(decision.reason, logging.ERROR)
         elif isinstance(decision, HandOver):
-            self._next_switchover = math.inf
-            try:
-                run_in_thread(lambda: self._hand_over(decision))
-            except RuntimeError:
-                self._next_switchover = 0.0
-                raise
+            self._switchover = run_in_thread(lambda: self._hand_over(decision))
         elif decision.reason:
             self._log_once(decision.reason)
-        elif facts.own <= Defect.NOT_READY and time.monotonic() > self._next_switchover + _SURVEY_INTERVAL:
+        elif facts.own <= Defect.NOT_READY and self._has_rested(_SURVEY_INTERVAL):
             self._logged.clear()
 
-    def _add_faults(self, facts: Situation) -> Situation:
-        health = self._health
-        health.disk.check()
-        write_fault = next(filter(None, (watch.fault for watch in health.writes)), "")
-        has_successor = self._successor.result(write_fault or health.disk.problem)
-        return replace(
-            facts,
-            is_primary=self._litefs.mount_report.is_primary,
-            deadlocked_for=health.deadlocked_for(),
-            disk_fails=bool(health.disk.problem),
-            write_fault=write_fault,
-            has_successor=has_successor,
-            is_undamaged=self._databases.result(has_successor is False and write_fault),
-        )
+    def _has_rested(self, seconds: float = 0.0) -> bool:
+        return (not self._switchover or self._switchover.done()) and time.monotonic() > self._next_switchover + seconds
 
-    def _read_cluster(self) -> Situation:
-        """Return the last result of `_ask_cluster`, unless this node's state has changed since."""
-        config, report, now = self._config, self._litefs.mount_report, time.monotonic()
+    def _read_facts(self) -> Situation:
+        config, health, report, now = self._config, self._health, self._litefs.mount_report, time.monotonic()
         own, primary = self._survey.own_defects(), config.name if report.is_primary else report.primary
         if report.has_primary and primary:
             self._preference.observe_primary(primary, now)
             if not report.is_primary and report.time > (self.chosen_at or math.inf):
                 self.chosen_at = None
-        if own > Defect.NOT_READY or primary in self._health.failing_servers:
+        if own > Defect.NOT_READY or primary in health.failing_servers:
             self._pause.observe_defect(now)
         is_possible = report.is_primary and config.is_elected and config.others and not self._switchovers.is_stopping
-        state = own, self._excused, self._survey.do_clocks_differ, self.chosen_at, self.migrated_at
-        facts = self._cluster.result(is_possible and now > self._next_switchover and state) or Situation(own=own)
-        self.waits = self._preference.waits(facts.better, now)
-        return replace(
-            facts,
-            better={name: reason for name, reason in facts.better.items() if not self.waits[name]},
+        # A change of this state discards the other nodes' answers.
+        state = own, self._survey.suspected, self.chosen_at, self.migrated_at
+        cluster = self._cluster.result(is_possible and self._has_rested() and state) or Situation(own=own)
+        self.waits = self._preference.waits(cluster.better, now)
+        health.disk.check()
+        write_fault = next(filter(None, (watch.fault for watch in health.writes)), "")
+        has_successor = self._successor.result(write_fault or health.disk.problem)
+        return Situation(
+            is_primary=report.is_primary,
+            deadlocked_for=health.deadlocked_for(),
+            disk_fails=bool(health.disk.problem),
+            write_fault=write_fault,
+            has_successor=has_successor,
+            is_undamaged=self._databases.result(has_successor is False and write_fault),
+            own=cluster.own,
             paused=self._uncertain if now < self._pause.until else Defect.NONE,
+            others=cluster.others,
+            better={name: reason for name, reason in cluster.better.items() if not self.waits[name]},
         )
 
     @property
@@ -109,26 +103,21 @@ class Cycle(Watch):
         since = self._health.server.failing_since if self._health.server else None
         return Defect.NONE if since and since < self._pause.began else Defect.SERVER_FAILS
 
-    @property
-    def _excused(self) -> Defect:
-        return Defect.SERVER_FAILS if (server := self._health.server) and server.is_excused else Defect.NONE
-
     def _ask_cluster(self) -> Situation:
         """Ask the other nodes if there may be a reason to hand over. Blocks."""
-        config, excused, lease = self._config, self._excused, self._switchovers.lease_status()
-        better = {}
+        config, lease, better = self._config, self._switchovers.lease_status(), {}
         if lease and self.chosen_at is None:
             layout = lease.layout
             for name in sorted(lease.successors, key=lambda name: (-layout.priority(name), layout.write_time(name))):
                 if layout.prefers(name, config.name):
                     has_priority = layout.priority(name) > layout.priority(config.name)
                     better[name] = f"{name} has a higher PRIORITY" if has_priority else f"writes are faster with {name}"
-        has_defect = self._survey.own_defects() & ~excused > Defect.NOT_READY or self._survey.do_clocks_differ
+        has_defect = self._survey.own_defects() > Defect.NOT_READY or self._survey.suspected
         if not has_defect and not better:
             return Situation()
         own, others = self._switchovers.ask_members(started_after=None if has_defect else self.migrated_at)
         fit = {name: reason for name, reason in better.items() if others.get(name) == Defect.NONE}
-        return Situation(own=own, excused=excused, others=others, better={} if has_defect and self.migrated_at else fit)
+        return Situation(own=own, others=others, better={} if has_defect and self.migrated_at else fit)
 
     def _hand_over(self, decision: HandOver) -> None:
         previous, groups = self._preference.previous, decision.successors

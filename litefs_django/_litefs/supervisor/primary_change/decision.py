@@ -98,7 +98,6 @@ class Situation:
     is_undamaged: bool | None = None  # by a check since the write fault began
 
     own: Defect = Defect.NONE
-    excused: Defect = Defect.NONE  # no reason for a handover, for instance during a migration
     paused: Defect = Defect.NONE  # all nodes may have these: a recent handover has not helped
     others: Mapping[str, Defect] | None = None  # None also while no switchover may begin
     better: Mapping[str, str] = field(default_factory=dict)  # the preferred nodes that are due, each with the reason
@@ -135,7 +134,7 @@ def decide(facts: Situation) -> Stay | HandOver | Restart:
     if not facts.is_primary or facts.others is None:
         return Stay()
     for defect in REASONS:
-        if defect in facts.own & ~facts.excused:
+        if defect in facts.own:
             return _give_up(defect, facts, facts.others)
     for name, reason in facts.better.items():
         if facts.others.get(name) == Defect.NONE:

@@ -22,27 +22,28 @@ class Survey:
     litefs: LiteFSProcess
     health: NodeHealth
 
-    def own_defects(self, *, has_wrong_clock: bool = False) -> Defect:
-        """Return this node's defects. Does not block."""
-        health = self.health
+    def own_defects(self) -> Defect:
+        """Return the defects that this node can see by itself. An excused server is only not ready. Does not block."""
+        health, server, failing = self.health, self.health.server, self.health.failing_servers
         status = SupervisorStatus(
             node=self.config.name,
             serves=True,
             damaged=self.litefs.repair.is_damaged,
             free_space=health.disk.probe.free_space,
-            failing_servers=health.failing_servers,
+            failing_servers={} if server and server.is_excused else failing,
         )
-        is_ready = health.app.is_serving and not (health.server and health.server.failing_since)
-        return why_not_primary(status, is_ready=is_ready, has_wrong_clock=has_wrong_clock)
+        return why_not_primary(status, is_ready=health.app.is_serving and not (server and server.failing_since))
 
     def _clocks(self) -> dict[str, float]:
         clocks = {name: clock for name, probe in self.health.servers.items() if (clock := probe.clock) is not None}
         return clocks | {self.config.name: time.time() - time.monotonic()}
 
     @property
-    def do_clocks_differ(self) -> bool:
-        clocks = self._clocks().values()
-        return max(clocks) - min(clocks) > decision.MAX_CLOCK_OFFSET
+    def suspected(self) -> Defect:
+        """This node's possible defects that only the other nodes can confirm."""
+        clocks, server = self._clocks().values(), self.health.server
+        found = Defect.SERVER_FAILS if server and server.may_be_unreachable else Defect.NONE
+        return found | Defect.WRONG_CLOCK if max(clocks) - min(clocks) > decision.MAX_CLOCK_OFFSET else found
 
     def ask(
         self, names: Collection[str], timeout: float, *, asks_servers: bool = True, started_after: float | None = None
@@ -65,7 +66,7 @@ class Survey:
         asked = [name for name in names if name in servers and asks_servers]
         working = [name for name in asked if not servers[name].fault]
         readiness = run_in_thread(lambda: call_for_each(working, lambda name: servers[name].is_ready(timeout), timeout))
-        witnesses = config.witnesses if self.do_clocks_differ else {}  # they decide between two nodes with data
+        witnesses = config.witnesses if Defect.WRONG_CLOCK in self.suspected else {}  # they decide between two nodes
         statuses = call_for_each([*names, *witnesses], ask_supervisor, timeout)
         ready, now = readiness.result(), time.monotonic()
         wrong, found = decision.wrong_clocks(self._clocks() | clocks), {}
@@ -78,4 +79,7 @@ class Survey:
                 is_ready=has_started and ready.get(name, name not in asked) and not is_outdated,
                 has_wrong_clock=name in wrong,
             )
-        return self.own_defects(has_wrong_clock=config.name in wrong), found
+        own = self.own_defects() | (Defect.WRONG_CLOCK if config.name in wrong else Defect.NONE)
+        if {config.name in status.failing_servers for status in statuses.values() if status.serves} == {True}:
+            own |= self.suspected & Defect.SERVER_FAILS
+        return own, found

@@ -43,7 +43,7 @@ class NodeHealth:
         self.app = app
         self.disk = FailingDiskWatch(config.data_path)
         self.writes = [FailingWritesWatch(config, name, litefs, self.disk) for name in config.databases]
-        self.servers = {name: ServerProbe(config, name) for name in config.applications if name != config.name}
+        self.servers = {name: ServerProbe(config, name, litefs) for name in config.applications}
         self.server: OwnServerProbe | None = None
         if config.name in config.applications:
             self.servers[config.name] = self.server = OwnServerProbe(config, litefs, app, reports)

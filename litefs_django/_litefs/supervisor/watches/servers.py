@@ -10,7 +10,9 @@ from email.utils import parsedate_to_datetime
 from http.client import HTTPException
 
 from litefs_django._litefs import unfinished_requests
+from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.peers.applications import health_check
+from litefs_django._litefs.peers.control import ask_node
 from litefs_django._litefs.supervisor.processes.application import ApplicationProcess
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.reports import Reports
@@ -26,19 +28,21 @@ TIMEOUT_OF_UNFINISHED = 30.0  # for a request that has committed a part of its c
 START_TIME, RELOAD_TIME = 30.0, 60.0  # for a server to load the project
 _INTERVAL, _SHORT_INTERVAL = 4.0, 1.0
 _PROMPT = 2.0  # only a faster response tells the time
+_COMPLAINT_TIME = TIMEOUT + 2 * _PROMPT  # until the next one, at most
 
 
 class ServerProbe(Watch):
-    """Asks one node's server."""
+    """Asks one node's server. With `litefs`, it tells the primary's supervisor each time that this fails."""
 
     name = "server-probe"
 
-    def __init__(self, config: SupervisorConfig, node: str) -> None:
+    def __init__(self, config: SupervisorConfig, node: str, litefs: LiteFSProcess | None = None) -> None:
         self.failing_since: float | None = None
         self.fault = ""  # after TIMEOUT, like "has not answered for 9 s (timed out)"
         self.clock: float | None = None  # the server's Unix time minus time.monotonic()
         self._config = config
-        self._url = config.applications[node]
+        self._node, self._url = node, config.applications[node]
+        self._litefs = litefs
         self._error: Exception | None = None
 
     def ask(self, check: str, timeout: float) -> int | None:
@@ -82,6 +86,9 @@ class ServerProbe(Watch):
     def _on_silence(self, seconds: float) -> None:
         if seconds >= TIMEOUT:
             self.fault = f"has not answered for {seconds:.0f} s ({getattr(self._error, 'strerror', '') or self._error})"
+        if self._litefs and self._config.has_relay and self._litefs.mount_report.primary == self._node:
+            with suppress(SupervisorError):  # it is down, or has an older release
+                ask_node(self._config.peers, self._node, "unreachable", timeout=_PROMPT)
 
 
 class OwnServerProbe(ServerProbe):
@@ -92,14 +99,26 @@ class OwnServerProbe(ServerProbe):
     ) -> None:
         super().__init__(config, config.name)
         self.is_excused = True
-        self._litefs = litefs
+        self._own_litefs = litefs
         self._app = app
         self._reports = reports
         self._answered_at = self._held_at = 0.0
+        self._complaints = 0.0, 0.0  # the times of the first and the last one of a series
+
+    def add_complaint(self) -> None:
+        """Note that another node has reached this supervisor, but not the server."""
+        (first, last), now = self._complaints, time.monotonic()
+        self._complaints = first if now < last + _COMPLAINT_TIME else now, now
+
+    @property
+    def may_be_unreachable(self) -> bool:
+        """True after TIMEOUT of complaints about a server that answers here. A few follow each network failure."""
+        first, last = self._complaints
+        return last >= first + TIMEOUT and time.monotonic() < last + _COMPLAINT_TIME
 
     def check(self) -> None:
         # Wake up often on a replica, too: it may have become the primary.
-        if self._litefs.mount_report.is_primary or time.monotonic() > self._answered_at + _INTERVAL:
+        if self._own_litefs.mount_report.is_primary or time.monotonic() > self._answered_at + _INTERVAL:
             super().check()
 
     def _on_answer(self, status: int) -> None:
@@ -115,6 +134,7 @@ class OwnServerProbe(ServerProbe):
         config, server, now = self._config, self._app.application, time.monotonic()
         if self._reports.is_server_held or is_migrating(config.run_path, config.databases):
             self._held_at = now
+        self._complaints = 0.0, 0.0
         self.is_excused = (
             server is None
             or max(server.start_time, self._held_at) > max(self._answered_at, now - START_TIME)

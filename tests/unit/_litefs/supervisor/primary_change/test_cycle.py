@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from concurrent.futures import Future
 from unittest.mock import Mock
 
 import pytest
@@ -19,8 +20,8 @@ class Primary:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now, self.own = 1000.0, Defect.NONE
         self.health = Mock(writes=[], failing_servers={}, deadlocked_for=float, disk=Mock(problem=""))
-        self.health.server = Mock(is_excused=False, failing_since=None)
-        self.survey = Mock(health=self.health, own_defects=lambda: self.own, do_clocks_differ=False)
+        self.health.server = Mock(failing_since=None)
+        self.survey = Mock(health=self.health, own_defects=lambda: self.own, suspected=Defect.NONE)
         self.survey.config.configure_mock(name="a", databases=())
         self.survey.litefs.mount_report = MountReport(is_up=True, is_primary=True)
         self.switchovers = Mock(is_stopping=False, lease_status=lambda: None)
@@ -69,7 +70,7 @@ def test_a_better_node_waits_again_if_the_role_returns_at_once(primary: Primary)
 
 
 def test_a_restart_does_not_wait_for_a_switchover(primary: Primary, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cycle, "run_in_thread", never_ends := Mock())
+    monkeypatch.setattr(cycle, "run_in_thread", never_ends := Mock(return_value=Future()))
     primary.own = Defect.DISK_FULL
     primary.count_handovers(30)
     primary.health.deadlocked_for = lambda: 10.0

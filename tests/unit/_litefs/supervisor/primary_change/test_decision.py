@@ -91,7 +91,6 @@ def test_no_node_runs_a_web_server() -> None:
 
 @pytest.mark.parametrize("defect", REASONS)
 def test_a_primary_stays(defect: Defect) -> None:
-    assert not hands_over(defect, Defect.NONE, excused=defect)
     assert not hands_over(defect, Defect.NONE, paused=defect)
     assert decide(Situation(is_primary=True, own=defect)) == decide(Situation(own=defect, others=NODES)) == Stay()
 

@@ -115,6 +115,19 @@ def test_another_process_writes(server: Server, tmp_path: Path) -> None:
         assert server.seconds_until_handover() is None
 
 
+@pytest.mark.parametrize(
+    ("pauses", "status", "expected"),
+    [((8, 0), 200, True), ((1, 9), 200, False), ((60, 0), 200, False), ((8, 13), 200, False), ((8, 0), 502, False)],
+)
+def test_complaints_of_other_nodes(server: Server, pauses: tuple[int, ...], status: int, expected: bool) -> None:
+    server.status = status
+    for pause in pauses:
+        server.probe.check()
+        server.probe.add_complaint()
+        server.now += pause
+    assert server.probe.may_be_unreachable is expected
+
+
 def test_server_with_other_settings(server: Server, logged: list[str]) -> None:
     """uWSGI's configuration can replace DJANGO_SETTINGS_MODULE. The site then writes to a plain file on each node."""
     server.status = 404
