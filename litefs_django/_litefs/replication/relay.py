@@ -56,7 +56,7 @@ _ACCESS_DENIED = bytes([21, 3, 3, 0, 2, 2, 49])
 # Requests that LiteFS answers on any node, one per connection.
 API_REQUESTS = {b"GET /info", b"GET /debug/vars", b"GET /metrics"}
 # Requests to another node's supervisor.
-CONTROL_REQUESTS = {"check", "commands", "keep_role", "leaving", "promote", "status"}
+CONTROL_REQUESTS = {"check", "commands", "keep_role", "leaving", "promote", "status", "unreachable"}
 
 # Bytes that LiteFS lets a primary send ahead (Go's HTTP/2 client). During a long read on this node, it reads nothing.
 _WINDOW = 4 << 20

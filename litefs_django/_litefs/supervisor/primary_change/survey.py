@@ -16,6 +16,10 @@ from litefs_django._litefs.supervisor.watches.node_health import NodeHealth
 from litefs_django._litefs.system.threads import call_for_each, run_in_thread
 
 
+def _differ(clocks: Collection[float]) -> bool:
+    return max(clocks) - min(clocks) > decision.MAX_CLOCK_OFFSET
+
+
 @dataclass(frozen=True)
 class Survey:
     config: SupervisorConfig
@@ -43,12 +47,12 @@ class Survey:
         """This node's possible defects that only the other nodes can confirm."""
         clocks, server = self._clocks().values(), self.health.server
         found = Defect.SERVER_FAILS if server and server.may_be_unreachable else Defect.NONE
-        return found | Defect.WRONG_CLOCK if max(clocks) - min(clocks) > decision.MAX_CLOCK_OFFSET else found
+        return found | Defect.WRONG_CLOCK if _differ(clocks) else found
 
     def ask(
         self, names: Collection[str], timeout: float, *, asks_servers: bool = True, started_after: float | None = None
     ) -> tuple[Defect, dict[str, Defect]]:
-        """Return the defects of this node, and of these others. Blocks for up to `timeout` seconds.
+        """Return the defects of this node and these others. Blocks for up to `timeout` s, twice if clocks differ.
 
         A node that has run since before `started_after`, in time.monotonic(), counts as not ready.
         """
@@ -66,8 +70,9 @@ class Survey:
         asked = [name for name in names if name in servers and asks_servers]
         working = [name for name in asked if not servers[name].fault]
         readiness = run_in_thread(lambda: call_for_each(working, lambda name: servers[name].is_ready(timeout), timeout))
-        witnesses = config.witnesses if Defect.WRONG_CLOCK in self.suspected else {}  # they decide between two nodes
-        statuses = call_for_each([*names, *witnesses], ask_supervisor, timeout)
+        statuses = call_for_each(names, ask_supervisor, timeout)
+        if _differ((self._clocks() | clocks).values()):  # a witness decides between two nodes with data
+            call_for_each(config.witnesses, ask_supervisor, timeout)
         ready, now = readiness.result(), time.monotonic()
         wrong, found = decision.wrong_clocks(self._clocks() | clocks), {}
         for name in names:

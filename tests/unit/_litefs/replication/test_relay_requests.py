@@ -241,4 +241,4 @@ async def test_other_control_requests_are_refused(line: bytes, tmp_path: Path) -
 
 def test_names_of_control_requests() -> None:
     """Supervisors of other releases send the same."""
-    assert {"check", "commands", "keep_role", "leaving", "promote", "status"} == CONTROL_REQUESTS
+    assert {"check", "commands", "keep_role", "leaving", "promote", "status", "unreachable"} == CONTROL_REQUESTS

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from unittest.mock import Mock
 
 import pytest
@@ -30,6 +31,15 @@ def test_unreachable_server(monkeypatch: pytest.MonkeyPatch, others: str, has_la
     config.name, health.disk.probe.free_space = "a", None
     own, _ = survey.Survey(config, Mock(), health).ask(others.split(), 60)
     assert (Defect.SERVER_FAILS in own) is fails
+
+
+def test_wrong_clock_that_no_health_check_has_shown_yet(monkeypatch: pytest.MonkeyPatch) -> None:
+    ahead = {"b": 3600, "witness": 0}
+    monkeypatch.setattr(survey, "ask_status", lambda _, name, timeout: SupervisorStatus(time=time.time() + ahead[name]))
+    health = Mock(servers={}, failing_servers={})
+    health.disk.probe.free_space = None
+    _, others = survey.Survey(Mock(urls={}, witnesses={"witness": ""}), Mock(), health).ask(["b"], 60)
+    assert Defect.WRONG_CLOCK in others["b"]
 
 
 @pytest.mark.parametrize(("is_excused", "worst"), [(True, Defect.NOT_READY), (False, Defect.SERVER_FAILS)])
