@@ -8,7 +8,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Generic, Self, TypeVar
 
-from litefs_django._litefs.system.threads import Loop
+from litefs_django._litefs.health.rules import Problem, Rule
+from litefs_django._litefs.system.threads import Loop, failing_loops
 
 logger = logging.getLogger(__name__)
 
@@ -72,6 +73,11 @@ class Probe(Watch, Generic[T]):
         if occasion and (found := [self._ask()]) != results:
             results[:] = found
             self._on_result()
+
+
+def thread_problems() -> list[Problem]:
+    fix = "The log of litefs_run has the details. Restart it."
+    return [Rule.NODE_FAULT.problem(text, fix=fix) for text in failing_loops()]
 
 
 def restart_dead_watches() -> None:

@@ -21,7 +21,7 @@ from litefs_django._litefs.supervisor.processes.lease_process import LeaseProces
 from litefs_django._litefs.supervisor.processes.output import Output
 from litefs_django._litefs.supervisor.run_files import RunFiles
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
-from litefs_django._litefs.supervisor.watch import restart_dead_watches
+from litefs_django._litefs.supervisor.watch import restart_dead_watches, thread_problems
 from litefs_django._litefs.supervisor.watches.alerts import start_alerts
 from litefs_django._litefs.supervisor.watches.failing_disk import FailingDiskWatch
 from litefs_django._litefs.supervisor.watches.readiness import ReadinessWatch
@@ -97,7 +97,7 @@ class WitnessSupervisor:
             self._alerts.run_senders()
 
     def _status(self, request: Mapping[str, Any], report: ProgressCallback) -> dict[str, Any]:
-        problems = [*self._disk.problems(), *self._run_files.problems()]
+        problems = [*self._disk.problems(), *self._run_files.problems(), *thread_problems()]
         status = SupervisorStatus(node=self._name, time=time.time(), problems=problems)
         if not problems:  # reading a disk that fails could hang
             status = replace(status, free_space=free_space(self._data_path), wanted_space=wanted_space(self._data_path))

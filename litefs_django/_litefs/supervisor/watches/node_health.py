@@ -5,18 +5,18 @@ from __future__ import annotations
 import time
 
 from litefs_django._litefs.errors import LiteFSApiError
-from litefs_django._litefs.health.rules import Problem, Rule
+from litefs_django._litefs.health.rules import Problem
 from litefs_django._litefs.supervisor.processes.application import ApplicationProcess
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.reports import Reports
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
-from litefs_django._litefs.supervisor.watch import Probe
+from litefs_django._litefs.supervisor.watch import Probe, thread_problems
 from litefs_django._litefs.supervisor.watches.damaged_database import DamageWatch
 from litefs_django._litefs.supervisor.watches.failing_disk import FailingDiskWatch
 from litefs_django._litefs.supervisor.watches.failing_writes import FailingWritesWatch
 from litefs_django._litefs.supervisor.watches.servers import OwnServerProbe, ServerProbe
 from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter, State
-from litefs_django._litefs.system.threads import call_for_each, failing_loops
+from litefs_django._litefs.system.threads import call_for_each
 
 # Seconds.
 _ANSWER_TIMEOUT = 1.0
@@ -63,10 +63,7 @@ class NodeHealth:
             *self.disk.problems(),
             *self._litefs.repair.problems(),
             *(problem for watch in self.writes for problem in watch.problems()),
-            *(
-                Rule.NODE_FAULT.problem(text, fix="The log of litefs_run has the details. Restart it.")
-                for text in failing_loops()
-            ),
+            *thread_problems(),
         ]
 
     @property
