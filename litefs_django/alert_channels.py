@@ -34,7 +34,7 @@ def mail_backend() -> str:
 
 
 def mail_problem() -> str:
-    """Return why mail_admins() would reach nobody, or ""."""
+    """Return why mail from mail_admins() would not arrive, or ""."""
     if not settings.ADMINS:
         return "ADMINS is empty"
     if not (backend := mail_backend()):

@@ -1,4 +1,4 @@
-"""Checks for alerts that would reach nobody. They need --deploy, because Apprise is slow to import."""
+"""Checks for alerts that would not arrive. They need --deploy, because Apprise is slow to import."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from litefs_django._litefs.system.threads import run_in_thread
 
 
 def request_heartbeat(url: str) -> str:
-    """Return the error, or "" after a success. It never contains the URL, as the text of an exception can."""
+    """Return the error, or "" after a success. Unlike an exception's text, it never contains the URL."""
 
     def request() -> None:
         urlopen(Request(url, headers={"User-Agent": "litefs_django"}), timeout=times.TIMEOUT).close()

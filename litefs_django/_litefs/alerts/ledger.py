@@ -1,4 +1,4 @@
-"""The record of what the owner must hear, and has heard. Nodes merge their copies. Pure."""
+"""The record of pending and sent alerts. Nodes merge their copies. Pure."""
 
 from __future__ import annotations
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 INTERVAL = 15.0  # between two checks
-IDLE_INTERVAL = 30.0  # the same while there is no problem, and nothing to send
+IDLE_INTERVAL = 30.0  # between two checks while there is no problem and nothing to send
 PATIENCE = 120.0  # until a problem is reported; with two checks and the delivery, under 3 minutes
 LONG_PATIENCE = 600.0  # the same for a problem that comes and goes, or that a deploy or a restart explains
 MIGRATION = 3600.0  # the same during a migration

@@ -31,7 +31,7 @@ class Tracker:
         for name, status in view.supervisors.items():
             if name != self._name and status.alerts.get("version") == VERSION:
                 self._ledger.merge_json(status.alerts, now)
-                # The nodes' settings may differ, and a channel that is missing from an entry counts as told.
+                # The nodes' settings may differ, and a channel that is missing from an entry counts as sent.
                 self._channels |= {*status.alerts["channels"]} - {HEARTBEAT_CHANNEL}
         for name, status in view.supervisors.items():
             for change in status.unplanned_changes:

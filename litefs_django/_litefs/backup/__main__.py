@@ -10,5 +10,5 @@ from litefs_django._litefs.backup.process import run
 from litefs_django._litefs.backup.process_config import BackupConfig
 
 if __name__ == "__main__":
-    # sys.exit() would wait for the copy of a large database, which is of no use any more.
+    # sys.exit() would wait for the copy of a large database, which is no longer needed.
     os._exit(run(BackupConfig.read(Path(sys.argv[1]))))

@@ -1,4 +1,4 @@
-"""Finds the databases that a site has added in its backup (DESIGN.md, "Added databases")."""
+"""Searches a site's backup for its added databases (DESIGN.md, "Added databases")."""
 
 from __future__ import annotations
 

@@ -153,7 +153,7 @@ class MetricsConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AlertsConfig:
-    """Where messages about problems go. The URLs are secrets. `site` is None for a name from ALLOWED_HOSTS."""
+    """The recipients of alerts. The URLs are secrets. `site` is None for a name from ALLOWED_HOSTS."""
 
     mail_admins: bool = setting(validators.flag, False, "True or False")
     urls: tuple[str, ...] = setting(

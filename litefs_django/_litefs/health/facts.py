@@ -25,7 +25,7 @@ class Facts:
 
     - `reports`: the answer of each data node's LiteFS
     - `supervisors`: by name, of all nodes with Raft, otherwise only of this one
-    - `clocks`: the least and the most seconds by which each other node's clock is ahead
+    - `clocks`: the lower and upper bound of each other node's clock offset, in seconds; positive if it is ahead
     """
 
     settings: LiteFSSettings

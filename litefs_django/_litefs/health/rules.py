@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from enum import Enum, unique
 from typing import Literal
 
-# What visitors notice.
+# The effects on visitors.
 _NOTHING = "Visitors notice nothing yet."
 _NO_WRITES = "Visitors may be unable to save anything."
 _FAILS = "Requests that reach this node may fail."

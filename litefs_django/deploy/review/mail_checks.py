@@ -1,4 +1,4 @@
-"""Findings about mail and alerts that would reach nobody. They run in the copy of the release."""
+"""Findings about mail and alerts that would not arrive. The checks run in the copy of the release."""
 
 from __future__ import annotations
 

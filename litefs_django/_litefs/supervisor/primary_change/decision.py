@@ -41,7 +41,7 @@ _DESCRIPTIONS = {
     Defect.DOWN: "did not answer, or its LiteFS is down",
     Defect.STOPPING: "is stopping",
 }
-# The defects for which a primary hands over its role.
+# The defects that make a primary hand over its role.
 REASONS = {
     Defect.DAMAGED: "database damaged",
     Defect.DISK_FULL: "disk full",
@@ -79,7 +79,7 @@ def rank(others: Mapping[str, Defect], tolerated: Defect = ~Defect.STOPPING) -> 
 
 
 def why_not_promote(target: Defect, own: Defect, *, migrates: bool) -> Defect:
-    """Return the defects for which a requested switchover is refused. A node migrates before its server starts."""
+    """Return the defects that prevent a requested switchover. A node migrates before its server starts."""
     tolerated = Defect.NOT_READY | own & (Defect.WRONG_CLOCK | Defect.DISK_FULL)
     if migrates or own & _NO_SERVER:
         tolerated |= _NO_SERVER | Defect.WRONG_CLOCK

@@ -14,7 +14,7 @@ from litefs_django._litefs.supervisor.processes.mount_watch import MountReport
 _KEPT = 5  # unplanned changes
 _DELAY = 1.0  # seconds after a change until LiteFS's log and the previous primary's notice have arrived
 _PROBE_DELAY = 5.0  # seconds until this node, too, has found that the previous primary's server fails
-_NOTICE_TIME = 45.0  # seconds for which a notice explains a change
+_NOTICE_TIME = 45.0  # seconds until a notice expires
 
 
 class PrimaryHistory:

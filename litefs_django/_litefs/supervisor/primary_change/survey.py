@@ -44,7 +44,7 @@ class Survey:
 
     @property
     def suspected(self) -> Defect:
-        """This node's possible defects that only the other nodes can confirm."""
+        """Possible defects of this node that only the other nodes can confirm."""
         clocks, server = self._clocks().values(), self.health.server
         found = Defect.SERVER_FAILS if server and server.may_be_unreachable else Defect.NONE
         return found | Defect.WRONG_CLOCK if _differ(clocks) else found

@@ -30,7 +30,7 @@ logger = logging.getLogger(__name__)
 # Seconds that commands go on while LiteFS does not answer: it restarts faster, and no other node takes over so soon.
 _ROLE_TIMEOUT = 2.0
 _ANSWER_TIMEOUT = 1.0
-_MAX_FAILURES = 3  # in a row, from which the status reports a command
+_MAX_FAILURES = 3  # in a row, until the status reports a command
 _LOCK = "on_primary_lock"
 
 

@@ -93,7 +93,7 @@ class NodeHealth:
         return any(call_for_each(self._config.others, lambda name: peers.find_info(name, timeout), timeout).values())
 
     def deadlocked_for(self) -> float:
-        """Return the seconds for which LiteFS has hung, or 0. Call this regularly.
+        """Return how many seconds LiteFS has hung, or 0. Call this regularly.
 
         LiteFS v0.5.14 can deadlock when its role changes while a process looks up a missing file: `Store.setLease`
         (store.go) and `RootNode.Lookup` (fuse/root_node.go) take two locks in opposite order. Both the mount and the
