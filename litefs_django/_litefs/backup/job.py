@@ -209,7 +209,7 @@ class Job:
         """Raise BackupError unless this node writes the backup, or the site does not use this database."""
         if self._backup is not None and self._maintenance is not None:
             self._backup.owner.check()
-        elif self._ltx.exists() or self._record.permit():
+        elif exists(self._ltx) or self._record.permit():
             raise Waiting(f"waiting until this node writes the backup of {self._name}")
 
 

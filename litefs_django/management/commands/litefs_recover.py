@@ -17,6 +17,7 @@ from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.databases.transaction_files import ltx_files, read_header
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.system.atomic_file import AtomicFile
+from litefs_django._litefs.system.paths import exists
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.management import copying
 from litefs_django.management.backup_options import database_names, find_url, offering_moments, open_store
@@ -85,7 +86,7 @@ class Command(LiteFSCommand):
         with closing(copying.find_database(str(self._settings.mount_path / file))) as database:
             while not (self._is_done(file) or any(map(_has_tables, configured))):
                 if not _is_primary(database):
-                    if absence and database.database_file.path.exists():
+                    if absence and exists(database.database_file.path):
                         return
                     time.sleep(_PAUSE)
                 elif absence:
