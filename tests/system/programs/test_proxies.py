@@ -49,6 +49,16 @@ def wait_until_used(node: Node, proxies: list[Proxy]) -> None:
         node.wait_for(partial(proxy.uses, node), f"{proxy.name} uses {node.name}")
 
 
+def is_listening(node: Node) -> bool:
+    try:
+        node.connect().close()
+    except ConnectionRefusedError:
+        return False
+    except ConnectionResetError:
+        pass
+    return True
+
+
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_headers_and_private_paths(site: Cluster, program: str, tmp_path: Path) -> None:
     """Django sees the visitor's scheme and host. The visitor can neither set them, nor reach the health checks."""
@@ -107,4 +117,6 @@ def test_haproxy_finds_the_primary(site: Cluster, tmp_path: Path) -> None:
         site.promote(new)
         site.wait_for(lambda: proxy.healthy_servers("primary") == [f"web{site.host(new)}"], "it finds the new one")
         new.kill("all")
+        # A server that is still exiting accepts the connection and resets it. HAProxy must not repeat such a write.
+        new.wait_for(lambda: not is_listening(new), "its port is closed")
         assert Visitor().tag(proxy).status == 200
