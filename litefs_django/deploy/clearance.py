@@ -13,6 +13,7 @@ from litefs_django.deploy import preflight
 from litefs_django.deploy.cluster import Cluster
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.deployed_secrets import DeployedSecrets
+from litefs_django.deploy.dns_setup import DnsSetup
 from litefs_django.deploy.environment_file import check_not_committed, read_environment_file, readable_variables
 from litefs_django.deploy.errors import Refusals
 from litefs_django.deploy.packing.release import ReleaseBuilder
@@ -44,6 +45,7 @@ class Clearance:
         self.needs_editing = False
         self.builder: ReleaseBuilder | None = None
         self.deployed: DeployedSecrets | None = None
+        self.dns = DnsSetup(cluster, console, file.project)
 
     def run(self, stack: ExitStack | None, *, is_new_site: bool) -> None:
         """Check the site and the machines at the same time. With a `stack`, lock the machines until it closes."""
@@ -65,6 +67,7 @@ class Clearance:
         if machines is not None:
             with refusals.collecting():
                 machines.result()
+                self.dns.check()
 
     def _environment(self, deployed: DeployedSecrets | None) -> Mapping[str, str]:
         """Return this computer's variables, or without a file those of the last deploy."""

@@ -62,6 +62,7 @@ class Deployment:
         clearance = self._check(None, replaces_secrets=True)
         clearance.refusals.raise_if_any()
         self._note_machines()
+        clearance.dns.announce()
         self._console.note("Nothing was changed.")
 
     def deploy(self, *, copies_data: bool | None, keeps_serving: bool, replaces_secrets: bool) -> None:
@@ -76,6 +77,8 @@ class Deployment:
             clearance.refusals.raise_if_any()
             assert builder is not None
             self._note_machines()
+            if clearance.dns.announce():
+                console.confirm("Let the machines keep these records")
             if data is not None and copies_data is None:
                 copies_data = console.ask(f"Copy {data} to the machines, with all accounts and their passwords")
             self._save("Commit it, and from now on run litefs_deploy without the domain and the machines.")
@@ -92,6 +95,7 @@ class Deployment:
                 release,
                 archive,
                 data if copies_data else None,
+                clearance.dns,
                 keeps_serving=keeps_serving,
                 is_new_site=self._is_new_site,
                 has_alert_urls="alerts" in site.extras,

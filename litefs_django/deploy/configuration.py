@@ -7,6 +7,7 @@ import shlex
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields
 from difflib import get_close_matches
+from ipaddress import ip_network
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +23,10 @@ class DeploySettings:
     domains: list[str]
     machines: dict[str, str]
     witnesses: list[str] = field(default_factory=list)
+    dns: str | None = None
+    dns_ttl: int = 60
     balancer: bool = False
+    trusted_proxies: list[str] = field(default_factory=list)
     env_file: str = ".env.production"
     packages: list[str] = field(default_factory=list)
     build: list[str] = field(default_factory=lambda: ["python manage.py collectstatic --noinput"])
@@ -40,6 +44,12 @@ class DeploySettings:
     def data_nodes(self) -> list[str]:
         return [name for name in self.machines if name not in self.witnesses]
 
+    @property
+    def private_proxies(self) -> list[str]:
+        """The trusted proxies whose requests do not cross the internet, and so need no TLS."""
+        networks = map(ip_network, self.trusted_proxies)
+        return [str(each) for each in networks if not (each[0].is_global or each[-1].is_global)]
+
 
 def _matches(pattern: str) -> Callable[[object], bool]:
     return lambda value: isinstance(value, str) and re.fullmatch(pattern, value, re.ASCII) is not None
@@ -54,6 +64,13 @@ def _is_command(value: object) -> bool:
 
 def _is_relative_path(value: object) -> bool:
     return isinstance(value, str) and value.isprintable() and bool(value.strip("./")) and not value.startswith("/")
+
+
+def _is_network(value: object) -> bool:
+    try:
+        return isinstance(value, str) and "%" not in value and ip_network(value).prefixlen > 1
+    except ValueError:
+        return False
 
 
 def _list_of(is_valid: Callable[[object], bool]) -> Callable[[object], bool]:
@@ -73,7 +90,16 @@ _KEYS: dict[str, tuple[Callable[[object], bool], str]] = {
         "{'web1': 'root@203.0.113.1'}",
     ),
     "WITNESSES": (_list_of(_matches(_LABEL)), "a list of names in MACHINES"),
+    "DNS": (
+        lambda value: value is None or _matches(r"[a-z][a-z0-9]*")(value),
+        "the name of a provider of dns-lexicon in lower case, like 'cloudflare' or 'hetzner', or None",
+    ),
+    "DNS_TTL": (lambda value: type(value) is int and 0 < value <= 86400, "a number of seconds from 1 to 86400"),
     "BALANCER": (lambda value: isinstance(value, bool), "True or False"),
+    "TRUSTED_PROXIES": (
+        _list_of(_is_network),
+        "a list of the proxies' addresses or networks, like ['10.0.0.2', '173.245.48.0/20'], but not all addresses",
+    ),
     "ENV_FILE": (_matches(r"[^\0]+"), "a path, like '.env.production'"),
     "PACKAGES": (_list_of(_matches(r"[a-z0-9][a-z0-9.+-]*[a-z0-9+]")), "a list of Debian packages, like ['gettext']"),
     "BUILD": (_list_of(_is_command), "a list of command lines, like ['python manage.py collectstatic --noinput']"),
@@ -111,6 +137,11 @@ def parse_deploy_settings(raw: Mapping[str, Any]) -> DeploySettings:
     found = DeploySettings(**{key.lower(): value for key, value in raw.items()})
     if not set(found.witnesses) < set(found.machines):
         raise DeployError(f'LITEFS_DEPLOY["WITNESSES"]: {found.witnesses!r} must be some, but not all, of MACHINES.')
+    if found.balancer and found.dns not in (None, "cloudflare"):
+        raise DeployError(
+            f'LITEFS_DEPLOY["DNS"]: {found.dns!r} would point the domains to the machines, but with "BALANCER" they '
+            "point to a load balancer. Use only one of them."
+        )
     if len(found.machines) == 2:
         raise DeployError(
             "Two machines tolerate no failure, because the primary needs a majority. Add a third one, which can be a "

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.records.files import VARIABLE_PREFIX
 
 _ENTRY = re.compile(
     r"""[ \t]*(?:\#.*|(?:export[ \t]+)?(?P<name>[A-Za-z_]\w*)[ \t]*=(?P<space>[ \t]*)
@@ -22,7 +23,17 @@ _RESERVED = ("DJANGO_SETTINGS_MODULE", "HOME", "LITEFS_SECRET", "LITEFS_STATIC_R
 
 
 def readable_variables(path: Path) -> dict[str, str]:
-    """Return the variables of the valid lines; none if there is no such file."""
+    """Return the site's variables in the valid lines; none if there is no such file."""
+    return {name: value for name, value in _all_variables(path).items() if not name.startswith(VARIABLE_PREFIX)}
+
+
+def dns_options(path: Path) -> dict[str, str]:
+    """Return the options of the DNS provider. The site does not get them."""
+    own = {name: value for name, value in _all_variables(path).items() if name.startswith(VARIABLE_PREFIX) and value}
+    return {name.removeprefix(VARIABLE_PREFIX).lower(): value for name, value in own.items()}
+
+
+def _all_variables(path: Path) -> dict[str, str]:
     entries = _entries(path) if exists(path) else ()
     return {entry["name"]: _value(entry) for entry in entries if entry["name"] not in (None, *_RESERVED)}
 
@@ -36,7 +47,7 @@ def read_environment_file(
     """
     if not exists(path):
         return None
-    variables = readable_variables(path)
+    variables = _all_variables(path)
     mistakes: list[str] = []
     for entry in _entries(path):
         name, line = entry["name"], entry.string.count("\n", 0, entry.start()) + 1
@@ -51,7 +62,7 @@ def read_environment_file(
             warn(f"{path}, line {line}: {name} keeps its ${{...}} and \\\\, which python-dotenv would replace.")
     if mistakes:
         raise DeployError("\n".join(mistakes))
-    return variables
+    return readable_variables(path)
 
 
 def _entries(path: Path) -> Iterator[re.Match[str]]:

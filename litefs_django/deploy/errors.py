@@ -22,6 +22,14 @@ class MissingPackage(DeployError):
     """The machines' settings need a package that the user's computer lacks."""
 
 
+class ProviderError(DeployError):
+    """The DNS provider has failed. It asks for a pause of `retry_after` seconds."""
+
+    def __init__(self, message: str, retry_after: float = 0.0) -> None:
+        super().__init__(message)
+        self.retry_after = retry_after
+
+
 class Refusals:
     """Collects the reasons against a deploy, so that the owner can fix all of them at once."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Collection
 from contextlib import suppress
 
 from litefs_django._litefs.health.rules import Rule
@@ -10,6 +11,7 @@ from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.deploy import health, installing
 from litefs_django.deploy.cluster import Cluster
 from litefs_django.deploy.console import Console
+from litefs_django.deploy.dns_status import wait_for_records
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.installing import names
 from litefs_django.deploy.machine import Machine
@@ -24,6 +26,7 @@ _LASTING = {
     Rule.ALERTS_FAIL,
     Rule.BACKUP_UNTESTED,
     Rule.DISK_LOW,
+    Rule.DNS_FAILS,
     Rule.HEARTBEAT_FAILS,
     Rule.SCHEDULE_FAILED,
     Rule.UNREPLICATED,
@@ -31,10 +34,12 @@ _LASTING = {
 }
 
 
-def finish(cluster: Cluster, console: Console, release: Release) -> None:
+def finish(cluster: Cluster, console: Console, release: Release, changed_addresses: Collection[str] = ()) -> None:
     """Raise DeployError unless the site is healthy."""
-    with console.step("Checking HTTPS and the cluster"):
+    with console.step(f"Checking HTTPS{', DNS' * bool(cluster.deploy.dns)} and the cluster"):
         _open_to_visitors(cluster, release)
+        if cluster.deploy.dns:
+            wait_for_records(cluster, changed_addresses)
         # The visit must not find static files in a release that is about to be removed.
         uploads = installing.clean(cluster, console, release)
         visit = run_in_thread(lambda: health.visit_site(cluster, release, _PAGE_PATIENCE))

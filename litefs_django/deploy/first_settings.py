@@ -37,11 +37,13 @@ class FirstArguments:
     witness: str | None
     backup: str | None
     balancer: bool
+    dns: str | None
     base_settings: str | None
 
     def as_settings(self) -> DeploySettings:
         named = {f"web{number}": machine for number, machine in enumerate(self.machines, 1)}
         raw: dict[str, Any] = {"DOMAINS": [self.domain.lower()], "MACHINES": named, "BALANCER": self.balancer}
+        raw["DNS"] = self.dns
         if self.witness is not None:
             raw |= {"MACHINES": named | {"witness": self.witness}, "WITNESSES": ["witness"]}
         return parse_deploy_settings(raw)
@@ -58,6 +60,7 @@ class FirstArguments:
             (wanted.domains[0], _destinations(wanted)) == (deploy.domains[0], _destinations(deploy))
             and self.backup_url() in (None, loaded.values["LITEFS"].get("BACKUP"))
             and self.balancer <= deploy.balancer
+            and self.dns in (None, deploy.dns)
             and self.base_settings in (None, base_module(file.text))
         ):
             raise DeployError(
@@ -104,6 +107,7 @@ def settings_module(file: SettingsFile, first: FirstArguments, checkout: Loader,
         "machines": _as_python(deploy.machines),
         "witnesses": json.dumps(deploy.witnesses),
         "balancer": deploy.balancer,
+        "dns": deploy.dns,
         "backup": backup and json.dumps(backup),
         "mails_admins": bool(loaded.values.get("ADMINS")) and console.agrees("Mail ADMINS when the cluster needs help"),
         "bind_address": "::" if any(map(_has_only_ipv6, deploy.machines.values())) else "0.0.0.0",

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from litefs_django._litefs.health.rules import Rule
+from litefs_django.deploy import dns_status
 from litefs_django.deploy.cluster import Cluster
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machine import RELEASES, Machine
@@ -49,7 +50,9 @@ def visit_site(cluster: Cluster, release: Release, patience: float = 0.0) -> tup
         places["the balancer"] = visit(
             PublicSide((cluster.data_nodes or cluster.machines)[0], None), may_be_closed=False
         )
-    else:
+    if cluster.deploy.dns:
+        places["DNS"] = dns_status.check_records(cluster)
+    elif not has_balancer:
         places["DNS"] = _check_records(cluster, release)
     return (
         _merge({name: found.flaws.values() for name, found in places.items()}),

@@ -12,6 +12,7 @@ HOST_SUFFIX = ".litefs.internal"
 PUBLIC_PORT = 443
 RELAY_PORT = 20204
 PROXY_PORT = 20205
+LOOP_STATUS = 508  # Caddy's answer to a proxy that would be redirected in a loop
 MAX_WAIT = 60  # seconds that a request may wait for a server
 
 CURRENT = Path("/srv/litefs-site/current")
@@ -27,6 +28,12 @@ SERVER_STATUS = RUN / "server"
 STARTED = RUN / "started"  # a link to the release of litefs_run
 WORKERS_LOCK = RUN / "workers"
 EXITING_WORKERS = RUN / "exiting_workers"
+PAUSED = RUN / "paused"  # exists while requests wait for a migration, and can still succeed
+
+DNS_PROGRAM = Path("/srv/litefs-dns/current")
+DNS_CONFIG = Path("/etc/litefs-site/dns.json")
+DNS_STATE = Path("/run/litefs-site-dns/state.json")
+DNS_BRIEFING = RUN / "dns_briefing.json"
 
 HOLD_WORKERS = Path("/run/litefs-deploy/hold-workers")
 HOLD_REQUESTS = Path("/run/litefs-deploy/hold-requests")

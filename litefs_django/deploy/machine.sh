@@ -11,6 +11,7 @@ CONFIG=/etc/litefs-site
 STATE=/var/lib/litefs-site
 RUN=/run/litefs-site
 DEPLOY=/run/litefs-deploy
+DNS=/srv/litefs-dns
 UNITS=/etc/systemd/system
 SOCKET=/run/litefs-site.socket
 
@@ -61,6 +62,7 @@ facts() {
     echo "listeners=$(ss -Hltnp 2> /dev/null | sed -nE 's/^(\S+\s+){3}\S*:([0-9]+)\s[^"]*("([^" ]*)[^"]*")?.*/\2:\4/p' | xargs -d '\n')"
     [ ! -e "$STATE/litefs" ] || echo "data=yes"
     content "$CONFIG/secrets" | sed 's/^export //'
+    [[ ! -e $CONFIG/dns.json && ! -e $DNS ]] || echo "dns=yes"
     echo "domains=$(content "$CONFIG/domains")"
     echo "hosts=$(content "$CONFIG/hosts" | xargs)"
     echo "litefs=$(cd "$SITE" 2> /dev/null && echo litefs-*/litefs)"
@@ -237,11 +239,11 @@ configure_public() {
     reload_caddy
 }
 
-# update SOURCE TARGET MARKER
+# update SOURCE TARGET MARKER [OPTIONS OF INSTALL]
 update() {
     local text
-    text=$(cat "$1")
-    [ "$text" = "$(content "$2")" ] || { touch "$CONFIG/$3"; write "$2" <<< "$text"; }
+    text=$(cat -- "$1")
+    [ "$text" = "$(content "$2")" ] || { touch "$CONFIG/$3"; write "$2" "${@:4}" <<< "$text"; }
 }
 
 reload_caddy() {
@@ -268,6 +270,48 @@ delaying_visitors() {
     "$@" || status=$?
     nft delete table inet litefs_reload || true
     return "$status"
+}
+
+# The DNS service (records/DESIGN.md)
+
+# install_dns ID PACKAGE...
+install_dns() {
+    local venv=$DNS/$1 as_user=(setpriv --reuid=litefs-dns --regid=litefs-dns --clear-groups --reset-env)
+    [ ! -e "$venv.installed" ] || return 0
+    id litefs-dns &> /dev/null || useradd --system --user-group --home-dir "$DNS" --shell /usr/sbin/nologin litefs-dns
+    rm -rf "$venv"
+    install -d -o litefs-dns -g litefs-dns "$venv"
+    quietly "${as_user[@]}" /usr/bin/python3 -m venv "$venv"
+    quietly "${as_user[@]}" "$venv/bin/pip" install --no-cache-dir --disable-pip-version-check --progress-bar off "${@:2}"
+    sync --file-system "$venv"
+    touch "$venv.installed"
+}
+
+# configure_dns ID UNIT < CONFIGURATION
+configure_dns() {
+    local path
+    update - "$CONFIG/dns.json" dns_changed -m 640 -g litefs-dns
+    update <(echo "$2") "$UNITS/litefs-site-dns.service" dns_changed
+    if [ "$1" != "$(link_name "$DNS/current")" ]; then
+        touch "$CONFIG/dns_changed"
+        ln -sfn "$1" "$DNS/next"
+        mv -T "$DNS/next" "$DNS/current"
+    fi
+    if [ -e "$CONFIG/dns_changed" ] || ! systemctl --quiet is-active litefs-site-dns; then
+        systemctl daemon-reload
+        systemctl --quiet enable litefs-site-dns
+        quietly systemctl restart litefs-site-dns
+        rm -f "$CONFIG/dns_changed"
+    fi
+    for path in "$DNS"/*/; do
+        [[ $path = "$DNS/current/" || $path = "$DNS/$1/" ]] || rm -rf "${path%/}.installed" "$path"
+    done
+}
+
+remove_dns() {
+    [ ! -e "$UNITS/litefs-site-dns.service" ] || systemctl --quiet disable --now litefs-site-dns
+    rm -f "$UNITS/litefs-site-dns.service" "$CONFIG"/dns.json* "$DNS"/*.installed
+    rm -rf "$DNS"
 }
 
 # Switching

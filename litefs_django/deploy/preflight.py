@@ -174,7 +174,7 @@ def _check_python(cluster: Cluster, requirements: Requirements) -> None:
 
 def _check_domains(cluster: Cluster, warn: Callable[[str], None]) -> None:
     """A domain needs no record for each machine. But certificates and visitors fail at an address of another one."""
-    if cluster.deploy.balancer:
+    if cluster.deploy.balancer or cluster.deploy.dns:
         return
     addresses = {machine.address for machine in cluster.data_nodes}
     own = {*addresses, *(each for machine in cluster.data_nodes for each in machine.facts["addresses"].split())}
@@ -184,7 +184,8 @@ def _check_domains(cluster: Cluster, warn: Callable[[str], None]) -> None:
             found = {str(answer[4][0]) for answer in socket.getaddrinfo(domain, None, type=socket.SOCK_STREAM)}
         except OSError as error:
             raise DeployError(
-                f"Cannot resolve {domain} ({error.strerror}). Add a DNS record for each of {records}."
+                f"Cannot resolve {domain} ({error.strerror}). Add a DNS record for each of {records}. To let the "
+                'machines do that, use --dns PROVIDER, or later LITEFS_DEPLOY["DNS"].'
             ) from error
         if not (others := sorted(each for each in found if ip_address(each) not in map(ip_address, own))):
             continue

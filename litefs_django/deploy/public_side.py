@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import socket
 import ssl
 from collections.abc import Sequence
@@ -10,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 
 from litefs_django.deploy import layout
+from litefs_django.deploy.authority import has_own_authority
 from litefs_django.deploy.machine import Machine
 from litefs_django.deploy.visit import Findings, Visit, fetch
 
@@ -83,8 +83,7 @@ class PublicSide:
             self._context.load_verify_locations(cadata=authorities)
 
     def _accept_own_authority(self) -> None:
-        text = self._machine.ask("content", str(layout.PUBLIC_CADDYFILE))
-        if text and ("issuer acme" not in text or re.search(r"^\s*dir\s+(?!\S*staging)\S", text, re.MULTILINE)):
+        if has_own_authority(self._machine.ask("content", str(layout.PUBLIC_CADDYFILE))):
             self._context.check_hostname = False
             self._context.verify_mode = ssl.CERT_NONE
 

@@ -10,6 +10,7 @@ from typing import Any
 from litefs_django.deploy import health, installing, layout, new_cluster
 from litefs_django.deploy.cluster import Cluster
 from litefs_django.deploy.console import Console
+from litefs_django.deploy.dns_setup import DnsSetup
 from litefs_django.deploy.errors import DeployError, NotServing
 from litefs_django.deploy.finishing import finish
 from litefs_django.deploy.installing import names, page_arguments
@@ -36,6 +37,7 @@ class Rollout:
         release: Release,
         archive: Path,
         data: LocalData | None,
+        dns: DnsSetup,
         *,
         keeps_serving: bool,
         is_new_site: bool,
@@ -56,6 +58,7 @@ class Rollout:
         is_migrated = self._try(release)
         if has_alert_urls:
             self._check_alerts(release)
+        dns.install(release)
         self._ensure_primary(release)
         if not self._current and not (may_have_data and self._primary().task(release.id, "databases_with_tables")):
             self._begin_without_data(backup, data)
@@ -82,7 +85,8 @@ class Rollout:
             raise self._recover(error, release, *way_back, running) from error
         if not self._current:
             self._check_stored_domains(release)
-        finish(self._cluster, self._console, release)
+        dns.hand_over()
+        finish(self._cluster, self._console, release, dns.changed_addresses)
 
     def _check_alerts(self, release: Release) -> None:
         machine = self._cluster.machines[0]

@@ -13,6 +13,12 @@ from http.client import HTTPConnection, HTTPException
 from string import punctuation
 from urllib.parse import quote, urldefrag, urljoin, urlsplit
 
+from litefs_django.deploy.layout import LOOP_STATUS
+
+PROXY_FIX = (
+    "A proxy in front of the machines must connect to their port 443 (at Cloudflare: the SSL mode Full (strict)). "
+    "Port 80 serves only proxies with a private address in TRUSTED_PROXIES that send X-Forwarded-Proto."
+)
 _ADMIN = "/admin/login/"
 _CHECK_PATH = 'LITEFS_DEPLOY["CHECK_PATH"]'
 _REFUSALS = (401, 403, 405, 406, 429)  # a site that works can answer so
@@ -34,8 +40,13 @@ class Response:
     policy: str = ""
     error: str = ""
 
+    @property
+    def is_loop(self) -> bool:
+        """True for the last response of a visit that has followed many redirects, or that would."""
+        return bool(self.location) or self.status == LOOP_STATUS
+
     def __str__(self) -> str:
-        if self.location:
+        if self.is_loop:
             return "redirects in a loop"
         return f"has the status {self.status}" if self.status else f"does not answer ({self.error})"
 
@@ -222,6 +233,7 @@ def _page_flaw(url: str, page: Response) -> str:
         400: f"Check ALLOWED_HOSTS, or name another page in {_CHECK_PATH}.",
         404: f"Add the page, or name another one in {_CHECK_PATH}.",
     }
-    if page.location:
-        return f"{url} {page}. Check SECURE_PROXY_SSL_HEADER, and the site's own redirects."
+    if page.is_loop:
+        own = " Also check SECURE_PROXY_SSL_HEADER, and the site's own redirects." * bool(page.location)
+        return f"{url} {page}. {PROXY_FIX}{own}"
     return f"{url} {page}. {fixes.get(page.status, 'See litefs_deploy --logs.')}"

@@ -17,7 +17,7 @@ from litefs_django._litefs.diagnosis.results import NodeStatus
 from litefs_django._litefs.system.node_file import NodeFile
 
 # Health checks and their query parameters.
-_CHECKS = {"primary": (), "replica": ("lag",), "readiness": ("lag",), "liveness": ()}
+_CHECKS = {"primary": (), "replica": ("lag",), "readiness": ("lag",), "serving": ("lag",), "liveness": ()}
 # HAProxy sends OPTIONS by default.
 _METHODS = ("GET", "HEAD", "OPTIONS")
 _SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0}
@@ -50,7 +50,8 @@ def _respond(request: HttpRequest, name: str) -> HttpResponse:
         response = _read_metrics(request)
     else:
         try:
-            response = _check_health(name, _read_lag(request, _CHECKS[name]))
+            check = _check_serving if name == "serving" else partial(_check_health, name)
+            response = check(_read_lag(request, _CHECKS[name]))
         except InvalidParameter as error:
             response = JsonResponse({"reason": str(error)}, status=400)
     add_never_cache_headers(response)
@@ -67,6 +68,12 @@ def _read_metrics(request: HttpRequest) -> HttpResponse:
         reason = f'Metrics need prometheus_client ({error}). Run: pip install "litefs-django[prometheus]"'
         return JsonResponse({"reason": reason}, status=501)
     return HttpResponse(node_metrics.render(settings), content_type=node_metrics.CONTENT_TYPE)
+
+
+def _check_serving(max_lag: float | None) -> HttpResponse:
+    """Return the status of "readiness" for the public, without names or reasons."""
+    status = _check_health("readiness", max_lag).status_code
+    return JsonResponse({"serving": status == 200}, status=status)
 
 
 def _check_health(check: str, max_lag: float | None) -> HttpResponse:

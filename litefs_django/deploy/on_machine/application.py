@@ -1,4 +1,7 @@
-"""The site's application for gunicorn, which gets its requests from Caddy through a Unix socket."""
+"""The site's application for gunicorn, which gets its requests from Caddy through a Unix socket.
+
+Caddy sends the address of its peer as X-Forwarded-For, and the peer's own X-Forwarded-For as Proxied.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ import logging
 import os
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +21,9 @@ from django.urls import get_resolver
 from django.utils.module_loading import import_string
 
 from litefs_django.deploy.layout import MAX_WAIT
+from litefs_django.deploy.on_machine.client_address import Proxies
 
+_FORWARDED_FOR = b"x-forwarded-for"
 _TOO_LATE = b"Nothing was saved because the server was unavailable. Please try again.\n"
 
 
@@ -28,21 +33,24 @@ def post_worker_init(worker: object) -> None:
         Path(path).touch()
 
 
-def wsgi(path: str) -> Callable[..., Any]:
-    site = _prepare(import_string(path) if path else get_wsgi_application())
+def wsgi(path: str, trusted_proxies: Sequence[str] = ()) -> Callable[..., Any]:
+    site, proxies = _prepare(import_string(path) if path else get_wsgi_application()), Proxies(trusted_proxies)
 
     def application(environ: dict[str, Any], start_response: Callable[..., object]) -> Any:
         if _has_expired(environ.get("HTTP_X_REQUEST_START", "")):
             start_response("503 Service Unavailable", [("Content-Type", "text/plain")])
             return [_TOO_LATE]
-        environ["REMOTE_ADDR"] = environ.get("HTTP_X_FORWARDED_FOR") or "127.0.0.1"
+        client = proxies.client(environ.get("HTTP_X_FORWARDED_FOR", ""), environ.pop("HTTP_PROXIED", ""))
+        environ["REMOTE_ADDR"] = client
+        if "HTTP_X_FORWARDED_FOR" in environ:
+            environ["HTTP_X_FORWARDED_FOR"] = client
         return site(environ, start_response)
 
     return application
 
 
-def asgi(path: str) -> Callable[..., Any]:
-    site = _prepare(import_string(path))
+def asgi(path: str, trusted_proxies: Sequence[str] = ()) -> Callable[..., Any]:
+    site, proxies = _prepare(import_string(path)), Proxies(trusted_proxies)
 
     async def application(scope: dict[str, Any], receive: Any, send: Any) -> None:
         headers = dict(scope.get("headers", ()))
@@ -50,8 +58,13 @@ def asgi(path: str) -> Callable[..., Any]:
             await send({"type": "http.response.start", "status": 503, "headers": [(b"content-type", b"text/plain")]})
             await send({"type": "http.response.body", "body": _TOO_LATE})
         else:
-            client = headers.get(b"x-forwarded-for", b"").decode("latin-1") or "127.0.0.1"
-            await site({**scope, "client": (client, 0)}, receive, send)
+            client = proxies.client(*(headers.get(it, b"").decode("latin-1") for it in (_FORWARDED_FOR, b"proxied")))
+            kept = [
+                (name, client.encode("latin-1") if name == _FORWARDED_FOR else value)
+                for name, value in scope.get("headers", ())
+                if name != b"proxied"
+            ]
+            await site({**scope, "client": (client, 0), "headers": kept}, receive, send)
 
     return application
 

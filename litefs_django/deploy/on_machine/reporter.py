@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import asdict
@@ -18,6 +19,7 @@ from litefs_django._litefs.system.threads import Loop, failing_loops
 from litefs_django.deploy import layout
 from litefs_django.deploy.on_machine import scheduled
 from litefs_django.deploy.on_machine.caddy_check import CaddyCheck
+from litefs_django.deploy.on_machine.dns_link import DnsLink
 from litefs_django.deploy.on_machine.workers import exiting_workers
 
 _INTERVAL = 2.0  # seconds
@@ -31,12 +33,15 @@ class Reporter:
     def __init__(self, config: SupervisorConfig) -> None:
         self._config = config
         self._caddy = CaddyCheck(config.name)
+        self._dns = DnsLink(config)
         self._server = ("waiting", layout.CURRENT.resolve(), True)
+        self._paused_until = 0.0
         self._sent: dict[str, object] = {}
         self._loops = [
             Loop("server-report", self.report_server, _INTERVAL),
             Loop("jobs-report", self.report_jobs, _INTERVAL),
             Loop("caddy-report", self.report_caddy, _INTERVAL),
+            Loop("dns-report", self.report_dns, _INTERVAL),
             Loop("later-runs", self.ask_for_later_runs, _PEER_INTERVAL),
         ]
 
@@ -46,12 +51,21 @@ class Reporter:
 
     def set_server(self, state: str, release: Path, *, is_held: bool) -> None:
         """`is_held` is True if no server runs, on purpose. Returns at once."""
+        if state == "held":
+            self._paused_until = self._paused_until or time.monotonic() + layout.MAX_WAIT
+        elif state != "starting":
+            self._paused_until = 0.0
         self._server = state, release, is_held
         for loop in self._loops:
             loop.wake()
 
     def report_server(self) -> None:
         (state, release, is_held), node = self._server, self._config.name
+        # All machines wait at once. A balancer that skipped them would fail the requests.
+        if time.monotonic() < self._paused_until:
+            layout.PAUSED.touch()
+        else:
+            layout.PAUSED.unlink(missing_ok=True)
         problems = [Rule.NODE_FAULT.problem(text, node) for text in failing_loops()]
         if state == "outdated":
             problems.append(
@@ -71,6 +85,9 @@ class Reporter:
     def report_caddy(self) -> None:
         manifest = _read_manifest()
         self._send("caddy", self._caddy.problems([manifest["domain"], *manifest.get("other_domains", ())]))
+
+    def report_dns(self) -> None:
+        self._send("dns", self._dns.update())
 
     def ask_for_later_runs(self) -> None:
         for name in self._config.others:

@@ -22,6 +22,7 @@ from litefs_django.deploy.packing.import_paths import own_metadata
 from litefs_django.deploy.packing.requirements import Requirements
 from litefs_django.deploy.rendering import render
 from litefs_django.deploy.site import Site
+from litefs_django.deploy.visit import PROXY_FIX
 
 _MANIFEST = "release.json"
 _SCRIPTS = ("run", "start", "install", "build", "add-hosts")
@@ -91,7 +92,10 @@ class ReleaseBuilder:
             "servers": shlex.join(self._requirements.servers(is_asgi=site.is_asgi)),
             "requirements": self._requirements,
             "build": [shlex.join(shlex.split(command)) for command in deploy.build],
-            "application": repr(f"{'asgi' if site.is_asgi else 'wsgi'}({site.application!r})"),
+            "application": repr(
+                f"{'asgi' if site.is_asgi else 'wsgi'}({site.application!r}, {deploy.trusted_proxies!r})"
+            ),
+            "proxy_fix": PROXY_FIX,
         }
         yield "requirements.txt", "".join(f"{line}\n" for line in self._requirements.lines)
         yield from ((f"metadata/{name}", text) for name, text in own_metadata(self._requirements.root))

@@ -21,7 +21,7 @@ from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django.checks.caches_sessions_uploads import cache_warnings, local_storages, session_warnings
 from litefs_django.checks.configuration import engine_warnings, other_sqlite_files
 from litefs_django.checks.forwarding import channels_warnings
-from litefs_django.deploy.configuration import parse_deploy_settings
+from litefs_django.deploy.configuration import DeploySettings, parse_deploy_settings
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.review import app_checks, mail_checks
 from litefs_django.deploy.review.findings import Finding
@@ -47,6 +47,7 @@ def describe(root: str, file: str, env_file: str, static_root: str | None) -> di
         *app_checks.check_uploads(copy, deploy, file),
         *mail_checks.check_mail(deploy, file),
         *mail_checks.check_alerts(litefs.alerts, deploy, file),
+        *_check_records(deploy, file),
     ]
     return {
         "site": _site_fields(litefs, copy) | {"not_uploads": _not_uploads([*storages.values(), *deploy.directories])},
@@ -103,6 +104,17 @@ def _check_databases(copy: Path, kept: Iterable[str], file: str) -> Iterator[Fin
             line = f"{place} |= {json.dumps({'ENGINE': conf.ENGINE, 'NAME': path.name})}"
             message = f"{place} is a file of the release. The next release would not have its data."
             yield Finding("E101", message, f"Add to {file}:", [line])
+
+
+def _check_records(deploy: DeploySettings, file: str) -> Iterator[Finding]:
+    if len(deploy.data_nodes) > 1 and not (deploy.dns or deploy.balancer):
+        yield Finding(
+            "W115",
+            "A dead machine keeps its DNS record. Until you remove it, visitors and webhooks that try this address "
+            "first can wait for minutes, or fail.",
+            f'Let the machines keep the records: set LITEFS_DEPLOY["DNS"] in {file} to your provider, like "hetzner", '
+            f"and LITEFS_DNS_AUTH_TOKEN in {deploy.env_file}. Or use a load balancer.",
+        )
 
 
 def check_texts(messages: Iterable[CheckMessage]) -> list[str]:

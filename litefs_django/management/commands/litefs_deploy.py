@@ -7,6 +7,7 @@ import json
 import re
 import sys
 import tempfile
+from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +33,9 @@ class Command(LiteFSCommand):
         first.add_argument("machines", nargs="*", metavar="MACHINE", help="As for ssh, like root@203.0.113.1.")
         first.add_argument("--witness", metavar="MACHINE", help="A third machine, which votes but stores no data.")
         first.add_argument("--backup", metavar="URL", help="Like s3://my-bucket/mysite.")
+        first.add_argument(
+            "--dns", metavar="PROVIDER", help="Let the machines keep the domain's records, like hetzner or cloudflare."
+        )
         first.add_argument("--balancer", action="store_true", help="The domain points to a load balancer.")
         first.add_argument(
             "--base-settings",
@@ -133,7 +137,7 @@ def _find_manage_py() -> Path:
 
 
 def _first_arguments(options: dict[str, Any]) -> FirstArguments | None:
-    values = {name: options[name] for name in ("domain", "machines", "witness", "backup", "balancer", "base_settings")}
+    values = {each.name: options[each.name] for each in fields(FirstArguments)}
     if not any(values.values()):
         return None
     if options["rollback"] or options["status"] or options["logs"] or options["manage"] is not None:

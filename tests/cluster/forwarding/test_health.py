@@ -70,6 +70,14 @@ def test_any_host_name(site: Cluster) -> None:
     assert site.primary.fetch("GET", "/litefs/primary", headers=[("Host", "192.0.2.1")]).status == 200
 
 
+def test_the_public_check_names_no_node(site: Cluster) -> None:
+    for node in site.nodes:
+        reply = node.fetch("GET", "/litefs/serving")
+        assert (reply.status, reply.json) == (200, {"serving": True})
+    late = "/litefs/serving?lag=0ms"
+    site.wait_for(lambda: site.replica.fetch("GET", late).json == {"serving": False}, "the replica lags")
+
+
 def test_other_urls_are_the_projects(site: Cluster) -> None:
     assert "reason" not in site.primary.fetch("GET", "/litefs/other").text
 

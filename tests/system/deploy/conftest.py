@@ -22,7 +22,7 @@ LOG = (
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Start with the longest test. xdist gives its worker the second test, too, so that is the shortest one."""
-    first = {"test_life_of_a_site": 0, "test_refusals": 1, "test_upgrade_and_rollback[12]": 2}
+    first = {"test_life_of_a_site": 0, "test_refusals": 1, "test_records": 2, "test_upgrade_and_rollback[12]": 3}
     if all(item.path.parent == Path(__file__).parent for item in items):
         items.sort(key=lambda item: first.get(item.name, len(first)))
 

@@ -83,6 +83,10 @@ def address(number: int) -> str:
     return f"10.0.0.{number}"
 
 
+def address6(number: int) -> str:
+    return f"fd00::{number}"
+
+
 class Machines(CleanedUp):
     """Machine N has the address 10.0.0.N. The user can log in as root, and as admin with sudo."""
 
@@ -93,6 +97,7 @@ class Machines(CleanedUp):
         self._system = system
         self._stack = ExitStack()
         self.running: dict[int, ExitStack] = {}
+        self.has_ipv6 = False  # for the machines that boot from now on
         self.is_preparing = False  # a deploy is in a step that does not touch the running site
 
     def start(self) -> None:
@@ -137,12 +142,13 @@ class Machines(CleanedUp):
         path = f"PATH={self.directory}/bin:{os.environ['PATH']}"
         return ["nsenter", f"--target={pid}", "--net", "--mount", "env", f"--chdir={directory}", path]
 
-    def start_on_computer(self, command: Sequence[str | Path], log: str) -> None:
+    def start_on_computer(self, command: Sequence[str | Path], log: str) -> subprocess.Popen[bytes]:
         """Run a server until the end."""
         with (self.directory / log).open("w") as output:
             process = subprocess.Popen([*self.enter(self.computer), *command], stdout=output, stderr=output)
         self._stack.callback(process.wait)
         self._stack.callback(process.kill)
+        return process
 
     def set_hosts(self, records: dict[str, Sequence[int]]) -> None:
         """Set the addresses of names, for the computer."""
@@ -168,6 +174,8 @@ class Machines(CleanedUp):
         run(*self.enter(self.computer), *link.split())
         run(*self.enter(pid), *f"ip link set eth0 address 02:00:00:00:00:{number:02x} up".split())
         run(*self.enter(pid), *f"ip address add {address(number)}/24 dev eth0".split())
+        for where, host, device in ((pid, number, "eth0"), (self.computer, 100, "switch")) if self.has_ipv6 else ():
+            run(*self.enter(where), *f"ip address replace {address6(host)}/64 dev {device} nodad".split())
         cgroups = [root / name for root in _cgroup_roots()]
         for cgroup in cgroups:
             cgroup.mkdir()

@@ -15,13 +15,16 @@ from pathlib import Path
 import pytest
 
 from litefs_django._litefs.peers.certificates import issue_for_https
+from litefs_django.deploy import layout
 from litefs_django.deploy.rendering import render
+from litefs_django.deploy.visit import PROXY_FIX
 from tests.support.local_server import LocalServer
 from tests.support.machine import conda_package, free_ports, wait_until
 from tests.support.requirements import require_program
 
-Get = Callable[[str], tuple[int, str, str]]
+Get = Callable[..., tuple[int, str, str]]
 
+PROXY = "127.0.0.2"
 IS_IMMUTABLE = {
     "current/static/staticfiles.json": False,
     "current/static/css/a.css": False,
@@ -41,7 +44,8 @@ class Server(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         self.send_response(self.readiness if self.path == "/litefs/readiness" else 200)
         self.end_headers()
-        self.wfile.write(self.headers["Host"].encode())
+        names = ("X-Forwarded-For", "Proxied", "X-Forwarded-Proto") if self.path == "/client" else ("Host",)
+        self.wfile.write("|".join(self.headers.get(name, "") for name in names).encode())
 
 
 def write_files(directory: Path, server: str, *, has_peers: bool) -> tuple[int, int]:
@@ -59,8 +63,10 @@ def write_files(directory: Path, server: str, *, has_peers: bool) -> tuple[int, 
         (directory / name).write_text(text)
     values = {
         "site": {"static_prefix": "/static/"},
-        "deploy": {"domains": [f"site.test:{public}"]},
-        "layout": {"PROXY_PORT": own, "HOST_SUFFIX": "", "MAX_WAIT": 60},
+        "deploy": {"domains": ["site.test"], "private_proxies": [PROXY]},
+        "layout": vars(layout)
+        | {"PROXY_PORT": own, "PUBLIC_PORT": public, "HOST_SUFFIX": "", "PAUSED": directory / "p"},
+        "proxy_fix": PROXY_FIX,
         "node": "localhost",
         "peers": [f"localhost:{other}"] * has_peers,
         "static_releases": ("current", "next", "previous"),
@@ -68,6 +74,7 @@ def write_files(directory: Path, server: str, *, has_peers: bool) -> tuple[int, 
     replacements = {
         "admin unix//var/lib/caddy/admin.socket": "admin off\ndefault_bind 127.0.0.1",
         "disable_redirects": "off",
+        "https://site.test": f"https://site.test:{public}",
         "servers :": "servers 127.0.0.1:",
         "http://:80": f"http://:{plain}",
         "unix//run/litefs-site.socket": server,
@@ -92,15 +99,16 @@ def program(request: pytest.FixtureRequest) -> str:
 def get(request: pytest.FixtureRequest, program: str, tmp_path: Path) -> Iterator[Get]:
     """Returns the status, Cache-Control and the body."""
 
-    def get(path: str) -> tuple[int, str, str]:
+    def get(path: str, host: str = "site.test", source: str = "127.0.0.1", **headers: str) -> tuple[int, str, str]:
         context = ssl.create_default_context(cafile=tmp_path / "litefs-authority.pem")
-        with suppress(ConnectionError), closing(HTTPConnection("site.test")) as connection:
-            if path.startswith("http:"):
-                connection.sock = socket.create_connection(("127.0.0.1", plain_port))
-            else:
-                plain = socket.create_connection(("127.0.0.1", port))
-                connection.sock = context.wrap_socket(plain, server_hostname="site.test")
-            connection.request("GET", path.replace(" ", "%20"))
+        context.check_hostname = host == "site.test"
+        with suppress(ConnectionError), closing(HTTPConnection(host)) as connection:
+            is_plain = path.startswith("http:")
+            connection.sock = socket.create_connection(("127.0.0.1", plain_port if is_plain else port), 30, (source, 0))
+            if not is_plain:
+                connection.sock = context.wrap_socket(connection.sock, server_hostname=host)
+            headers = {name.replace("_", "-"): value for name, value in headers.items()}
+            connection.request("GET", path.replace(" ", "%20"), headers=headers)
             with connection.getresponse() as response:
                 return response.status, response.getheader("Cache-Control", ""), response.read().decode()
         return 0, "", ""
@@ -120,7 +128,35 @@ def get(request: pytest.FixtureRequest, program: str, tmp_path: Path) -> Iterato
                 process.kill()
 
 
-def test_host_and_static_files(get: Get) -> None:
+def test_templates(get: Get, tmp_path: Path) -> None:
+    check_host_and_static_files(get)
+    check_proxies(get)
+    check_own_urls(get, tmp_path / "p")
+
+
+def check_proxies(get: Get) -> None:
+    proxied = {"X_Forwarded_For": "192.0.2.1, 192.0.2.2", "X_Forwarded_Proto": "https", "Proxied": "forged"}
+    assert get("/client", Proxied="forged")[2] == "127.0.0.1||https"
+    assert get("/client", source=PROXY, **proxied)[2] == f"{PROXY}|192.0.2.1, 192.0.2.2|https"
+    assert get("http://site.test/client", source=PROXY, **proxied)[2] == "127.0.0.1|192.0.2.1, 192.0.2.2|https"
+    assert get("http://site.test/litefs/readiness", source=PROXY, **proxied)[0] == 404
+    assert get("http://site.test/", source=PROXY, X_Forwarded_Proto="http")[0] == 308
+    assert get("http://site.test/", **proxied) == (508, "", f"This site would redirect in a loop. {PROXY_FIX}")
+
+
+def check_own_urls(get: Get, paused: Path) -> None:
+    """A client that names an address sends no name in its handshake."""
+    for host in ("site.test", "127.0.0.1"):
+        for path in ("/litefs/serving", "/litefs/metrics", f"http://{host}/litefs/serving"):
+            assert get(path, host) == (200, "", host)
+    assert [get(path, "127.0.0.1")[0] for path in ("/", "/litefs/readiness")] == [421, 421]
+    assert [get(f"/litefs/{name}")[0] for name in ("dns", "generation", "readiness", "serving/../dns")] == [404] * 4
+    assert get("http://site.test/litefs/metrics")[0] == 308
+    paused.touch()
+    assert get("/litefs/serving") == get("http://site.test/litefs/serving") == (200, "no-store", "")
+
+
+def check_host_and_static_files(get: Get) -> None:
     assert get("/") == (200, "", "site.test")
     assert get("http://site.test/")[0] == 308
     for name, is_immutable in IS_IMMUTABLE.items():

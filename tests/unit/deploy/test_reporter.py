@@ -151,3 +151,26 @@ def test_stopped_caddy(reporter: Reporter, reports: Reports, monkeypatch: pytest
         monkeypatch.setattr(layout, "PROXY_PORT", closed.getsockname()[1])
         reporter.report_caddy()
     assert ids(reports) == ["caddy-down"]
+
+
+@pytest.mark.parametrize(
+    ("states", "seconds", "is_paused"),
+    [
+        ("held starting", 50, True),
+        ("held starting", 70, False),
+        ("held starting serving", 0, False),
+        ("held starting failed starting", 0, False),
+        ("waiting starting", 0, False),
+    ],
+)
+def test_balancers_keep_a_machine_whose_requests_wait(
+    reporter: Reporter, monkeypatch: pytest.MonkeyPatch, states: str, seconds: int, is_paused: bool
+) -> None:
+    clock = Mock(return_value=1)
+    monkeypatch.setattr("litefs_django.deploy.on_machine.reporter.time", Mock(monotonic=clock))
+    for state in states.split():
+        reporter.set_server(state, layout.CURRENT, is_held=True)
+        reporter.report_server()
+    clock.return_value += seconds
+    reporter.report_server()
+    assert layout.PAUSED.exists() == is_paused

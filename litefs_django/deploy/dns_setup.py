@@ -1,0 +1,168 @@
+"""Hands the domains' records over to the machines, and sets up their DNS service (records/DESIGN.md)."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from importlib.util import find_spec
+from ipaddress import ip_address
+from pathlib import Path
+
+from litefs_django.deploy import layout
+from litefs_django.deploy.cluster import Cluster
+from litefs_django.deploy.console import Console
+from litefs_django.deploy.environment_file import dns_options
+from litefs_django.deploy.errors import DeployError, ProviderError
+from litefs_django.deploy.machine import RELEASES, Machine
+from litefs_django.deploy.packing import own_package
+from litefs_django.deploy.packing.release import Release
+from litefs_django.deploy.preflight import known_addresses
+from litefs_django.deploy.records.files import VARIABLE_PREFIX, Config
+from litefs_django.deploy.records.plan import Record, Verdict, type_of
+from litefs_django.deploy.records.request import Job, Listing, request
+from litefs_django.deploy.rendering import render
+
+
+def public_addresses(ssh_address: str, interfaces: Sequence[str]) -> list[str]:
+    """Return a machine's address for each version of IP. Private ones count only if it has no public one."""
+    known = [ip_address(each.partition("%")[0]) for each in (ssh_address, *interfaces)]
+    # Private addresses of IPv4 may belong to a bridge or a tunnel.
+    usable = [each for each in known if each.is_global] or [known[0], *(it for it in known if it.version == 6)]
+    return sorted({each.version: str(each) for each in reversed(usable) if not each.is_link_local}.values())
+
+
+class DnsSetup:
+    """The methods run in the order in which they stand. Without the setting DNS, they only remove the service."""
+
+    def __init__(self, cluster: Cluster, console: Console, project: Path) -> None:
+        self._cluster = cluster
+        self._console = console
+        self._project = project
+        self._config: Config | None = None
+        self._handovers: dict[str, Listing] = {}  # the domains whose records the machines do not keep yet
+        self._program = ""
+        self._new: set[str] = set()
+
+    def check(self) -> None:
+        """Raise DeployError. The provider is asked only about a new domain or token, so its outage stops no deploy."""
+        cluster, deploy = self._cluster, self._cluster.deploy
+        if not deploy.dns:
+            return
+        deployed = _read_configs(cluster)
+        same = next((each for each in deployed if each.provider == deploy.dns), None)
+        options = dns_options(deploy.environment_path(self._project)) or (same.options if same else {})
+        machines = self._addresses(deployed)
+        current, earlier = _addresses_in(machines), [_addresses_in(each.machines) for each in deployed]
+        self._config = config = Config(
+            provider=deploy.dns,
+            options=options,
+            ttl=deploy.dns_ttl,
+            zones={domain: zone for domain, zone in same.zones.items() if domain in deploy.domains} if same else {},
+            machines=machines,
+            former=sorted(set().union(*earlier, *(each.former for each in deployed)) - current),
+        )
+        self._new = current.difference(*earlier)
+        for domain in deploy.domains:
+            if domain not in config.zones:
+                self._handovers[domain] = self._ask("inspect", domain)
+            elif same and options != same.options:
+                self._ask("list", domain)
+
+    def _addresses(self, deployed: Sequence[Config]) -> dict[str, Sequence[str]]:
+        cluster = self._cluster
+        last = {name: [address] for name, address in known_addresses(cluster).items()}
+        found = {**last, **(deployed[0].machines if deployed else {})}
+        found |= {it.name: public_addresses(it.address, it.facts["addresses"].split()) for it in cluster.data_nodes}
+        return {name: found[name] for name in cluster.deploy.data_nodes if name in found}
+
+    def _ask(self, job: Job, domain: str, verdicts: Mapping[str, Verdict] | None = None) -> Listing:
+        config, env_file = self._config, self._cluster.deploy.env_file
+        assert config is not None
+        if find_spec("lexicon") is None:
+            raise DeployError('LITEFS_DEPLOY["DNS"] needs dns-lexicon here. Run: pip install "litefs-django[dns]"')
+        from litefs_django.deploy.records.providers import check_options
+
+        check_options(config.provider, config.options, env_file)
+        try:
+            return request(job, config, domain, verdicts)
+        except ProviderError as error:
+            verb, more = ("change", ' and LITEFS_DEPLOY["DNS_TTL"]') if job == "adopt" else ("read", "")
+            raise DeployError(
+                f"Cannot {verb} the records of {domain} at {config.provider}: {str(error).rstrip('.')}.\nCheck that "
+                f"the domain uses this provider's name servers. Check {VARIABLE_PREFIX}* in {env_file}{more}."
+            ) from error
+
+    def _verdicts(self, records: Sequence[Record]) -> dict[str, Verdict]:
+        """Return the verdicts that give a domain the addresses of the machines that answer, and no others."""
+        assert self._config is not None
+        answering = {machine.name: self._config.machines[machine.name] for machine in self._cluster.data_nodes}
+        others = dict.fromkeys((record.address for record in records), Verdict.FORMER)
+        return others | dict.fromkeys(sorted(_addresses_in(answering)), Verdict.STEADY)
+
+    def announce(self) -> bool:
+        """Print the changes that need the owner's consent. Return False if there are none."""
+        for domain, listing in self._handovers.items():
+            verdicts, listed = self._verdicts(listing.records), {it.address: it for it in listing.records}
+            lines = [
+                f"  remove  {listed[address]}"
+                if verdict is Verdict.FORMER
+                else f"  {'keep  ' if address in listed else 'create'}  {type_of(address)} {address}"
+                for address, verdict in verdicts.items()
+            ]
+            self._console.note("\n".join([f"DNS records of {domain}, once the site runs:", *sorted(lines)]))
+        return bool(self._handovers)
+
+    def install(self, release: Release) -> None:
+        """Install the service. Start it for the domains that the machines keep already."""
+        if (config := self._config) is None:
+            return
+        cluster, wheel = self._cluster, f"{RELEASES}/{release.id}/{own_package.WHEEL_NAME}[dns]"
+        self._program = hashlib.sha256(own_package.make_wheel() + config.provider.encode()).hexdigest()[:12]
+        with self._console.step("Installing the DNS service"):
+            arguments = (self._program, wheel, f"dns-lexicon[{config.provider}]")
+            cluster.each(lambda machine: machine.change("install_dns", *arguments), cluster.data_nodes, may_die=True)
+            if config.zones:
+                self._configure(config)
+
+    def hand_over(self) -> None:
+        """Point the new domains to the machines. Until this has succeeded, each deploy asks again."""
+        cluster = self._cluster
+        if self._config is None:
+            if running := [machine for machine in cluster.machines if "dns" in machine.facts]:
+                cluster.each(lambda machine: machine.change("remove_dns"), running, may_die=True)
+                self._console.note("The machines no longer keep the DNS records. Check that each machine has one.")
+        elif self._handovers:
+            with self._console.step("Changing the DNS records"):
+                zones = {domain: listing.zone for domain, listing in self._handovers.items()}
+                self._config = replace(self._config, zones={**self._config.zones, **zones})
+                for domain, listing in self._handovers.items():
+                    self._ask("adopt", domain, self._verdicts(listing.records))
+                self._configure(self._config)
+
+    @property
+    def changed_addresses(self) -> set[str]:
+        """The addresses that must have entered or left the records at the end of the deploy."""
+        if self._config is None:
+            return set()
+        return {*self._config.former, *(self._verdicts([]) if self._handovers else self._new)}
+
+    def _configure(self, config: Config) -> None:
+        unit = render(self._project, "litefs-site-dns.service", {})
+
+        def configure(machine: Machine) -> None:
+            text = replace(config, node=machine.name).as_text()
+            machine.change("configure_dns", self._program, unit, data=text.encode())
+
+        self._cluster.each(configure, self._cluster.data_nodes, may_die=True)
+
+
+def _read_configs(cluster: Cluster) -> list[Config]:
+    """Return the machines' configurations, those of the last deploy first."""
+    machines = sorted((each for each in cluster.machines if "dns" in each.facts), key=lambda each: -each.generation)
+    texts = cluster.each(lambda machine: machine.ask("content", str(layout.DNS_CONFIG)), machines)
+    return [config for text in texts.values() if (config := Config.parse(text.rpartition("\n")[2]))]
+
+
+def _addresses_in(machines: Mapping[str, Sequence[str]]) -> set[str]:
+    return {address for addresses in machines.values() for address in addresses}

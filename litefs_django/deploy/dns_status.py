@@ -1,0 +1,65 @@
+"""The records that the machines' DNS service has last seen at the provider."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection
+
+from litefs_django._litefs.health.rules import Rule
+from litefs_django.deploy import layout
+from litefs_django.deploy.cluster import Cluster
+from litefs_django.deploy.records.files import State
+from litefs_django.deploy.records.plan import Record
+from litefs_django.deploy.records.probes import RETURN_DELAY
+from litefs_django.deploy.visit import Findings
+
+_START_TIMEOUT = 15.0  # seconds
+
+
+def wait_for_records(cluster: Cluster, changed: Collection[str]) -> None:
+    """Wait until the records show these new and former addresses, or the provider fails. `check_records` reports."""
+    deadline = time.monotonic() + _START_TIMEOUT + 2 * RETURN_DELAY * bool(changed)
+    while time.monotonic() < deadline:
+        states = _read_states(cluster)
+        keeper = _find_keeper(cluster, states)
+        if _has_failed(states) or (keeper and set(changed).isdisjoint(keeper.unsettled)):
+            return
+        time.sleep(1)
+
+
+def check_records(cluster: Cluster) -> Findings:
+    """Return what litefs_status lacks. This computer's resolver may have old records in its cache."""
+    states = _read_states(cluster)
+    if (keeper := _find_keeper(cluster, states)) is None:
+        flaw = "No machine keeps the records of all domains. Deploy while a majority of the machines is up."
+        return Findings({} if _has_failed(states) else {"dns": flaw})
+    found, ttl = Findings(), cluster.deploy.dns_ttl
+    if keeper.unsettled:
+        found.warnings.append(
+            f"Visitors do not reach {', '.join(keeper.unsettled)}. An address returns once it has served for a while."
+        )
+    for domain, listed in keeper.records.items():
+        records = [Record(**each) for each in listed]
+        if not any(record.address in keeper.addresses for record in records):
+            found.flaws[domain] = f"{domain} points to no machine of the site."
+        elif others := [record.address for record in records if record.address not in keeper.addresses]:
+            found.warnings.append(f"{domain} also points to {', '.join(others)}, which is no machine of the site.")
+        if (longest := max((record.ttl or 0 for record in records), default=0)) > ttl:
+            found.warnings.append(
+                f"Visitors can use the record of a dead machine for {longest} s. Lower the TTL of {domain} at your "
+                'provider, or raise LITEFS_DEPLOY["DNS_TTL"].'
+            )
+    return found
+
+
+def _read_states(cluster: Cluster) -> list[State]:
+    texts = cluster.each(lambda each: each.ask("content", str(layout.DNS_STATE)), cluster.data_nodes, may_die=True)
+    return [state for text in texts.values() if (state := State.parse(text.rpartition("\n")[2]))]
+
+
+def _find_keeper(cluster: Cluster, states: Collection[State]) -> State | None:
+    return next((state for state in states if set(state.records) >= set(cluster.deploy.domains)), None)
+
+
+def _has_failed(states: Collection[State]) -> bool:
+    return any(problem["id"] == Rule.DNS_FAILS.id for state in states for problem in state.problems)

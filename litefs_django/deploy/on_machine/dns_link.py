@@ -1,0 +1,69 @@
+"""Connects the node with the DNS service, which runs as another user (../records/DESIGN.md)."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Collection
+from contextlib import suppress
+from http.client import HTTPException
+
+from litefs_django._litefs.health.rules import Problem, Rule
+from litefs_django._litefs.health.supervisor_status import SupervisorStatus, ask_own_status
+from litefs_django._litefs.peers.applications import health_check
+from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django._litefs.system.json_fields import known_fields
+from litefs_django._litefs.system.paths import exists
+from litefs_django._litefs.system.threads import call_for_each
+from litefs_django.deploy import layout
+from litefs_django.deploy.records.files import Briefing, State
+
+_TIMEOUT = 1.0  # seconds
+_BRIEFING_LIFETIME = 8.0
+_RESTART_TIME = 10.0
+_START = "Read `litefs_deploy --logs`, and deploy."
+
+
+def is_in_charge(status: SupervisorStatus, data_nodes: Collection[str]) -> bool:
+    """Return True on the primary. If a majority is up but has no primary, its first node with data takes the job."""
+    lease = status.lease
+    if lease is None or lease.leader is None or "LITEFS_OUTDATED" in os.environ:
+        return False
+    connected = {*lease.members} & {*lease.reachable}
+    holder = lease.holder or min(connected.intersection(data_nodes), default=None)
+    return 2 * len(connected) > len(lease.members) and holder == status.node
+
+
+class DnsLink:
+    def __init__(self, config: SupervisorConfig) -> None:
+        self._config = config
+        self._seen_at = time.monotonic()
+
+    def update(self) -> list[Problem]:
+        """Brief the service, and return its problems."""
+        if not exists(layout.DNS_CONFIG):
+            self._seen_at = time.monotonic()
+            return []
+        self._brief()
+        if state := State.read_from(layout.DNS_STATE):
+            self._seen_at = time.monotonic()
+            return [Problem(**known_fields(Problem, each)) for each in state.problems]
+        if time.monotonic() - self._seen_at < _RESTART_TIME:
+            return []
+        return [Rule.DNS_FAILS.problem("litefs-site-dns.service is not running.", self._config.name, _START)]
+
+    def _brief(self) -> None:
+        config = self._config
+        states = call_for_each(config.others, self._ask, _TIMEOUT)
+        expires, status = time.monotonic() + _BRIEFING_LIFETIME, ask_own_status(config.run_path, 3 * _TIMEOUT)
+        Briefing(
+            expires=expires,
+            may_change=is_in_charge(status, [config.name, *config.others]),
+            views={name: state.view for name, state in states.items() if state},
+        ).write_to(layout.DNS_BRIEFING)
+
+    def _ask(self, name: str) -> State | None:
+        url, identity = self._config.applications[name], self._config.https_identity
+        with suppress(OSError, HTTPException), health_check(url, "dns", _TIMEOUT, identity) as response:
+            return State.parse(response.read())
+        return None

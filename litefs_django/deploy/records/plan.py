@@ -1,0 +1,101 @@
+"""Decides which records of a domain to add and to remove. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from enum import IntEnum
+from ipaddress import ip_address
+
+
+class Verdict(IntEnum):
+    """The state of an address. Machines of different releases exchange the numbers."""
+
+    FORMER = 0  # its machine was replaced or removed
+    DOWN = 1  # has not served for some time
+    UNSURE = 2  # has failed, but only briefly
+    PASSING = 3  # serves, but only since a short time
+    STEADY = 4
+
+
+Verdicts = Mapping[str, Verdict]  # by address
+
+
+@dataclass(frozen=True)
+class Record:
+    """`content` is the provider's spelling. `ttl` is None if it is unknown, or has no effect on visitors."""
+
+    type: str
+    content: str
+    ttl: int | None = None
+
+    @property
+    def address(self) -> str:
+        """The usual spelling of the address; the target of a CNAME."""
+        with suppress(ValueError):
+            return str(ip_address(self.content))
+        return self.content
+
+    def __str__(self) -> str:
+        return f"{self.type} {self.address}"
+
+
+def type_of(address: str) -> str:
+    return "AAAA" if ":" in address else "A"
+
+
+def combine(machines: Mapping[str, Sequence[str]], views: Mapping[str, Verdicts]) -> dict[str, Verdict]:
+    """Return the best verdict of the other machines on each address. `views` has each machine's verdicts.
+
+    A machine reaches itself even if its network is broken, so its own verdict counts only if there is no other.
+    """
+    combined = {}
+    for name, addresses in machines.items():
+        for address in addresses:
+            votes = {voter: view[address] for voter, view in views.items() if address in view}
+            own = votes.pop(name, Verdict.UNSURE)
+            combined[address] = max(votes.values(), default=own)
+    return combined
+
+
+def additions(records: Sequence[Record], verdicts: Verdicts) -> list[Record]:
+    """Return the missing records of steady addresses. If no listed address serves, any that passes will do."""
+    listed, main = {record.address for record in records}, _main_type(verdicts)
+    is_urgent = main not in _types_with(Verdict.UNSURE, records, verdicts)
+    return [
+        Record(type_of(address), address)
+        for address, verdict in verdicts.items()
+        if address not in listed
+        and verdict >= (Verdict.PASSING if is_urgent and type_of(address) == main else Verdict.STEADY)
+    ]
+
+
+def removals(records: Sequence[Record], verdicts: Verdicts) -> list[Record]:
+    """Return the records of addresses that are down, as long as their visitors find one that serves."""
+    serving = _types_with(Verdict.PASSING, records, verdicts)
+    return [
+        record
+        for record in records
+        if verdicts.get(record.address, Verdict.UNSURE) <= Verdict.DOWN
+        and not serving.isdisjoint((record.type, _main_type(verdicts)))
+    ]
+
+
+def unsettled(records: Sequence[Record], verdicts: Verdicts) -> list[str]:
+    """Return the addresses that are not both listed and serving, and the former ones that are still listed."""
+    listed = {record.address for record in records}
+    return [
+        address
+        for address, verdict in verdicts.items()
+        if (address in listed if verdict is Verdict.FORMER else address not in listed or verdict < Verdict.PASSING)
+    ]
+
+
+def _main_type(verdicts: Verdicts) -> str:
+    """Visitors with IPv6 fall back to IPv4, but not the other way around."""
+    return min((type_of(address) for address, verdict in verdicts.items() if verdict > Verdict.FORMER), default="A")
+
+
+def _types_with(least: Verdict, records: Iterable[Record], verdicts: Verdicts) -> set[str]:
+    return {record.type for record in records if verdicts.get(record.address, Verdict.FORMER) >= least}

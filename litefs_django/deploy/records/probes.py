@@ -1,0 +1,141 @@
+"""Visits each machine's addresses as a visitor does, and remembers how they have served."""
+
+from __future__ import annotations
+
+import socket
+import ssl
+import threading
+import time
+from collections.abc import Collection, Iterable
+from contextlib import closing, suppress
+from functools import cache
+from http.client import HTTPConnection, HTTPException
+from math import inf
+
+from litefs_django.deploy import layout
+from litefs_django.deploy.authority import has_own_authority
+from litefs_django.deploy.records.plan import Verdict
+
+INTERVAL = 2.0  # seconds between two visits of an address
+PATIENCE = 15.0  # without a page, until an address is down
+RETURN_DELAY = 30.0  # without a failure, until it is steady; doubles each time it goes down
+_LONGEST_DELAY = 1800.0
+_MEMORY = 6 * 3600.0  # until it is forgotten that an address went down
+_TIMEOUT = 4.0
+_CERTIFICATE_INTERVAL = 60.0
+# A machine that is cut off from the primary shows old pages, and saves nothing.
+_PATH = "/litefs/serving?lag=10s"
+
+
+class History:
+    """The visits of one address for one domain. Times are those of the monotonic clock."""
+
+    def __init__(self, now: float) -> None:
+        self.passed_at = -inf
+        self._blameless_at = now
+        self._passes_since = inf
+        self._was_steady = False
+        self._departures: list[float] = []
+
+    def record(self, now: float, *, has_passed: bool) -> None:
+        self._passes_since = min(self._passes_since, now) if has_passed else inf
+        if has_passed:
+            self.passed_at = self._blameless_at = now
+
+    def excuse(self, now: float) -> None:
+        self._blameless_at = now
+
+    def verdict(self, now: float) -> Verdict:
+        self._departures = [each for each in self._departures if now - each < _MEMORY]
+        if now - self._blameless_at >= PATIENCE:
+            self._departures += [now] * self._was_steady
+            self._was_steady, self._passes_since = False, inf
+            return Verdict.DOWN
+        if self._passes_since == inf:
+            return Verdict.UNSURE
+        delay = min(RETURN_DELAY * 2 ** max(len(self._departures) - 1, 0), _LONGEST_DELAY)
+        if self.passed_at - self._passes_since < delay:
+            return Verdict.PASSING
+        self._was_steady = True
+        return Verdict.STEADY
+
+
+class Prober:
+    """Thread-safe, so that each address can have a thread."""
+
+    def __init__(self, domains: Collection[str], addresses: Iterable[str]) -> None:
+        now, self.addresses = time.monotonic(), list(addresses)
+        self._histories = {domain: {address: History(now) for address in self.addresses} for domain in domains}
+        self._certified_until: dict[tuple[str, str], float] = {}
+        self._lock = threading.Lock()
+
+    def visit(self, address: str) -> None:
+        """Request one page, because all domains have the same server. Check each certificate once a minute."""
+        certified = [domain for domain in self._histories if self._is_certified(domain, address)]
+        has_served = bool(certified) and _serves(certified[0], address)
+        if not has_served:
+            self._certified_until[next(iter(certified), ""), address] = 0.0
+        with self._lock:
+            for domain, histories in self._histories.items():
+                histories[address].record(time.monotonic(), has_passed=has_served and domain in certified)
+
+    def _is_certified(self, domain: str, address: str) -> bool:
+        if time.monotonic() >= self._certified_until.get((domain, address), 0.0):
+            try:
+                _connect(address, domain).close()
+            except OSError:
+                return False
+            self._certified_until[domain, address] = time.monotonic() + _CERTIFICATE_INTERVAL
+        return True
+
+    def view(self) -> dict[str, dict[str, Verdict]]:
+        """Return the verdicts. A domain that no address serves has none: the fault is no single machine's."""
+        view = {}
+        with self._lock:
+            now = time.monotonic()
+            for domain, histories in self._histories.items():
+                if any(now - each.passed_at < PATIENCE / 2 for each in histories.values()):
+                    view[domain] = {address: history.verdict(now) for address, history in histories.items()}
+                else:
+                    for history in histories.values():
+                        history.excuse(now)
+        return view
+
+
+def _serves(domain: str, address: str) -> bool:
+    with suppress(OSError, HTTPException), closing(HTTPConnection(domain)) as connection:
+        connection.sock = _connect(address, domain)
+        connection.request("GET", _PATH)
+        with connection.getresponse() as response:
+            response.read(1024)  # otherwise, Caddy logs an error
+            return response.status == 200
+    return False
+
+
+def _connect(address: str, domain: str) -> ssl.SSLSocket:
+    """Raise OSError unless the address has a valid certificate for the domain."""
+    context = _public_context()
+    with suppress(FileNotFoundError):
+        if has_own_authority(layout.PUBLIC_CADDYFILE.read_text("utf-8")):
+            context = _context_without_authority(address, domain)
+    return _handshake(context, address, domain)
+
+
+def _handshake(context: ssl.SSLContext, address: str, domain: str) -> ssl.SSLSocket:
+    with socket.create_connection((address, layout.PUBLIC_PORT), _TIMEOUT) as plain:
+        return context.wrap_socket(plain, server_hostname=domain)
+
+
+@cache
+def _public_context() -> ssl.SSLContext:
+    return ssl.create_default_context()
+
+
+def _context_without_authority(address: str, domain: str) -> ssl.SSLContext:
+    """Return a context that trusts the address's own certificate. It still checks the names and the dates."""
+    any_certificate, context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    any_certificate.check_hostname, any_certificate.verify_mode = False, ssl.CERT_NONE
+    with _handshake(any_certificate, address, domain) as connection:
+        context.load_verify_locations(cadata=connection.getpeercert(binary_form=True))
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    return context

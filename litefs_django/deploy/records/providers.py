@@ -1,0 +1,201 @@
+"""The records of one domain at its DNS provider, through dns-lexicon. Any method can hang, or raise any exception."""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser
+from collections.abc import Mapping
+from difflib import get_close_matches
+from ipaddress import ip_address
+from typing import Any
+
+import dns.flags
+import dns.message
+import dns.query
+import dns.rcode
+import dns.resolver
+import dns.tsig
+import dns.update
+from lexicon._private.discovery import find_providers, load_provider_module
+from lexicon.config import ConfigResolver
+
+from litefs_django.deploy.errors import DeployError, ProviderError
+from litefs_django.deploy.records.files import VARIABLE_PREFIX, Config
+from litefs_django.deploy.records.plan import Record
+
+_TIMEOUT = 10.0  # seconds
+_UNSUITABLE = {
+    "auto": "is no provider",
+    "duckdns": "stores only one address for a domain",
+    "godaddy": "rewrites the records of other domains when it removes one",
+    "localzone": "edits a file on one machine",
+    "namecheap": "rewrites all records of the zone when it changes one",
+}
+
+
+def check_options(provider: str, options: Mapping[str, str], env_file: str) -> None:
+    """Raise DeployError for an unknown provider or option. Sends no request."""
+    place, providers = f'LITEFS_DEPLOY["DNS"]: {provider!r}', find_providers()
+    if provider in _UNSUITABLE:
+        raise DeployError(f"{place} {_UNSUITABLE[provider]}. Move the domain's DNS to another provider.")
+    if provider not in providers:
+        near = get_close_matches(provider, providers, n=1)
+        hint = f"Did you mean {near[0]!r}?" if near else 'Write one like "cloudflare", "hetzner" or "ddns" (RFC 2136).'
+        raise DeployError(f"{place} is not a provider of dns-lexicon. {hint}")
+    if not providers[provider]:
+        raise DeployError(f'{place} needs more packages. Run: pip install "dns-lexicon[{provider}]"')
+    parser = ArgumentParser(add_help=False)
+    load_provider_module(provider).Provider.configure_parser(parser)
+    known = [f"{VARIABLE_PREFIX}{action.dest.upper()}" for action in parser._actions]
+    unknown = [name for option in options if (name := f"{VARIABLE_PREFIX}{option.upper()}") not in known]
+    if unknown or not options:
+        problem = f"does not read {', '.join(unknown)}" if unknown else "needs credentials"
+        raise DeployError(f"{place} {problem}. In {env_file}, set those that apply of: {', '.join(known)}.")
+
+
+class Domain:
+    """A domain at any provider. `zone` is the name of its zone; without one, DNS is asked."""
+
+    def __init__(self, config: Config, name: str, zone: str) -> None:
+        self.name = name
+        self.zone = zone or dns.resolver.zone_for_name(name, lifetime=_TIMEOUT).to_text(omit_final_dot=True)
+        self._ttl = config.ttl
+        # Lexicon's Client would download a list of suffixes to guess the zone.
+        self._values: dict[str, Any] = {"provider_name": config.provider, "domain": self.zone, "ttl": config.ttl}
+        self._values[config.provider] = dict(config.options)
+        resolver = ConfigResolver()  # type: ignore[no-untyped-call]
+        resolver.with_dict(self._values)
+        self._provider = load_provider_module(config.provider).Provider(resolver)
+        self._provider.authenticate()
+
+    @property
+    def _label(self) -> str:
+        return self.name
+
+    def records(self, type: str) -> list[Record]:
+        return [
+            Record(type, content, int(each["ttl"]) if each.get("ttl") else None)
+            for each in self._provider.list_records(type, self._label)
+            if (each["type"], each["name"].lower().removeprefix("@.").rstrip(".")) == (type, self.name)
+            for content in (each["content"] if isinstance(each["content"], list) else [each["content"]])  # Route 53
+        ]
+
+    def add(self, record: Record) -> None:
+        """Without a TTL of its own, the record gets the configured one."""
+        self._values["ttl"] = record.ttl or self._ttl
+        self._provider.create_record(record.type, self._label, record.content)
+
+    def remove(self, record: Record) -> None:
+        assert record.content, "Lexicon would remove all records of the domain"
+        self._provider.delete_record(None, record.type, self._label, record.content)
+
+    def rewrite(self, record: Record) -> None:
+        """Set the TTL of an existing record, which shows that the token may write. Lexicon has no safe way for that."""
+
+
+class Cloudflare(Domain):
+    """Lexicon omits whether a record is proxied. A record without the proxy would reveal the machine's address."""
+
+    _is_proxied = False
+
+    @property
+    def _url(self) -> str:
+        return f"/zones/{self._provider.domain_id}/dns_records"
+
+    def _list(self, type: str) -> list[dict[str, Any]]:
+        found = list(self._provider._get(self._url, {"type": type, "name": self.name, "per_page": 100})["result"])
+        self._is_proxied |= any(each["proxied"] for each in found)
+        return found
+
+    def records(self, type: str) -> list[Record]:
+        return [Record(type, each["content"], None if each["proxied"] else each["ttl"]) for each in self._list(type)]
+
+    def add(self, record: Record) -> None:
+        values = {"type": record.type, "name": self.name, "content": record.content}
+        self._provider._post(self._url, values | _ttl_and_proxy(record.ttl or self._ttl, self._is_proxied))
+
+    def rewrite(self, record: Record) -> None:
+        for each in self._list(record.type):
+            if each["content"] == record.content:
+                self._provider._patch(f"{self._url}/{each['id']}", _ttl_and_proxy(self._ttl, each["proxied"]))
+
+
+def _ttl_and_proxy(ttl: int, is_proxied: bool) -> dict[str, Any]:
+    return {"ttl": 1 if is_proxied else ttl, "proxied": is_proxied}  # 1 is "automatic"
+
+
+class Hetzner(Domain):
+    """The records of a type share one TTL, and a new record with another one is refused."""
+
+    @property
+    def _label(self) -> str:
+        return "@" if self.name == self.zone else self.name  # Lexicon would send an empty name
+
+    def add(self, record: Record) -> None:
+        if any(each.ttl != self._ttl for each in self.records(record.type)):
+            self.rewrite(record)
+        super().add(record)
+
+    def rewrite(self, record: Record) -> None:
+        api = self._provider._hetzner_impl
+        url = f"{api._rrset_url(self._label, record.type)}/actions/change_ttl"
+        if not api._wait_for_action(api._post(url, {"ttl": self._ttl})["action"]):
+            raise ProviderError("the TTL was not changed")
+
+
+class NameServer(Domain):
+    """RFC 2136, with the options of Lexicon's "ddns". In 3.25, that cannot list a record, and ignores refusals."""
+
+    def __init__(self, config: Config, name: str, zone: str) -> None:
+        self.name, self._ttl = name, config.ttl
+        try:
+            self._server = str(ip_address(config.options.get("ddns_server", "")))
+            algorithm, key, secret = config.options.get("auth_token", "").split(":")
+            self._key = dns.tsig.Key(key, secret, algorithm)
+        except ValueError:
+            raise ProviderError(
+                f"{VARIABLE_PREFIX}DDNS_SERVER must be an IP address, and {VARIABLE_PREFIX}AUTH_TOKEN must be "
+                "ALGORITHM:NAME:SECRET, like hmac-sha256:mysite:c2VjcmV0"
+            ) from None
+        self.zone = zone or self._find_zone()
+
+    def _find_zone(self) -> str:
+        name = self.name
+        while not self._query(name, "SOA"):
+            name = name.partition(".")[2]
+        return name
+
+    def _query(self, name: str, type: str) -> list[Record]:
+        response = self._send(dns.message.make_query(name, type, flags=0))
+        if not response.flags & dns.flags.AA:
+            raise ProviderError(f"the name server has no zone for {self.name}")
+        # After a CNAME, the answer has the records of its target, too.
+        own = [it for it in response.answer if (str(it.name).lower(), it.rdtype.name) == (f"{name}.", type)]
+        return [Record(type, str(content), each.ttl) for each in own for content in each]
+
+    def _send(self, message: dns.message.Message) -> dns.message.Message:
+        message.use_tsig(self._key)
+        response = dns.query.tcp(message, self._server, _TIMEOUT)
+        if response.rcode() not in (dns.rcode.NOERROR, dns.rcode.NXDOMAIN):
+            raise ProviderError(f"the name server answers {dns.rcode.to_text(response.rcode())}")
+        return response
+
+    def records(self, type: str) -> list[Record]:
+        return self._query(self.name, type)
+
+    def add(self, record: Record) -> None:
+        update = dns.update.UpdateMessage(self.zone)
+        update.add(f"{self.name}.", record.ttl or self._ttl, record.type, record.content)
+        self._send(update)
+
+    def remove(self, record: Record) -> None:
+        update = dns.update.UpdateMessage(self.zone)
+        update.delete(f"{self.name}.", record.type, record.content)
+        self._send(update)
+
+    def rewrite(self, record: Record) -> None:
+        self.add(Record(record.type, record.content))
+
+
+def open_domain(config: Config, name: str) -> Domain:
+    kind = {"cloudflare": Cloudflare, "ddns": NameServer, "hetzner": Hetzner}.get(config.provider, Domain)
+    return kind(config, name, config.zones.get(name, ""))

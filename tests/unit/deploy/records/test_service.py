@@ -1,0 +1,137 @@
+"""When the service asks the provider, and what it reports. tests/system/programs/dns has the providers."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from litefs_django._litefs.health.supervisor_status import SupervisorStatus
+from litefs_django.deploy import layout
+from litefs_django.deploy.errors import ProviderError
+from litefs_django.deploy.on_machine import dns_link
+from litefs_django.deploy.records import service
+from litefs_django.deploy.records.files import Briefing, Config, State, may_change
+from litefs_django.deploy.records.plan import Record, Verdict
+from litefs_django.deploy.records.request import Listing
+
+A, B = "192.0.2.1", "192.0.2.2"
+CONFIG = Config(provider="p", options={}, ttl=60, zones={"a.test": "a.test"}, machines={"a": [A], "b": [B]}, node="a")
+WELL = {A: Verdict.STEADY, B: Verdict.STEADY}
+
+
+class Bench:
+    def __init__(self) -> None:
+        self.now = 0
+        self.error: ProviderError | None = None
+        self.keeper = service.DomainKeeper(CONFIG, "a.test")
+        self._jobs: list[tuple[int, str]] = []
+
+    def request(self, job: str, config: Config, domain: str, verdicts: dict[str, Verdict]) -> Listing:
+        self._jobs.append((self.now, job))
+        if self.error:
+            raise self.error
+        return Listing(domain, [Record("A", it) for it, verdict in verdicts.items() if verdict > Verdict.DOWN])
+
+    def jobs_until(self, end: int, verdicts: Any = WELL, *, may_change: bool = True) -> list[tuple[int, str]]:
+        self._jobs = []
+        while self.now < end:
+            self.keeper.step(verdicts, may_change=may_change)
+            self.now += 1
+        return self._jobs
+
+
+@pytest.fixture
+def bench(monkeypatch: pytest.MonkeyPatch) -> Bench:
+    bench = Bench()
+    monkeypatch.setattr(service, "request", bench.request)
+    monkeypatch.setattr(service, "time", Mock(monotonic=lambda: bench.now))
+    return bench
+
+
+@pytest.fixture
+def _files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("DNS_CONFIG", "DNS_STATE", "DNS_BRIEFING"):
+        monkeypatch.setattr(layout, name, tmp_path / name)
+
+
+def test_requests_of_the_primary(bench: Bench) -> None:
+    assert bench.jobs_until(40) == [(0, "test"), (15, "sync"), (30, "sync")]
+    bench.jobs_until(3500)
+    assert bench.jobs_until(3700) == [(3525, "sync"), (3585, "sync"), (3600, "test"), (3660, "sync")]
+    assert bench.jobs_until(3710, WELL | {B: Verdict.DOWN}) == [(3700, "sync")]
+
+
+def test_other_machines_only_check_their_token(bench: Bench) -> None:
+    assert bench.jobs_until(4000, WELL | {B: Verdict.DOWN}, may_change=False) == [(0, "list"), (3600, "list")]
+    assert bench.keeper.records is None
+
+
+@pytest.mark.parametrize(("retry_after", "times"), [(0, [0, 5, 15, 35, 75, 135, 195]), (100, [0, 100])])
+def test_a_failing_provider(bench: Bench, retry_after: int, times: list[int]) -> None:
+    bench.error = ProviderError("refused", retry_after)
+    assert bench.jobs_until(200, WELL | {B: Verdict.DOWN}) == [(each, "test") for each in times]
+    assert bench.keeper.error == "refused"
+    bench.error = None
+    bench.jobs_until(300)
+    assert bench.keeper.error == ""
+
+
+@pytest.mark.usefixtures("_files")
+def test_problems_reach_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    own, link = service.Service(CONFIG), dns_link.DnsLink(Mock(others=[], run_path=layout.DNS_STATE.parent))
+    link._config.name = "a"  # type: ignore[misc]
+    assert link.update() == []
+    layout.DNS_CONFIG.touch()
+    Briefing(expires=time.monotonic() + 99, may_change=True, views={"b": {"a.test": {A: Verdict.DOWN}}}).write_to(
+        layout.DNS_BRIEFING
+    )
+    monkeypatch.setattr(service, "request", Mock(side_effect=ProviderError("expired")))
+    own.judge()
+    own.keep_records()
+    (state := own.judge()).write_to(layout.DNS_STATE)
+    assert [(each.id, each.message) for each in link.update()] == [
+        ("dns-fails", "Cannot read or change the records of a.test at p: expired."),
+        ("address-down", "192.0.2.1 does not serve a.test to visitors."),
+    ]
+    assert not may_change()  # the supervisor does not answer
+
+    replace(state, expires=time.monotonic()).write_to(layout.DNS_STATE)
+    assert link.update() == []
+    monkeypatch.setattr(dns_link, "_RESTART_TIME", 0)
+    assert [each.message for each in link.update()] == ["litefs-site-dns.service is not running."]
+
+
+@pytest.mark.usefixtures("_files")
+@pytest.mark.parametrize(("left", "expected"), [(99, True), (0, False)])
+def test_the_permit_expires(left: int, expected: bool) -> None:
+    assert not may_change()
+    Briefing(expires=time.monotonic() + left, may_change=True, views={}).write_to(layout.DNS_BRIEFING)
+    assert may_change() == expected
+
+
+@pytest.mark.parametrize("text", ["", "[]", "{}", "null", "<html>"])
+def test_an_answer_that_is_no_state(text: str) -> None:
+    assert State.parse(text) is None
+
+
+@pytest.mark.parametrize(
+    ("holder", "reachable", "leader", "expected"),
+    [
+        ("b", "abw", "a", True),
+        ("b", "bw", "w", True),
+        ("a", "abw", "b", False),
+        ("b", "b", "a", False),
+        ("b", "abw", None, False),
+        (None, "bw", "w", True),
+        (None, "abw", "w", False),
+        (None, "b", "w", False),
+    ],
+)
+def test_who_is_in_charge(holder: str | None, reachable: str, leader: str | None, expected: bool) -> None:
+    lease = Mock(holder=holder, leader=leader, members="abw", reachable=reachable)
+    assert dns_link.is_in_charge(SupervisorStatus(node="b", lease=lease), ["a", "b"]) == expected

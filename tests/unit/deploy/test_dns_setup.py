@@ -1,0 +1,144 @@
+"""The deploy's part in DNS, with mocks in place of the machines and the provider."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import Any
+from unittest.mock import MagicMock, Mock
+
+import pytest
+
+from litefs_django.deploy import dns_setup, dns_status
+from litefs_django.deploy.cluster import Cluster
+from litefs_django.deploy.configuration import DeploySettings, parse_deploy_settings
+from litefs_django.deploy.environment_file import dns_options, read_environment_file
+from litefs_django.deploy.errors import DeployError, ProviderError
+from litefs_django.deploy.records.files import Config, State
+from litefs_django.deploy.records.plan import Record
+from litefs_django.deploy.records.providers import check_options
+from litefs_django.deploy.records.request import Listing
+
+A, B = "192.0.2.1", "192.0.2.2"
+DEPLOYED = Config(
+    provider="hetzner", options={"auth_token": "t"}, ttl=60, zones={"a.test": "z"}, machines={"web1": [A]}
+)
+SETTINGS = {"DOMAINS": ["a.test"], "MACHINES": {"web1": "root@a.test"}}
+
+
+@pytest.mark.parametrize(
+    ("ssh", "interfaces", "expected"),
+    [
+        ("1.2.3.4", "10.0.0.1 1.2.3.5 2a01::1 2a01::2", "1.2.3.4 2a01::1"),
+        ("100.64.0.1", "172.17.0.1 1.2.3.4 fd00::1", "1.2.3.4"),
+        ("2a01::1", "10.0.0.1 2a01::1", "2a01::1"),
+        ("10.0.0.1", "172.17.0.1 10.0.0.1 fe80::1%eth0 fd00::1", "10.0.0.1 fd00::1"),
+        ("10.0.0.1", "10.0.0.1 2a01::1", "2a01::1"),
+    ],
+)
+def test_public_addresses(ssh: str, interfaces: str, expected: str) -> None:
+    assert dns_setup.public_addresses(ssh, interfaces.split()) == expected.split()
+
+
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [
+        ({"DNS": "Hetzner"}, "in lower case"),
+        ({"DNS": {"PROVIDER": "hetzner"}}, "the name of a provider"),
+        ({"DNS_TTL": "60"}, "a number of seconds"),
+        ({"DNS_TTL": True}, "a number of seconds"),
+        ({"DNS": "hetzner", "BALANCER": True}, "Use only one of them"),
+        *(({"TRUSTED_PROXIES": it}, "addresses or networks") for it in ("10.0.0.1", ["lb"], ["0.0.0.0/0"], [1])),
+        ({"TRUSTED_PROXIES": ["10.0.0.1/24"]}, "addresses or networks"),
+    ],
+)
+def test_bad_settings(values: dict[str, Any], message: str) -> None:
+    with pytest.raises(DeployError, match=message):
+        parse_deploy_settings(SETTINGS | values)
+
+
+@pytest.mark.parametrize(
+    ("provider", "options", "message"),
+    [
+        ("hetzer", {}, "Did you mean 'hetzner'"),
+        ("godaddy", {}, "rewrites the records of other domains"),
+        ("qcloud", {}, r'pip install "dns-lexicon\[qcloud\]"'),
+        ("hetzner", {}, "needs credentials. In .env, set those that apply of: LITEFS_DNS_AUTH_TOKEN."),
+        ("hetzner", {"token": "t"}, "does not read LITEFS_DNS_TOKEN. "),
+    ],
+)
+def test_bad_provider(provider: str, options: dict[str, str], message: str) -> None:
+    with pytest.raises(DeployError, match=message):
+        check_options(provider, options, ".env")
+
+
+def test_the_site_does_not_get_the_token(tmp_path: Path) -> None:
+    (path := tmp_path / "env").write_text("A=1\nLITEFS_DNS_AUTH_TOKEN='t #1'\nLITEFS_DNS_ZONE_ID=\n")
+    assert read_environment_file(path) == {"A": "1"}
+    assert dns_options(path) == {"auth_token": "t #1"}
+
+
+def cluster_with(file: Config | State | None, address: str = A, domains: str = "a.test") -> Cluster:
+    machine = Mock(address=address, is_witness=False, generation=1, facts={"addresses": "", "hosts": "", "dns": "yes"})
+    machine.name, machine.ask.return_value = "web1", file.as_text() if file else ""
+    cluster = Cluster(DeploySettings(domains=domains.split(), machines={"web1": "x"}, dns="hetzner"), Mock())
+    cluster.machines = [machine]
+    return cluster
+
+
+def configured(cluster: Cluster) -> list[Config | None]:
+    calls = cluster.machines[0].change.call_args_list  # type: ignore[attr-defined]
+    return [Config.parse(call.kwargs["data"]) for call in calls if call.args[0] == "configure_dns"]
+
+
+@pytest.fixture
+def provider(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    monkeypatch.setattr("litefs_django.deploy.packing.own_package.make_wheel", bytes)
+    monkeypatch.setattr(dns_setup, "request", provider := Mock(side_effect=ProviderError("down")))
+    return provider
+
+
+def test_a_replacement_needs_neither_the_provider_nor_the_token(provider: Mock, tmp_path: Path) -> None:
+    cluster = cluster_with(DEPLOYED, B)
+    setup = dns_setup.DnsSetup(cluster, MagicMock(), tmp_path)
+    setup.check()
+    assert not setup.announce()
+    setup.install(Mock())
+    setup.hand_over()
+    assert configured(cluster) == [replace(DEPLOYED, machines={"web1": [B]}, former=[A], node="web1")]
+    assert setup.changed_addresses == {A, B}
+
+
+def test_a_new_token_is_tried(provider: Mock, tmp_path: Path) -> None:
+    (tmp_path / ".env.production").write_text("LITEFS_DNS_AUTH_TOKEN=new")
+    with pytest.raises(DeployError, match=r"Cannot read the records of a\.test at hetzner: down"):
+        dns_setup.DnsSetup(cluster_with(DEPLOYED), Mock(), tmp_path).check()
+
+
+def test_the_machines_get_a_new_domain_only_after_its_handover(provider: Mock, tmp_path: Path) -> None:
+    cluster = cluster_with(DEPLOYED, domains="a.test b.test")
+    setup = dns_setup.DnsSetup(cluster, MagicMock(), tmp_path)
+    provider.side_effect = [Listing("b.test", [Record("A", B)]), ProviderError("read-only")]
+    setup.check()
+    assert setup.announce()
+    setup.install(Mock())
+    with pytest.raises(DeployError, match=r"Cannot change the records of b\.test"):
+        setup.hand_over()
+    assert configured(cluster) == [replace(DEPLOYED, former=[], node="web1")]
+
+
+@pytest.mark.parametrize(
+    ("records", "flaw", "warning"),
+    [
+        ([Record("A", A, 60)], "", ""),
+        ([Record("A", A, 300)], "", "for 300 s"),
+        ([Record("A", A), Record("A", B)], "", f"also points to {B}"),
+        ([Record("A", B)], "points to no machine", ""),
+        (None, "No machine keeps the records", ""),
+    ],
+)
+def test_status(records: list[Record] | None, flaw: str, warning: str) -> None:
+    listed = {} if records is None else {"a.test": [asdict(record) for record in records]}
+    found = dns_status.check_records(cluster_with(State(expires=0, view={}, addresses=[A], records=listed)))
+    assert [flaw in each for each in found.flaws.values()] == [True] * bool(flaw)
+    assert [warning in each for each in found.warnings] == [True] * bool(warning)
