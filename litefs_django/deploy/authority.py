@@ -1,4 +1,4 @@
-"""Who issues the certificates that the machines show to visitors."""
+"""The issuer of the certificates that the machines show to visitors."""
 
 from __future__ import annotations
 

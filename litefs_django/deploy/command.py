@@ -77,8 +77,9 @@ class Deployment:
             clearance.refusals.raise_if_any()
             assert builder is not None
             self._note_machines()
-            if clearance.dns.announce():
-                console.confirm("Let the machines keep these records")
+            clearance.dns.announce()
+            if clearance.dns.has_new_domains:
+                console.confirm("Make these changes, and let the machines manage the records")
             if data is not None and copies_data is None:
                 copies_data = console.ask(f"Copy {data} to the machines, with all accounts and their passwords")
             self._save("Commit it, and from now on run litefs_deploy without the domain and the machines.")

@@ -33,7 +33,7 @@ def public_addresses(ssh_address: str, interfaces: Sequence[str]) -> list[str]:
 
 
 class DnsSetup:
-    """The methods run in the order in which they stand. Without the setting DNS, they only remove the service."""
+    """Call the public methods from top to bottom. Without the setting DNS, they only remove the service."""
 
     def __init__(self, cluster: Cluster, console: Console, project: Path) -> None:
         self._cluster = cluster
@@ -41,6 +41,7 @@ class DnsSetup:
         self._project = project
         self._config: Config | None = None
         self._handovers: dict[str, Listing] = {}  # the domains whose records the machines do not keep yet
+        self._last: Config | None = None
         self._program = ""
         self._new: set[str] = set()
 
@@ -62,6 +63,7 @@ class DnsSetup:
             machines=machines,
             former=sorted(set().union(*earlier, *(each.former for each in deployed)) - current),
         )
+        self._last = deployed[0] if deployed else None
         self._new = current.difference(*earlier)
         for domain in deploy.domains:
             if domain not in config.zones:
@@ -73,14 +75,17 @@ class DnsSetup:
         cluster = self._cluster
         last = {name: [address] for name, address in known_addresses(cluster).items()}
         found = {**last, **(deployed[0].machines if deployed else {})}
-        found |= {it.name: public_addresses(it.address, it.facts["addresses"].split()) for it in cluster.data_nodes}
+        for machine in cluster.data_nodes:
+            # Behind NAT, a machine keeps its public address if ssh now uses a private one.
+            earlier = [it for it in found.get(machine.name, ()) if type_of(it) == "A" and "dns" in machine.facts]
+            found[machine.name] = public_addresses(machine.address, [*machine.facts["addresses"].split(), *earlier])
         return {name: found[name] for name in cluster.deploy.data_nodes if name in found}
 
     def _ask(self, job: Job, domain: str, verdicts: Mapping[str, Verdict] | None = None) -> Listing:
         config, env_file = self._config, self._cluster.deploy.env_file
         assert config is not None
         if find_spec("lexicon") is None:
-            raise DeployError('LITEFS_DEPLOY["DNS"] needs dns-lexicon here. Run: pip install "litefs-django[dns]"')
+            raise DeployError('LITEFS_DEPLOY["DNS"] needs dns-lexicon. Run: pip install "litefs-django[dns]"')
         from litefs_django.deploy.records.providers import check_options
 
         check_options(config.provider, config.options, env_file)
@@ -100,8 +105,12 @@ class DnsSetup:
         others = dict.fromkeys((record.address for record in records), Verdict.FORMER)
         return others | dict.fromkeys(sorted(_addresses_in(answering)), Verdict.STEADY)
 
-    def announce(self) -> bool:
-        """Print the changes that need the owner's consent. Return False if there are none."""
+    @property
+    def has_new_domains(self) -> bool:
+        return bool(self._handovers)
+
+    def announce(self) -> None:
+        """Print the changes that need the owner's consent."""
         for domain, listing in self._handovers.items():
             verdicts, listed = self._verdicts(listing.records), {it.address: it for it in listing.records}
             lines = [
@@ -111,7 +120,11 @@ class DnsSetup:
                 for address, verdict in verdicts.items()
             ]
             self._console.note("\n".join([f"DNS records of {domain}, once the site runs:", *sorted(lines)]))
-        return bool(self._handovers)
+            if listing.other_name_servers:
+                self._console.note(
+                    f"Warning: {listing.zone} uses the name servers {', '.join(listing.other_name_servers)}. Unless "
+                    f"they belong to {self._cluster.deploy.dns}, visitors will not see these records."
+                )
 
     def install(self, release: Release) -> None:
         """Install the service. Start it for the domains that the machines keep already."""
@@ -131,14 +144,21 @@ class DnsSetup:
         if self._config is None:
             if running := [machine for machine in cluster.machines if "dns" in machine.facts]:
                 cluster.each(lambda machine: machine.change("remove_dns"), running, may_die=True)
-                self._console.note("The machines no longer keep the DNS records. Check that each machine has one.")
+                self._console.note("The machines no longer manage the DNS records. Check that each has a record.")
         elif self._handovers:
             with self._console.step("Changing the DNS records"):
                 zones = {domain: listing.zone for domain, listing in self._handovers.items()}
                 self._config = replace(self._config, zones={**self._config.zones, **zones})
                 for domain, listing in self._handovers.items():
-                    self._ask("adopt", domain, self._verdicts(listing.records))
+                    self._adopt(domain, listing.records)
                 self._configure(self._config)
+
+    def _adopt(self, domain: str, records: Sequence[Record]) -> None:
+        try:
+            self._ask("adopt", domain, self._verdicts(records))
+        except DeployError as error:
+            before = ", ".join(map(str, records)) or "none"
+            raise DeployError(f"{error}\nDeploy again, or check that it still has its records: {before}") from error
 
     @property
     def changed_addresses(self) -> set[str]:
@@ -148,7 +168,11 @@ class DnsSetup:
         return {*self._config.former, *(self._verdicts([]) if self._handovers else self._new)}
 
     def _configure(self, config: Config) -> None:
-        unit = render(self._project, "litefs-site-dns.service", {})
+        unit, last = render(self._project, "litefs-site-dns.service", {}), self._last
+        if last is not None:
+            config = replace(config, node=last.node, serial=last.serial)
+            config = replace(config, serial=last.serial + (config.as_text() != last.as_text()))
+        self._last = config
 
         def configure(machine: Machine) -> None:
             text = replace(config, node=machine.name).as_text()
@@ -158,10 +182,11 @@ class DnsSetup:
 
 
 def _read_configs(cluster: Cluster) -> list[Config]:
-    """Return the machines' configurations, those of the last deploy first."""
-    machines = sorted((each for each in cluster.machines if "dns" in each.facts), key=lambda each: -each.generation)
+    """Return the machines' configurations, the newest first. A new token alone changes no generation."""
+    machines = [each for each in cluster.machines if "dns" in each.facts]
     texts = cluster.each(lambda machine: machine.ask("content", str(layout.DNS_CONFIG)), machines)
-    return [config for text in texts.values() if (config := Config.parse(text.rpartition("\n")[2]))]
+    configs = (Config.parse(text.rpartition("\n")[2]) for text in texts.values())
+    return sorted(filter(None, configs), key=lambda config: -config.serial)
 
 
 def _addresses_in(machines: Mapping[str, Sequence[str]]) -> set[str]:

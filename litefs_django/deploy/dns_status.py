@@ -22,28 +22,33 @@ def wait_for_records(cluster: Cluster, changed: Collection[str]) -> None:
     while time.monotonic() < deadline:
         states = _read_states(cluster)
         keeper = _find_keeper(cluster, states)
-        if _has_failed(states) or (keeper and set(changed).isdisjoint(keeper.unsettled)):
+        if _failure(states):
+            return
+        if keeper and set(changed).isdisjoint(keeper.unsettled) and set(keeper.addresses) - set(keeper.unsettled):
             return
         time.sleep(1)
 
 
 def check_records(cluster: Cluster) -> Findings:
-    """Return what litefs_status lacks. This computer's resolver may have old records in its cache."""
+    """Return the problems that litefs_status does not report."""
     states = _read_states(cluster)
     if (keeper := _find_keeper(cluster, states)) is None:
-        flaw = "No machine keeps the records of all domains. Deploy while a majority of the machines is up."
-        return Findings({} if _has_failed(states) else {"dns": flaw})
+        reason = _failure(states) or "Deploy while a majority of the machines is up."
+        return Findings({"dns": f"No machine manages the records of all domains. {reason}"})
     found, ttl = Findings(), cluster.deploy.dns_ttl
-    if keeper.unsettled:
+    if set(keeper.unsettled) >= set(keeper.addresses):
+        found.flaws["dns"] = "No address both has its records and serves /litefs/serving to the other machines."
+    elif keeper.unsettled:
         found.warnings.append(
-            f"Visitors do not reach {', '.join(keeper.unsettled)}. An address returns once it has served for a while."
+            f"The records are not settled for {', '.join(keeper.unsettled)}. An address gets its record once it has "
+            "served for a while."
         )
     for domain, listed in keeper.records.items():
         records = [Record(**each) for each in listed]
         if not any(record.address in keeper.addresses for record in records):
-            found.flaws[domain] = f"{domain} points to no machine of the site."
+            found.flaws[domain] = f"{domain} points to none of the site's machines."
         elif others := [record.address for record in records if record.address not in keeper.addresses]:
-            found.warnings.append(f"{domain} also points to {', '.join(others)}, which is no machine of the site.")
+            found.warnings.append(f"{domain} also points to {', '.join(others)}, which is not a machine of the site.")
         if (longest := max((record.ttl or 0 for record in records), default=0)) > ttl:
             found.warnings.append(
                 f"Visitors can use the record of a dead machine for {longest} s. Lower the TTL of {domain} at your "
@@ -61,5 +66,5 @@ def _find_keeper(cluster: Cluster, states: Collection[State]) -> State | None:
     return next((state for state in states if set(state.records) >= set(cluster.deploy.domains)), None)
 
 
-def _has_failed(states: Collection[State]) -> bool:
-    return any(problem["id"] == Rule.DNS_FAILS.id for state in states for problem in state.problems)
+def _failure(states: Collection[State]) -> str:
+    return next((each["message"] for state in states for each in state.problems if each["id"] == Rule.DNS_FAILS.id), "")

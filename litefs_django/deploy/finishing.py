@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection
 from contextlib import suppress
 
 from litefs_django._litefs.health.rules import Rule
@@ -11,6 +10,7 @@ from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.deploy import health, installing
 from litefs_django.deploy.cluster import Cluster
 from litefs_django.deploy.console import Console
+from litefs_django.deploy.dns_setup import DnsSetup
 from litefs_django.deploy.dns_status import wait_for_records
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.installing import names
@@ -34,15 +34,16 @@ _LASTING = {
 }
 
 
-def finish(cluster: Cluster, console: Console, release: Release, changed_addresses: Collection[str] = ()) -> None:
+def finish(cluster: Cluster, console: Console, release: Release, dns: DnsSetup | None = None) -> None:
     """Raise DeployError unless the site is healthy."""
     with console.step(f"Checking HTTPS{', DNS' * bool(cluster.deploy.dns)} and the cluster"):
         _open_to_visitors(cluster, release)
         if cluster.deploy.dns:
-            wait_for_records(cluster, changed_addresses)
+            wait_for_records(cluster, dns.changed_addresses if dns else ())
         # The visit must not find static files in a release that is about to be removed.
         uploads = installing.clean(cluster, console, release)
-        visit = run_in_thread(lambda: health.visit_site(cluster, release, _PAGE_PATIENCE))
+        is_new = dns is not None and dns.has_new_domains
+        visit = run_in_thread(lambda: health.visit_site(cluster, release, _PAGE_PATIENCE, has_new_records=is_new))
         _settle(cluster)
         workers = health.worker_problems(cluster, release)
         flaws, warnings = visit.result()

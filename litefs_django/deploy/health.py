@@ -24,7 +24,9 @@ def is_caddy_running(machine: Machine) -> bool:
     return machine.call("systemctl", "is-active", "caddy", may_fail=True).split()[-1:] in ([b"active"], [b"reloading"])
 
 
-def visit_site(cluster: Cluster, release: Release, patience: float = 0.0) -> tuple[list[str], list[str]]:
+def visit_site(
+    cluster: Cluster, release: Release, patience: float = 0.0, *, has_new_records: bool = False
+) -> tuple[list[str], list[str]]:
     """Return the problems and the warnings. A page that is down is requested again for `patience` seconds."""
     deadline, has_balancer = time.monotonic() + patience, cluster.deploy.balancer
 
@@ -50,10 +52,13 @@ def visit_site(cluster: Cluster, release: Release, patience: float = 0.0) -> tup
         places["the balancer"] = visit(
             PublicSide((cluster.data_nodes or cluster.machines)[0], None), may_be_closed=False
         )
-    if cluster.deploy.dns:
-        places["DNS"] = dns_status.check_records(cluster)
-    elif not has_balancer:
+    elif has_new_records:  # this computer's resolver may have the old ones in its cache
+        lost = _check_records(cluster, release).flaws
+        places["DNS"] = Findings(warnings=[f"This computer does not see the new records of {it} yet." for it in lost])
+    else:
         places["DNS"] = _check_records(cluster, release)
+    if cluster.deploy.dns:
+        places[cluster.deploy.dns] = dns_status.check_records(cluster)
     return (
         _merge({name: found.flaws.values() for name, found in places.items()}),
         _merge({name: found.warnings for name, found in places.items()}),

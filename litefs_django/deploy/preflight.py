@@ -185,7 +185,7 @@ def _check_domains(cluster: Cluster, warn: Callable[[str], None]) -> None:
         except OSError as error:
             raise DeployError(
                 f"Cannot resolve {domain} ({error.strerror}). Add a DNS record for each of {records}. To let the "
-                'machines do that, use --dns PROVIDER, or later LITEFS_DEPLOY["DNS"].'
+                'machines do that, add --dns PROVIDER to the first deploy, or set LITEFS_DEPLOY["DNS"].'
             ) from error
         if not (others := sorted(each for each in found if ip_address(each) not in map(ip_address, own))):
             continue

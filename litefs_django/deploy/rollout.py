@@ -86,7 +86,7 @@ class Rollout:
         if not self._current:
             self._check_stored_domains(release)
         dns.hand_over()
-        finish(self._cluster, self._console, release, dns.changed_addresses)
+        finish(self._cluster, self._console, release, dns)
 
     def _check_alerts(self, release: Release) -> None:
         machine = self._cluster.machines[0]

@@ -18,7 +18,7 @@ class Proxies:
     def client(self, peer: str, chain: str) -> str:
         """`peer` has connected to Caddy, and has sent `chain` as X-Forwarded-For.
 
-        Each proxy appends its own peer. So all before the last address that is not trusted may be forged.
+        Each proxy appends its own peer. So any entry before the last untrusted address may be forged.
         """
         if not self._networks or (client := _parse(peer)) is None:
             return peer or "127.0.0.1"

@@ -39,9 +39,9 @@ class DnsLink:
         self._config = config
         self._seen_at = time.monotonic()
 
-    def update(self) -> list[Problem]:
-        """Brief the service, and return its problems."""
-        if not exists(layout.DNS_CONFIG):
+    def update(self, *, is_expected: bool) -> list[Problem]:
+        """Brief the service, and return its problems. It `is_expected` if the release has the setting DNS."""
+        if not is_expected and not exists(layout.DNS_CONFIG):
             self._seen_at = time.monotonic()
             return []
         self._brief()

@@ -1,1 +1,1 @@
-"""Keeps the domains' DNS records on the machines that serve visitors (DESIGN.md)."""
+"""Points the domains' DNS records to the machines that serve visitors (DESIGN.md)."""

@@ -43,6 +43,7 @@ class Config(_File):
     machines: Mapping[str, Sequence[str]]  # the addresses for visitors
     former: Sequence[str] = ()  # the addresses of machines that were replaced or removed
     node: str = ""
+    serial: int = 0  # grows with each change
 
 
 @dataclass(frozen=True, kw_only=True)

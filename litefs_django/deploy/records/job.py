@@ -18,7 +18,7 @@ from litefs_django.deploy.records import plan
 from litefs_django.deploy.records.files import Config, may_change
 from litefs_django.deploy.records.plan import Record, Verdict, Verdicts
 from litefs_django.deploy.records.providers import Domain, open_domain
-from litefs_django.deploy.records.request import Job
+from litefs_django.deploy.records.request import STEP_TIMEOUT, Job
 
 _LISTING_PAUSES = (0.0, 1.0, 4.0)  # seconds; a provider may show a change late
 _NOT_SECRET = re.compile(r".*(server|endpoint|entrypoint|zone_id)")
@@ -54,7 +54,7 @@ class Session:
         try:
             self.sync(verdicts)
         except Exception:
-            with suppress(Exception):
+            with suppress(Exception):  # litefs_deploy names the CNAME
                 for alias in aliases:
                     self._change(self._domain.add, alias)
             raise
@@ -101,9 +101,10 @@ def run(job: Job, config: Config, name: str, verdicts: Verdicts, before_step: Ca
             if job in ("adopt", "test"):
                 session.rewrite(verdicts, config.ttl)
         records = [*session.records, *(session.list("CNAME") if job == "inspect" else ())]
+        others = domain.other_name_servers() if job == "inspect" else []
     except Exception as error:
         return _as_result(error, config)
-    return {"zone": domain.zone, "records": [asdict(record) for record in records]}
+    return {"zone": domain.zone, "records": [asdict(record) for record in records], "other_name_servers": others}
 
 
 def _as_result(error: BaseException, config: Config) -> dict[str, Any]:
@@ -128,11 +129,20 @@ def _without_secrets(text: str, config: Config) -> str:
     return text
 
 
+def _interrupt_once(number: int, frame: object) -> None:
+    """Let the job restore a CNAME."""
+    signal.signal(signal.SIGALRM, signal.SIG_DFL)
+    signal.alarm(STEP_TIMEOUT)
+    raise ProviderError(f"no answer within {STEP_TIMEOUT} s")
+
+
 def main() -> None:
     order = json.load(sys.stdin)
     config = Config.parse(order["config"])
     assert config is not None
     verdicts = {address: Verdict(number) for address, number in order["verdicts"].items()}
+    if order["job"] == "adopt":
+        signal.signal(signal.SIGALRM, _interrupt_once)
     # Without a handler, the signal ends the process in any call.
     result = run(order["job"], config, order["domain"], verdicts, lambda: signal.alarm(order["timeout"]))
     sys.stdout.write(f"\n{json.dumps(result)}\n")

@@ -15,7 +15,7 @@ class Verdict(IntEnum):
     FORMER = 0  # its machine was replaced or removed
     DOWN = 1  # has not served for some time
     UNSURE = 2  # has failed, but only briefly
-    PASSING = 3  # serves, but only since a short time
+    PASSING = 3  # serves, but not yet for long enough
     STEADY = 4
 
 
@@ -45,10 +45,11 @@ def type_of(address: str) -> str:
     return "AAAA" if ":" in address else "A"
 
 
-def combine(machines: Mapping[str, Sequence[str]], views: Mapping[str, Verdicts]) -> dict[str, Verdict]:
+def combine(machines: Mapping[str, Sequence[str]], views: Mapping[str, Verdicts], node: str) -> dict[str, Verdict]:
     """Return the best verdict of the other machines on each address. `views` has each machine's verdicts.
 
-    A machine reaches itself even if its network is broken, so its own verdict counts only if there is no other.
+    A machine reaches itself even if its network is broken, so its own verdict counts only if there is no other. If two
+    machines blame each other, the view of this `node` counts: with a broken network, it cannot change records anyway.
     """
     combined = {}
     for name, addresses in machines.items():
@@ -56,7 +57,7 @@ def combine(machines: Mapping[str, Sequence[str]], views: Mapping[str, Verdicts]
             votes = {voter: view[address] for voter, view in views.items() if address in view}
             own = votes.pop(name, Verdict.UNSURE)
             combined[address] = max(votes.values(), default=own)
-    return combined
+    return combined | dict(views.get(node, {})) if set(combined.values()) == {Verdict.DOWN} else combined
 
 
 def additions(records: Sequence[Record], verdicts: Verdicts) -> list[Record]:

@@ -20,11 +20,12 @@ INTERVAL = 2.0  # seconds between two visits of an address
 PATIENCE = 15.0  # without a page, until an address is down
 RETURN_DELAY = 30.0  # without a failure, until it is steady; doubles each time it goes down
 _LONGEST_DELAY = 1800.0
-_MEMORY = 6 * 3600.0  # until it is forgotten that an address went down
+_MEMORY = 6 * 3600.0  # a removal lengthens the delay for this long
 _TIMEOUT = 4.0
 _CERTIFICATE_INTERVAL = 60.0
 # A machine that is cut off from the primary shows old pages, and saves nothing.
 _PATH = "/litefs/serving?lag=10s"
+_HOST = f"visit{layout.HOST_SUFFIX}"
 
 
 class History:
@@ -105,7 +106,8 @@ class Prober:
 def _serves(domain: str, address: str) -> bool:
     with suppress(OSError, HTTPException), closing(HTTPConnection(domain)) as connection:
         connection.sock = _connect(address, domain)
-        connection.request("GET", _PATH)
+        # With the domain as its host, the site's own redirects and passwords in Caddy would apply.
+        connection.request("GET", _PATH, headers={"Host": _HOST})
         with connection.getresponse() as response:
             response.read(1024)  # otherwise, Caddy logs an error
             return response.status == 200

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from argparse import ArgumentParser
 from collections.abc import Mapping
+from contextlib import suppress
 from difflib import get_close_matches
 from ipaddress import ip_address
 from typing import Any
 
+import dns.exception
 import dns.flags
 import dns.message
 import dns.query
@@ -24,10 +27,8 @@ from litefs_django.deploy.records.plan import Record
 
 _TIMEOUT = 10.0  # seconds
 _UNSUITABLE = {
-    "auto": "is no provider",
     "duckdns": "stores only one address for a domain",
     "godaddy": "rewrites the records of other domains when it removes one",
-    "localzone": "edits a file on one machine",
     "namecheap": "rewrites all records of the zone when it changes one",
 }
 
@@ -37,9 +38,9 @@ def check_options(provider: str, options: Mapping[str, str], env_file: str) -> N
     place, providers = f'LITEFS_DEPLOY["DNS"]: {provider!r}', find_providers()
     if provider in _UNSUITABLE:
         raise DeployError(f"{place} {_UNSUITABLE[provider]}. Move the domain's DNS to another provider.")
-    if provider not in providers:
-        near = get_close_matches(provider, providers, n=1)
-        hint = f"Did you mean {near[0]!r}?" if near else 'Write one like "cloudflare", "hetzner" or "ddns" (RFC 2136).'
+    if provider not in providers.keys() - {"auto", "localzone"}:  # these two guess a provider, and edit a file
+        near = get_close_matches(provider, providers.keys() - {provider}, n=1, cutoff=0.75)
+        hint = f"Did you mean {near[0]!r}?" if near else 'Use a name like "cloudflare", "hetzner" or "ddns" (RFC 2136).'
         raise DeployError(f"{place} is not a provider of dns-lexicon. {hint}")
     if not providers[provider]:
         raise DeployError(f'{place} needs more packages. Run: pip install "dns-lexicon[{provider}]"')
@@ -49,7 +50,7 @@ def check_options(provider: str, options: Mapping[str, str], env_file: str) -> N
     unknown = [name for option in options if (name := f"{VARIABLE_PREFIX}{option.upper()}") not in known]
     if unknown or not options:
         problem = f"does not read {', '.join(unknown)}" if unknown else "needs credentials"
-        raise DeployError(f"{place} {problem}. In {env_file}, set those that apply of: {', '.join(known)}.")
+        raise DeployError(f"{place} {problem}. In {env_file}, set those that your account needs: {', '.join(known)}.")
 
 
 class Domain:
@@ -70,6 +71,14 @@ class Domain:
     @property
     def _label(self) -> str:
         return self.name
+
+    def other_name_servers(self) -> list[str]:
+        """Return the zone's name servers, unless one of them is known as the provider's."""
+        with suppress(dns.exception.DNSException):
+            if known := self._provider.get_nameservers():
+                found = [str(each).lower() for each in dns.resolver.resolve(self.zone, "NS", lifetime=_TIMEOUT)]
+                return [] if any(re.search(own, name.rstrip(".")) for own in known for name in found) else sorted(found)
+        return []
 
     def records(self, type: str) -> list[Record]:
         return [
@@ -157,6 +166,9 @@ class NameServer(Domain):
                 "ALGORITHM:NAME:SECRET, like hmac-sha256:mysite:c2VjcmV0"
             ) from None
         self.zone = zone or self._find_zone()
+
+    def other_name_servers(self) -> list[str]:
+        return []  # it may be a hidden primary
 
     def _find_zone(self) -> str:
         name = self.name

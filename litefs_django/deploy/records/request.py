@@ -25,21 +25,19 @@ class Listing:
 
     zone: str
     records: Sequence[Record]
+    other_name_servers: Sequence[str] = ()  # of a zone that does not seem to use this provider
 
 
 def request(job: Job, config: Config, domain: str, verdicts: Verdicts | None = None) -> Listing:
     """Raise ProviderError, whose message contains no secret."""
     order = {"job": job, "config": config.as_text(), "domain": domain, "verdicts": verdicts or {}}
-    ended = subprocess.run(
-        [sys.executable, "-P", "-m", "litefs_django.deploy.records.job"],
-        input=json.dumps(order | {"timeout": STEP_TIMEOUT}).encode(),
-        capture_output=True,  # a provider may print its token
-        check=False,
-    )
-    if ended.returncode:
-        is_late = ended.returncode == -signal.SIGALRM
-        raise ProviderError(f"no answer within {STEP_TIMEOUT} s" if is_late else f"exit code {ended.returncode}")
-    result = json.loads(ended.stdout.splitlines()[-1])
+    command, pipe = [sys.executable, "-P", "-m", "litefs_django.deploy.records.job"], subprocess.PIPE
+    # A provider may print its token. Ctrl-C must not end the job between a removal and an addition.
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL, start_new_session=True) as child:
+        output = child.communicate(json.dumps(order | {"timeout": STEP_TIMEOUT}).encode())[0]
+    if code := child.returncode:
+        raise ProviderError(f"no answer within {STEP_TIMEOUT} s" if code == -signal.SIGALRM else f"exit code {code}")
+    result = json.loads(output.splitlines()[-1])
     if "error" in result:
         raise ProviderError(result["error"], result["retry_after"])
-    return Listing(result["zone"], [Record(**each) for each in result["records"]])
+    return Listing(result["zone"], [Record(**each) for each in result["records"]], result["other_name_servers"])

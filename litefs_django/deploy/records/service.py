@@ -28,6 +28,7 @@ _SHORT_INTERVAL = 15.0
 _TAKEOVER = 120.0  # for so long, a request of the former primary may still arrive
 _TEST_INTERVAL = 3600.0
 _FIRST_RETRY = 5.0
+_BLIND_TIME = 120.0  # without a page from any address, until that is a problem
 
 
 class DomainKeeper:
@@ -92,6 +93,7 @@ class Service:
         self._prober = probes.Prober(config.zones, (each for own in config.machines.values() for each in own))
         self._keepers = [DomainKeeper(config, domain) for domain in config.zones]
         self._verdicts: dict[str, Verdicts] = {}
+        self._served_at = dict.fromkeys(config.zones, time.monotonic())
 
     def run(self) -> None:
         for address in self._prober.addresses:
@@ -117,7 +119,9 @@ class Service:
                 for name, each in views.items()
             }
             former = dict.fromkeys(config.former, Verdict.FORMER)
-            self._verdicts[domain] = former | plan.combine(config.machines, votes)
+            self._verdicts[domain] = former | plan.combine(config.machines, votes, config.node)
+            if any(votes.values()) or not may_change():
+                self._served_at[domain] = time.monotonic()
         listed = {keeper.domain: records for keeper in self._keepers if (records := keeper.records) is not None}
         return State(
             expires=time.monotonic() + _STATE_LIFETIME,
@@ -135,6 +139,9 @@ class Service:
         if keeper := next((each for each in self._keepers if each.error), None):
             message = f"Cannot read or change the records of {keeper.domain} at {config.provider}: {keeper.error}"
             yield Rule.DNS_FAILS.problem(f"{message.rstrip('.')}.", node)
+        if domains := [name for name, served_at in self._served_at.items() if time.monotonic() - served_at > _BLIND_TIME]:
+            message = f"No machine gets /litefs/serving of {', '.join(domains)} from any address, so no record changes."
+            yield Rule.DNS_FAILS.problem(message, node, "Check the certificates, port 443, and your own templates.")
         for address in config.machines[node]:
             if domains := [name for name, verdicts in self._verdicts.items() if verdicts[address] is Verdict.DOWN]:
                 yield Rule.ADDRESS_DOWN.problem(f"{address} does not serve {', '.join(domains)} to visitors.", node)

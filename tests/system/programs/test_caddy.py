@@ -44,7 +44,9 @@ class Server(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         self.send_response(self.readiness if self.path == "/litefs/readiness" else 200)
         self.end_headers()
-        names = ("X-Forwarded-For", "Proxied", "X-Forwarded-Proto") if self.path == "/client" else ("Host",)
+        names = ("X-Forwarded-For", "Proxied", "X-Forwarded-Proto") if self.path.endswith("client") else ("Host",)
+        if self.path.startswith("/LITEFS"):
+            names = ()
         self.wfile.write("|".join(self.headers.get(name, "") for name in names).encode())
 
 
@@ -62,7 +64,7 @@ def write_files(directory: Path, server: str, *, has_peers: bool) -> tuple[int, 
         (directory / name).parent.mkdir(parents=True, exist_ok=True)
         (directory / name).write_text(text)
     values = {
-        "site": {"static_prefix": "/static/"},
+        "site": {"static_prefix": "/static/", "extras": ["prometheus"]},
         "deploy": {"domains": ["site.test"], "private_proxies": [PROXY]},
         "layout": vars(layout)
         | {"PROXY_PORT": own, "PUBLIC_PORT": public, "HOST_SUFFIX": "", "PAUSED": directory / "p"},
@@ -152,6 +154,8 @@ def check_own_urls(get: Get, paused: Path) -> None:
     assert [get(path, "127.0.0.1")[0] for path in ("/", "/litefs/readiness")] == [421, 421]
     assert [get(f"/litefs/{name}")[0] for name in ("dns", "generation", "readiness", "serving/../dns")] == [404] * 4
     assert get("http://site.test/litefs/metrics")[0] == 308
+    assert get("http://site.test/litefs/serving?client", Proxied="forged")[2] == "127.0.0.1||https"
+    assert get("/LITEFS/serving")[2] == get("/LITEFS/metrics")[2] == "site.test"  # the server gets the usual spelling
     paused.touch()
     assert get("/litefs/serving") == get("http://site.test/litefs/serving") == (200, "no-store", "")
 

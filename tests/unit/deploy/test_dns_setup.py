@@ -63,7 +63,7 @@ def test_bad_settings(values: dict[str, Any], message: str) -> None:
         ("hetzer", {}, "Did you mean 'hetzner'"),
         ("godaddy", {}, "rewrites the records of other domains"),
         ("qcloud", {}, r'pip install "dns-lexicon\[qcloud\]"'),
-        ("hetzner", {}, "needs credentials. In .env, set those that apply of: LITEFS_DNS_AUTH_TOKEN."),
+        ("hetzner", {}, "needs credentials. In .env, set those that your account needs: LITEFS_DNS_AUTH_TOKEN."),
         ("hetzner", {"token": "t"}, "does not read LITEFS_DNS_TOKEN. "),
     ],
 )
@@ -102,11 +102,26 @@ def test_a_replacement_needs_neither_the_provider_nor_the_token(provider: Mock, 
     cluster = cluster_with(DEPLOYED, B)
     setup = dns_setup.DnsSetup(cluster, MagicMock(), tmp_path)
     setup.check()
-    assert not setup.announce()
+    assert not setup.has_new_domains
     setup.install(Mock())
     setup.hand_over()
-    assert configured(cluster) == [replace(DEPLOYED, machines={"web1": [B]}, former=[A], node="web1")]
+    assert configured(cluster) == [replace(DEPLOYED, machines={"web1": [B]}, former=[A], node="web1", serial=1)]
     assert setup.changed_addresses == {A, B}
+
+
+def test_a_machine_behind_nat_keeps_its_address(provider: Mock, tmp_path: Path) -> None:
+    setup = dns_setup.DnsSetup(cluster_with(replace(DEPLOYED, machines={"web1": ["1.2.3.4"]}), "10.0.0.1"), Mock(), tmp_path)
+    setup.check()
+    assert setup.changed_addresses == set()
+
+
+def test_a_machine_that_was_away_has_an_old_token(provider: Mock, tmp_path: Path) -> None:
+    cluster, newer = cluster_with(DEPLOYED), replace(DEPLOYED, options={"auth_token": "new"}, former=[], serial=1)
+    cluster.machines += cluster_with(newer).machines
+    setup = dns_setup.DnsSetup(cluster, MagicMock(), tmp_path)
+    setup.check()
+    setup.install(Mock())
+    assert configured(cluster) == [replace(newer, node="web1")]
 
 
 def test_a_new_token_is_tried(provider: Mock, tmp_path: Path) -> None:
@@ -120,9 +135,9 @@ def test_the_machines_get_a_new_domain_only_after_its_handover(provider: Mock, t
     setup = dns_setup.DnsSetup(cluster, MagicMock(), tmp_path)
     provider.side_effect = [Listing("b.test", [Record("A", B)]), ProviderError("read-only")]
     setup.check()
-    assert setup.announce()
+    assert setup.has_new_domains
     setup.install(Mock())
-    with pytest.raises(DeployError, match=r"Cannot change the records of b\.test"):
+    with pytest.raises(DeployError, match=r"Cannot change the records of b\.test(?s:.*)its records: A 192\.0\.2\.2"):
         setup.hand_over()
     assert configured(cluster) == [replace(DEPLOYED, former=[], node="web1")]
 
@@ -133,8 +148,8 @@ def test_the_machines_get_a_new_domain_only_after_its_handover(provider: Mock, t
         ([Record("A", A, 60)], "", ""),
         ([Record("A", A, 300)], "", "for 300 s"),
         ([Record("A", A), Record("A", B)], "", f"also points to {B}"),
-        ([Record("A", B)], "points to no machine", ""),
-        (None, "No machine keeps the records", ""),
+        ([Record("A", B)], "points to none", ""),
+        (None, "No machine manages the records", ""),
     ],
 )
 def test_status(records: list[Record] | None, flaw: str, warning: str) -> None:
@@ -142,3 +157,10 @@ def test_status(records: list[Record] | None, flaw: str, warning: str) -> None:
     found = dns_status.check_records(cluster_with(State(expires=0, view={}, addresses=[A], records=listed)))
     assert [flaw in each for each in found.flaws.values()] == [True] * bool(flaw)
     assert [warning in each for each in found.warnings] == [True] * bool(warning)
+
+
+def test_status_of_a_failing_provider_or_probe() -> None:
+    state = State(expires=0, view={}, addresses=[A], problems=[{"id": "dns-fails", "message": "Expired."}])
+    assert dns_status.check_records(cluster_with(state)).flaws["dns"].endswith(" Expired.")
+    state = replace(state, problems=[], records={"a.test": [asdict(Record("A", A))]}, unsettled=[A])
+    assert dns_status.check_records(cluster_with(state)).flaws["dns"].startswith("No address")

@@ -74,6 +74,12 @@ def test_closed_port() -> None:
     assert "points to no machine" in records
 
 
+def test_old_records_in_the_cache() -> None:
+    problems, (warning,) = health.visit_site(cluster(CLOSED), RELEASE, has_new_records=True)
+    assert len(problems) == 1
+    assert "does not see the new records" in warning
+
+
 def test_ssh_uses_a_private_address() -> None:
     private = cluster(CLOSED)
     private.machines[0].facts = {"addresses": "127.0.0.1"}

@@ -63,6 +63,7 @@ def config(provider: str, zone: Zone, tmp_path: Path, monkeypatch: pytest.Monkey
             path = url.removeprefix("https://api.cloudflare.com/client/v4")
             return send(method, server.url + path.removeprefix("https://api.hetzner.cloud/v1/zones"), **options)
 
+        monkeypatch.setattr("dns.resolver.resolve", lambda *arguments, **options: ["Ada.NS.cloudflare.com."])
         monkeypatch.setattr(requests, "request", send_to_imitation)
         zones = dict.fromkeys((ZONE, WWW, f"mail.{ZONE}"), ZONE)
         monkeypatch.setattr("lexicon._private.providers.hetzner.sleep", bool)
@@ -154,19 +155,25 @@ def test_success_without_a_record_removes_nothing(config: Config, monkeypatch: p
     assert run("list", config) == {OLD: 3600}
 
 
+@pytest.mark.parametrize(("provider", "others"), [("cloudflare", []), ("hetzner", ["ada.ns.cloudflare.com."])])
+def test_name_servers_of_another_provider(config: Config, others: list[str]) -> None:
+    assert job.run("inspect", config, WWW, {}, bool)["other_name_servers"] == others
+
+
 @pytest.mark.parametrize("provider", ["ddns"])
 def test_through_a_process(config: Config) -> None:
-    assert request.request("inspect", config, WWW) == request.Listing(ZONE, [Record("CNAME", f"{ZONE}.", 3600)])
+    assert request.request("inspect", config, WWW) == request.Listing(ZONE, [Record("CNAME", f"{ZONE}.", 3600)], [])
     with pytest.raises(ProviderError, match="the name server answers REFUSED"):
         request.request("inspect", config, "other.test")
     with pytest.raises(ProviderError, match="must be ALGORITHM:NAME:SECRET"):
         request.request("inspect", with_token(config, "secret"), WWW)
 
 
-def test_a_provider_that_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("name", ["list", "adopt"])
+def test_a_provider_that_hangs(monkeypatch: pytest.MonkeyPatch, name: request.Job) -> None:
     monkeypatch.setattr(request, "STEP_TIMEOUT", 1)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         options = {"auth_token": "t", "pdns_server": f"http://127.0.0.1:{silent.getsockname()[1]}"}
         config = Config(provider="powerdns", options=options, ttl=60, zones={ZONE: ZONE}, machines={})
-        with pytest.raises(ProviderError, match="no answer within 1 s"):
-            request.request("list", config, ZONE)
+        with pytest.raises(ProviderError, match="no answer within"):
+            request.request(name, config, ZONE)

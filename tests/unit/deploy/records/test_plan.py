@@ -73,7 +73,12 @@ def test_spelling_of_the_provider() -> None:
     ],
 )
 def test_other_machines_decide(views: dict[str, plan.Verdicts], expected: Verdict) -> None:
-    assert plan.combine({"a": [A]}, views) == {A: expected}
+    assert plan.combine({"a": [A]}, views, "b") == {A: expected}
+
+
+def test_two_machines_blame_each_other() -> None:
+    views = {"a": {A: STEADY, B: DOWN}, "b": {A: DOWN, B: STEADY}}
+    assert plan.combine({"a": [A], "b": [B]}, views, "b") == views["b"]
 
 
 def test_unsettled() -> None:

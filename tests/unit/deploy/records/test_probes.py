@@ -49,7 +49,8 @@ class Site(BaseHTTPRequestHandler):
     status = 200
 
     def do_GET(self) -> None:
-        self.send_response(self.status if self.path == "/litefs/serving?lag=10s" else 404)
+        is_right = self.path == "/litefs/serving?lag=10s" and self.headers["Host"] != "a.test"
+        self.send_response(self.status if is_right else 301)
         self.end_headers()
 
 

@@ -85,7 +85,7 @@ def test_a_failing_provider(bench: Bench, retry_after: int, times: list[int]) ->
 def test_problems_reach_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
     own, link = service.Service(CONFIG), dns_link.DnsLink(Mock(others=[], run_path=layout.DNS_STATE.parent))
     link._config.name = "a"  # type: ignore[misc]
-    assert link.update() == []
+    assert link.update(is_expected=False) == []
     layout.DNS_CONFIG.touch()
     Briefing(expires=time.monotonic() + 99, may_change=True, views={"b": {"a.test": {A: Verdict.DOWN}}}).write_to(
         layout.DNS_BRIEFING
@@ -94,16 +94,33 @@ def test_problems_reach_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
     own.judge()
     own.keep_records()
     (state := own.judge()).write_to(layout.DNS_STATE)
-    assert [(each.id, each.message) for each in link.update()] == [
+    assert [(each.id, each.message) for each in link.update(is_expected=False)] == [
         ("dns-fails", "Cannot read or change the records of a.test at p: expired."),
         ("address-down", "192.0.2.1 does not serve a.test to visitors."),
     ]
     assert not may_change()  # the supervisor does not answer
 
     replace(state, expires=time.monotonic()).write_to(layout.DNS_STATE)
-    assert link.update() == []
+    assert link.update(is_expected=False) == []
     monkeypatch.setattr(dns_link, "_RESTART_TIME", 0)
-    assert [each.message for each in link.update()] == ["litefs-site-dns.service is not running."]
+    assert [each.message for each in link.update(is_expected=False)] == ["litefs-site-dns.service is not running."]
+
+
+@pytest.mark.usefixtures("_files")
+def test_a_machine_without_the_service(monkeypatch: pytest.MonkeyPatch) -> None:
+    link = dns_link.DnsLink(Mock(others=[], run_path=layout.DNS_STATE.parent))
+    monkeypatch.setattr(dns_link, "_RESTART_TIME", 0)
+    assert [each.id for each in link.update(is_expected=True)] == ["dns-fails"]
+
+
+@pytest.mark.usefixtures("_files")
+@pytest.mark.parametrize(("is_primary", "ids"), [(True, ["dns-fails"]), (False, [])])
+def test_no_address_serves(bench: Bench, is_primary: bool, ids: list[str]) -> None:
+    own = service.Service(CONFIG)
+    Briefing(expires=time.monotonic() + 99, may_change=is_primary, views={}).write_to(layout.DNS_BRIEFING)
+    assert own.judge().problems == []
+    bench.now = 121
+    assert [each["id"] for each in own.judge().problems] == ids
 
 
 @pytest.mark.usefixtures("_files")
