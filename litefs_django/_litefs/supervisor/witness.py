@@ -99,7 +99,7 @@ class WitnessSupervisor:
     def _status(self, request: Mapping[str, Any], report: ProgressCallback) -> dict[str, Any]:
         problems = [*self._disk.problems(), *self._run_files.problems(), *thread_problems()]
         status = SupervisorStatus(node=self._name, time=time.time(), problems=problems)
-        if not problems:  # reading a disk that fails could hang
+        if not self._disk.problem:  # reading a disk that fails could hang
             status = replace(status, free_space=free_space(self._data_path), wanted_space=wanted_space(self._data_path))
         return status.as_json() | {"lease": self._lease.status_json()}
 

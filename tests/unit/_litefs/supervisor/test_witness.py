@@ -1,14 +1,66 @@
+"""The status of a witness. Real ones run in tests/cluster/run/."""
+
 from __future__ import annotations
 
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
 from unittest.mock import MagicMock
 
 import pytest
 
+from litefs_django._litefs.errors import SupervisorError
+from litefs_django._litefs.peers.control import ask
 from litefs_django._litefs.supervisor import watch
+from litefs_django._litefs.supervisor.supervisor_config import LeaseCommand, SupervisorConfig
 from litefs_django._litefs.supervisor.witness import WitnessSupervisor
+from litefs_django._litefs.system import unix_socket
+from tests.support.machine import wait_until
 
 
-def test_a_failing_thread_is_a_problem(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reports_files_that_cannot_be_restored(tmp_path: Path) -> None:
+    # A link, so that a file can take the directory's place in one step.
+    (tmp_path / "helpers").mkdir()
+    (tmp_path / "helpers" / "fusermount3").touch()
+    (tmp_path / "bin").symlink_to("helpers")
+
+    def problems() -> list[list[str]] | None:
+        with suppress(SupervisorError):
+            return list(ask(tmp_path, "status", timeout=10)["problems"])
+        return None
+
+    with unix_socket.listen(tmp_path / "lease") as listener:
+        lease = LeaseCommand(command=("sleep", "60"), listener=listener.fileno(), path=tmp_path / "lease", ttl=3.0)
+        SupervisorConfig(
+            name="witness",
+            primary=None,
+            mount_path=tmp_path / "unused",
+            data_path=tmp_path,
+            run_path=tmp_path,
+            urls={},
+            identity=None,
+            lease=lease,
+            directory_locks=(),
+            settings={},
+        ).write(tmp_path / "node.json")
+        command = [sys.executable, "-m", "litefs_django._litefs.supervisor", str(tmp_path / "node.json")]
+        with subprocess.Popen(command, pass_fds=[listener.fileno()]) as witness:
+            try:
+                wait_until(lambda: problems() == [], "it is healthy")
+                (tmp_path / "link").symlink_to("node.json")
+                (tmp_path / "link").replace(tmp_path / "bin")
+                wait_until(lambda: "cannot be created (Not a directory)" in str(problems()), "it reports that")
+            finally:
+                witness.terminate()
+    assert witness.returncode == 0
+
+
+def test_a_failing_thread_is_a_problem_and_hides_no_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The witness is a fake: no thread of a real one keeps failing on demand."""
     monkeypatch.setattr(watch, "failing_loops", lambda: ["The thread alerts has been failing."])
-    assert WitnessSupervisor._status(MagicMock(_name="witness"), {}, print)["problem_ids"] == ["node-fault"]
+    witness = MagicMock(_name="witness", _data_path=tmp_path)
+    witness._disk.problem = None
+    status = WitnessSupervisor._status(witness, {}, print)
+    assert status["problem_ids"] == ["node-fault"]
+    assert status["free_space"] is not None
