@@ -193,7 +193,7 @@ class Job:
 
     def _take_over(self) -> tuple[DatabaseBackup, _MaintenanceRuns]:
         config = self._config
-        if self._leader is not None and (self._leader._record.memory.refusal or not self._record.has_written):
+        if self._leader is not None and (self._leader._may_be_copy or not self._record.has_written):
             self._leader._check_owner()  # DESIGN.md, rule 10
         if self._successor is None:
             store = BackupStore(database_url(config.url, self._name), mkdir=not self._record.has_written)
@@ -204,6 +204,11 @@ class Job:
         logger.info("backup of %s: storing transactions in %s", self._name, config.url)
         snapshot = partial(take_snapshot, config.litefs_url, self._name, self._ltx, config.data_path)
         return backup, _MaintenanceRuns(Maintenance(backup, config.keep, snapshot), self._maintaining)
+
+    @property
+    def _may_be_copy(self) -> bool:
+        """True if another primary writes this backup, or if that is not known yet."""
+        return bool(self._record.memory.refusal) or self._logged is Waiting
 
     def _check_owner(self) -> None:
         """Raise BackupError unless this node writes the backup, or the site does not use this database."""

@@ -18,6 +18,7 @@ from litefs_django._litefs.backup.process_config import BackupConfig
 from litefs_django._litefs.backup.records import read_mark
 from litefs_django._litefs.backup.status_file import StatusFile
 from litefs_django._litefs.backup.store import SNAPSHOTS, BackupStore
+from litefs_django._litefs.backup.takeover import Waiting
 from tests.unit._litefs.backup.simulation import DAY, Node
 
 
@@ -52,8 +53,11 @@ def test_deleted_only_in_a_former_history(node: Node, store: BackupStore, tmp_pa
 
 
 @pytest.mark.usefixtures("clock")
-@pytest.mark.parametrize(("refusal", "term"), [("", 2), ("is written by another primary", 1)])
-def test_a_refused_node_continues_none(tmp_path: Path, refusal: str, term: int) -> None:
+@pytest.mark.parametrize(
+    ("refusal", "error", "term"),
+    [("", None, 2), ("is written by another primary", None, 1), ("", Waiting("waiting"), 1)],
+)
+def test_a_refused_node_continues_none(tmp_path: Path, refusal: str, error: Exception | None, term: int) -> None:
     url = f"file://{tmp_path}/store"
     node = Node(tmp_path / "dbs/acme", BackupStore(f"{url}/acme"))
     node.write()
@@ -76,6 +80,7 @@ def test_a_refused_node_continues_none(tmp_path: Path, refusal: str, term: int) 
     shared = Shared(config, node.cluster, StatusFile(tmp_path), threading.Event(), lambda: True, lambda: None)
     with ThreadPoolExecutor(1) as maintaining, ThreadPoolExecutor(1) as storing:
         leader = Job("db", shared, storing, maintaining, None)
+        leader._set(leader._status, error)
         Job("acme", shared, storing, maintaining, leader).advance(int(time.time()), is_primary=True)
     mark = read_mark(node.store)
     assert mark is not None
