@@ -34,7 +34,9 @@ class Command(LiteFSCommand):
         first.add_argument("--witness", metavar="MACHINE", help="A third machine, which votes but stores no data.")
         first.add_argument("--backup", metavar="URL", help="Like s3://my-bucket/mysite.")
         first.add_argument(
-            "--dns", metavar="PROVIDER", help="Your DNS provider, like hetzner. The machines then manage the domain's records."
+            "--dns",
+            metavar="PROVIDER",
+            help="Your DNS provider, like hetzner. The machines then manage the domain's records.",
         )
         first.add_argument("--balancer", action="store_true", help="The domain points to a load balancer.")
         first.add_argument(

@@ -44,9 +44,9 @@ class Server(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         self.send_response(self.readiness if self.path == "/litefs/readiness" else 200)
         self.end_headers()
-        names = ("X-Forwarded-For", "Proxied", "X-Forwarded-Proto") if self.path.endswith("client") else ("Host",)
+        names = ["X-Forwarded-For", "Proxied", "X-Forwarded-Proto"] if self.path.endswith("client") else ["Host"]
         if self.path.startswith("/LITEFS"):
-            names = ()
+            names = []
         self.wfile.write("|".join(self.headers.get(name, "") for name in names).encode())
 
 

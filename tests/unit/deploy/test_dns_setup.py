@@ -110,7 +110,9 @@ def test_a_replacement_needs_neither_the_provider_nor_the_token(provider: Mock, 
 
 
 def test_a_machine_behind_nat_keeps_its_address(provider: Mock, tmp_path: Path) -> None:
-    setup = dns_setup.DnsSetup(cluster_with(replace(DEPLOYED, machines={"web1": ["1.2.3.4"]}), "10.0.0.1"), Mock(), tmp_path)
+    setup = dns_setup.DnsSetup(
+        cluster_with(replace(DEPLOYED, machines={"web1": ["1.2.3.4"]}), "10.0.0.1"), Mock(), tmp_path
+    )
     setup.check()
     assert setup.changed_addresses == set()
 

@@ -61,7 +61,7 @@ def clock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Mock]:
     context, server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), LocalServer(Site)
     context.load_cert_chain(tmp_path / "key.pem")
     server._server.socket = context.wrap_socket(server._server.socket, server_side=True)
-    monkeypatch.setattr(server._server, "handle_error", Mock())  # a check of the certificate sends no request
+    vars(server._server)["handle_error"] = Mock()  # a check of the certificate sends no request
     monkeypatch.setattr(layout, "PUBLIC_PORT", server._server.server_port)
     monkeypatch.setattr(layout, "PUBLIC_CADDYFILE", tmp_path / "Caddyfile")
     monkeypatch.setattr(probes, "time", Mock(monotonic=Mock(return_value=0)))
