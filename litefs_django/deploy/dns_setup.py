@@ -92,11 +92,11 @@ class DnsSetup:
         try:
             return request(job, config, domain, verdicts)
         except ProviderError as error:
-            verb, more = ("change", ' and LITEFS_DEPLOY["DNS_TTL"]') if job == "adopt" else ("read", "")
-            raise DeployError(
-                f"Cannot {verb} the records of {domain} at {config.provider}: {str(error).rstrip('.')}.\nCheck that "
-                f"the domain uses this provider's name servers. Check {VARIABLE_PREFIX}* in {env_file}{more}."
-            ) from error
+            verb, advice = "read", f"Check {VARIABLE_PREFIX}* in {env_file}, and that the domain uses this provider."
+            if job == "adopt":
+                verb, advice = "change", 'Check that the token may write, and that the provider allows "DNS_TTL".'
+            message = f"Cannot {verb} the records of {domain} at {config.provider}: {str(error).rstrip('.')}."
+            raise DeployError(f"{message}\n{advice}") from error
 
     def _verdicts(self, records: Sequence[Record]) -> dict[str, Verdict]:
         """Return the verdicts that give a domain the addresses of the machines that answer, and no others."""
@@ -119,7 +119,10 @@ class DnsSetup:
                 else f"  {'keep  ' if address in listed else 'create'}  {type_of(address)} {address}"
                 for address, verdict in verdicts.items()
             ]
-            self._console.note("\n".join([f"DNS records of {domain}, once the site runs:", *sorted(lines)]))
+            ttl, old_ttl = self._cluster.deploy.dns_ttl, max((each.ttl or 0 for each in listing.records), default=0)
+            cached = [f"Visitors may use the present records for another {old_ttl} s."] * (old_ttl > ttl)
+            title = f"DNS records of {domain}, once the site runs, with a TTL of {ttl} s:"
+            self._console.note("\n".join([title, *sorted(lines), *cached]))
             if listing.other_name_servers:
                 self._console.note(
                     f"Warning: {listing.zone} uses the name servers {', '.join(listing.other_name_servers)}. Unless "
@@ -144,7 +147,10 @@ class DnsSetup:
         if self._config is None:
             if running := [machine for machine in cluster.machines if "dns" in machine.facts]:
                 cluster.each(lambda machine: machine.change("remove_dns"), running, may_die=True)
-                self._console.note("The machines no longer manage the DNS records. Check that each has a record.")
+                self._console.note(
+                    "The machines no longer manage the DNS records, and have deleted the token. Check that each "
+                    "machine has its records."
+                )
         elif self._handovers:
             with self._console.step("Changing the DNS records"):
                 zones = {domain: listing.zone for domain, listing in self._handovers.items()}
@@ -158,7 +164,10 @@ class DnsSetup:
             self._ask("adopt", domain, self._verdicts(records))
         except DeployError as error:
             before = ", ".join(map(str, records)) or "none"
-            raise DeployError(f"{error}\nDeploy again, or check that it still has its records: {before}") from error
+            raise DeployError(
+                f"{error} Then deploy again. The machines run the release, but do not manage {domain} yet. Its records "
+                f"were: {before}"
+            ) from error
 
     @property
     def changed_addresses(self) -> set[str]:

@@ -33,7 +33,7 @@ def check_records(cluster: Cluster) -> Findings:
     """Return the problems that litefs_status does not report."""
     states = _read_states(cluster)
     if (keeper := _find_keeper(cluster, states)) is None:
-        reason = _failure(states) or "Deploy while a majority of the machines is up."
+        reason = _failure(states) or "That needs a majority of the machines, and a deploy that has ended."
         return Findings({"dns": f"No machine manages the records of all domains. {reason}"})
     found, ttl = Findings(), cluster.deploy.dns_ttl
     if set(keeper.unsettled) >= set(keeper.addresses):

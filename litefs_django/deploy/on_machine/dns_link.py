@@ -21,7 +21,7 @@ from litefs_django.deploy.records.files import Briefing, State
 _TIMEOUT = 1.0  # seconds
 _BRIEFING_LIFETIME = 8.0
 _RESTART_TIME = 10.0
-_START = "Read `litefs_deploy --logs`, and deploy."
+_START = "Deploy again. If that does not help, read `litefs_deploy --logs`."
 
 
 def is_in_charge(status: SupervisorStatus, data_nodes: Collection[str]) -> bool:
@@ -39,9 +39,10 @@ class DnsLink:
         self._config = config
         self._seen_at = time.monotonic()
 
-    def update(self, *, is_expected: bool) -> list[Problem]:
-        """Brief the service, and return its problems. It `is_expected` if the release has the setting DNS."""
-        if not is_expected and not exists(layout.DNS_CONFIG):
+    def update(self) -> list[Problem]:
+        """Brief the service, and return its problems."""
+        # A deploy installs the service before it switches, and starts it later. So an interrupted one is reported.
+        if not exists(layout.DNS_PROGRAM.parent):
             self._seen_at = time.monotonic()
             return []
         self._brief()

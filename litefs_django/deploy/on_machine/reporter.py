@@ -87,7 +87,7 @@ class Reporter:
         self._send("caddy", self._caddy.problems([manifest["domain"], *manifest.get("other_domains", ())]))
 
     def report_dns(self) -> None:
-        self._send("dns", self._dns.update(is_expected=_read_manifest().get("manages_dns", False)))
+        self._send("dns", self._dns.update())
 
     def ask_for_later_runs(self) -> None:
         for name in self._config.others:

@@ -51,7 +51,6 @@ class Release:
     not_uploads: Sequence[str] = ()
     replaced_secrets: Sequence[str] = ()
     schedule: Mapping[str, str] = field(default_factory=dict)  # the command of each unit
-    manages_dns: bool = False
 
     @classmethod
     def read(cls, archive: Path) -> Release:
@@ -149,7 +148,6 @@ class ReleaseBuilder:
             not_uploads=site.not_uploads,
             replaced_secrets=replaced_secrets,
             schedule={_unit(command): command for command in site.deploy.schedule},
-            manages_dns=bool(site.deploy.dns),
         )
         contents = {
             _MANIFEST: json.dumps(asdict(release)).encode(),

@@ -158,12 +158,14 @@ class NameServer(Domain):
         self.name, self._ttl = name, config.ttl
         try:
             self._server = str(ip_address(config.options.get("ddns_server", "")))
+        except ValueError:
+            raise ProviderError(f"{VARIABLE_PREFIX}DDNS_SERVER must be an IP address") from None
+        try:
             algorithm, key, secret = config.options.get("auth_token", "").split(":")
             self._key = dns.tsig.Key(key, secret, algorithm)
         except ValueError:
             raise ProviderError(
-                f"{VARIABLE_PREFIX}DDNS_SERVER must be an IP address, and {VARIABLE_PREFIX}AUTH_TOKEN must be "
-                "ALGORITHM:NAME:SECRET, like hmac-sha256:mysite:c2VjcmV0"
+                f"{VARIABLE_PREFIX}AUTH_TOKEN must be ALGORITHM:NAME:SECRET, like hmac-sha256:mysite:c2VjcmV0"
             ) from None
         self.zone = zone or self._find_zone()
 

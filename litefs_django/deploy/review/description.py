@@ -112,8 +112,8 @@ def _check_records(deploy: DeploySettings, file: str) -> Iterator[Finding]:
             "W115",
             "A dead machine keeps its DNS record. Until you remove it, visitors and webhooks that try this address "
             "first can wait for minutes, or fail.",
-            f'Let the machines manage the records: set LITEFS_DEPLOY["DNS"] in {file} to your provider, like '
-            f'"hetzner", and LITEFS_DNS_AUTH_TOKEN in {deploy.env_file}. Or use a load balancer.',
+            f'Let the machines manage the records: install "litefs-django[dns]", set LITEFS_DEPLOY["DNS"] in {file} to '
+            f'your provider, like "hetzner", and LITEFS_DNS_AUTH_TOKEN in {deploy.env_file}. Or use a load balancer.',
         )
 
 

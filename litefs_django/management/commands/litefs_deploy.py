@@ -145,5 +145,8 @@ def _first_arguments(options: dict[str, Any]) -> FirstArguments | None:
     if options["rollback"] or options["status"] or options["logs"] or options["manage"] is not None:
         raise CommandError("--rollback, --status, --logs and --manage take the machines from litefs_settings.py.")
     if not options["machines"]:
-        raise CommandError("Name the domain, and then the machines. Later, change these values in litefs_settings.py.")
+        example = f', like LITEFS_DEPLOY["DNS"] = {json.dumps(options["dns"])}' * bool(options["dns"])
+        raise CommandError(
+            f"Name the domain, and then the machines. Later, change these values in litefs_settings.py{example}."
+        )
     return FirstArguments(**values)

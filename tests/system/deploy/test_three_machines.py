@@ -97,6 +97,7 @@ def deploy_first(project: Project, machines: Machines, *, is_interrupted: bool =
         interrupt_first(project)
     output = project.deploy(*(() if is_interrupted else FIRST), answers="y\n")
     assert output.endswith("Healthy.\n")
+    assert "(litefs_django.W115) A dead machine keeps its DNS record." in output
     for number in (1, 2, 3):
         found = page(machines, number)
         assert found.pop("user") != 0

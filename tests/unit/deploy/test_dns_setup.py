@@ -139,7 +139,7 @@ def test_the_machines_get_a_new_domain_only_after_its_handover(provider: Mock, t
     setup.check()
     assert setup.has_new_domains
     setup.install(Mock())
-    with pytest.raises(DeployError, match=r"Cannot change the records of b\.test(?s:.*)its records: A 192\.0\.2\.2"):
+    with pytest.raises(DeployError, match=r"Cannot change the records of b\.test(?s:.*)records were: A 192\.0\.2\.2"):
         setup.hand_over()
     assert configured(cluster) == [replace(DEPLOYED, former=[], node="web1")]
 

@@ -55,7 +55,8 @@ def bench(monkeypatch: pytest.MonkeyPatch) -> Bench:
 
 @pytest.fixture
 def _files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("DNS_CONFIG", "DNS_STATE", "DNS_BRIEFING"):
+    monkeypatch.setattr(layout, "DNS_PROGRAM", tmp_path / "programs/current")
+    for name in ("DNS_STATE", "DNS_BRIEFING"):
         monkeypatch.setattr(layout, name, tmp_path / name)
 
 
@@ -85,8 +86,8 @@ def test_a_failing_provider(bench: Bench, retry_after: int, times: list[int]) ->
 def test_problems_reach_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
     own, link = service.Service(CONFIG), dns_link.DnsLink(Mock(others=[], run_path=layout.DNS_STATE.parent))
     link._config.name = "a"  # type: ignore[misc]
-    assert link.update(is_expected=False) == []
-    layout.DNS_CONFIG.touch()
+    assert link.update() == []
+    layout.DNS_PROGRAM.parent.mkdir()
     Briefing(expires=time.monotonic() + 99, may_change=True, views={"b": {"a.test": {A: Verdict.DOWN}}}).write_to(
         layout.DNS_BRIEFING
     )
@@ -94,23 +95,25 @@ def test_problems_reach_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
     own.judge()
     own.keep_records()
     (state := own.judge()).write_to(layout.DNS_STATE)
-    assert [(each.id, each.message) for each in link.update(is_expected=False)] == [
+    assert [(each.id, each.message) for each in link.update()] == [
         ("dns-fails", "Cannot read or change the records of a.test at p: expired."),
         ("address-down", "192.0.2.1 does not serve a.test to visitors."),
     ]
     assert not may_change()  # the supervisor does not answer
 
     replace(state, expires=time.monotonic()).write_to(layout.DNS_STATE)
-    assert link.update(is_expected=False) == []
+    assert link.update() == []
     monkeypatch.setattr(dns_link, "_RESTART_TIME", 0)
-    assert [each.message for each in link.update(is_expected=False)] == ["litefs-site-dns.service is not running."]
+    assert [each.message for each in link.update()] == ["litefs-site-dns.service is not running."]
 
 
 @pytest.mark.usefixtures("_files")
 def test_a_machine_without_the_service(monkeypatch: pytest.MonkeyPatch) -> None:
     link = dns_link.DnsLink(Mock(others=[], run_path=layout.DNS_STATE.parent))
     monkeypatch.setattr(dns_link, "_RESTART_TIME", 0)
-    assert [each.id for each in link.update(is_expected=True)] == ["dns-fails"]
+    assert link.update() == []
+    layout.DNS_PROGRAM.parent.mkdir()
+    assert [each.id for each in link.update()] == ["dns-fails"]
 
 
 @pytest.mark.usefixtures("_files")
