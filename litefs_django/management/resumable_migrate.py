@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+import sqlite3
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
 from django.core.management import get_commands, load_command_class
 from django.core.management.commands import migrate
-from django.db import connections, transaction
+from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
-from django.db.migrations import Migration, SeparateDatabaseAndState
+from django.db.migrations import DeleteModel, Migration, RemoveField, SeparateDatabaseAndState
 from django.db.migrations.operations.base import Operation, OperationCategory
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.migrations.state import ProjectState
@@ -38,7 +40,7 @@ class ResumableMigrate(migrate.Command):
         self._migration: Migration | None = None
         self._steps: list[_Step] = []
         try:
-            with ExitStack() as self._transaction:
+            with ExitStack() as self._changes:
                 super().handle(*args, **options)
         except Exception as error:
             if self._migration is not None:
@@ -48,16 +50,15 @@ class ResumableMigrate(migrate.Command):
     def migration_progress_callback(self, action: str, migration: Migration | None = None, fake: bool = False) -> None:
         if action == "apply_start" and migration is not None:
             self._migration = migration
-            # SQLite ignores this inside a transaction.
-            self._transaction.enter_context(self._connection.constraint_checks_disabled())
+            if all(map(_keeps_all_data, migration.operations)):
+                self._changes.enter_context(_without_erasing(self._connection))
+            self._changes.callback(setattr, migration, "operations", migration.operations)  # for post_migrate
             if migration.atomic:
-                self._transaction.enter_context(transaction.atomic(self._connection.alias))
+                migration.operations = [*migration.operations, _DeferredSql()]
             else:
                 self._steps = migration.operations = _as_steps(migration, self._connection)
         elif action == "apply_success":
-            self._transaction.close()
-            if migration is not None and not migration.atomic:
-                migration.operations = [step.operation for step in self._steps]  # for receivers of post_migrate
+            self._changes.close()
             self._migration = None
         super().migration_progress_callback(action, migration, fake)
 
@@ -84,6 +85,22 @@ def create_command() -> ResumableMigrate:
     return command
 
 
+class _DeferredSql(Operation):
+    """Creates the indexes of new tables. If none is left to create, Django records the migration in its transaction.
+
+    A transaction around Django's would do that, too. But after its savepoint, older versions of SQLite must keep each
+    changed page in memory (db/backends/sqlite3/writing/large_transactions.py).
+    """
+
+    def state_forwards(self, app_label: str, state: ProjectState) -> None:
+        pass
+
+    def database_forwards(self, app_label: str, schema_editor: BaseDatabaseSchemaEditor, *states: ProjectState) -> None:
+        for sql in schema_editor.deferred_sql:
+            schema_editor.execute(sql, None)
+        schema_editor.deferred_sql.clear()
+
+
 class _Step(Operation):
     """An operation of a migration with `atomic = False`, which is recorded in django_migrations and runs only once."""
 
@@ -107,10 +124,7 @@ class _Step(Operation):
         if self.is_finished:
             return
         self.operation.database_forwards(app_label, schema_editor, from_state, to_state)
-        # Create the indexes of a new table now. Django would do that after the last operation.
-        for sql in schema_editor.deferred_sql:
-            schema_editor.execute(sql, None)
-        schema_editor.deferred_sql.clear()
+        _DeferredSql().database_forwards(app_label, schema_editor, from_state, to_state)
         MigrationRecorder(schema_editor.connection).record_applied(_FINISHED_OPERATION, self.name)
         self.is_finished = True
 
@@ -119,6 +133,31 @@ def _changes_only_schema(operation: Operation) -> bool:
     if isinstance(operation, SeparateDatabaseAndState):
         return all(map(_changes_only_schema, operation.database_operations))
     return operation.category in _SCHEMA_CHANGES
+
+
+def _keeps_all_data(operation: Operation) -> bool:
+    if isinstance(operation, SeparateDatabaseAndState):
+        return all(map(_keeps_all_data, operation.database_operations))
+    return _changes_only_schema(operation) and not isinstance(operation, RemoveField | DeleteModel)
+
+
+@contextmanager
+def _without_erasing(connection: Any) -> Iterator[None]:
+    """Leave a copied table's old pages as they are, unless the site has chosen `secure_delete` itself.
+
+    Debian's SQLite overwrites them with zeros, which doubles what LiteFS has to write and to replicate.
+    """
+    with connection.cursor() as cursor:
+        is_chosen = "secure_delete" in connection.settings_dict["OPTIONS"].get("init_command", "").lower()
+        if is_changed := not is_chosen and cursor.execute("PRAGMA main.secure_delete").fetchall() == [(1,)]:
+            cursor.execute("PRAGMA main.secure_delete = FAST")
+    opened = connection.connection
+    try:
+        yield
+    finally:
+        with suppress(sqlite3.Error):  # the connection is closed
+            if is_changed:
+                opened.execute("PRAGMA main.secure_delete = ON").close()
 
 
 def _as_steps(migration: Migration, connection: BaseDatabaseWrapper) -> list[_Step]:

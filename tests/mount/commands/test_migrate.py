@@ -248,3 +248,47 @@ class Migration(migrations.Migration):
     node.environment |= project(tmp_path, migration)
     assert 'table "made" already exists' in failure_of(node)
     assert "made" not in tables(node)
+
+
+COPIED = """
+from django.db import connection, migrations, models
+connection.cursor().execute("PRAGMA secure_delete = ON")  # as in Debian's SQLite
+class Migration(migrations.Migration):
+    operations = [
+        migrations.SeparateDatabaseAndState([], [migrations.CreateModel("Note", [
+            ("id", models.AutoField(primary_key=True)), ("text", models.TextField()),
+            ("other", models.TextField(db_index=True)),
+        ], options={"db_table": "note"})]),
+        migrations.%s,
+    ]
+"""
+CHANGED_FIELD = 'AlterField("Note", "other", models.TextField(null=True))'
+
+
+@pytest.mark.parametrize(
+    ("operation", "init_command", "keeps_old_pages"),
+    [
+        (CHANGED_FIELD, "", True),
+        (CHANGED_FIELD, "PRAGMA secure_delete = ON", False),
+        ('RemoveField("Note", "other")', "", False),
+    ],
+)
+def test_old_pages_of_a_table(
+    node: Node, tmp_path: Path, operation: str, init_command: str, keeps_old_pages: bool
+) -> None:
+    succeed(node, "migrate", "contenttypes")
+    rows = """WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1000)
+        SELECT i, printf('mark%.900c', 'x'), '' FROM n"""
+    with closing(sqlite3.connect(node.database(), isolation_level=None)) as connection:
+        connection.executescript(f"CREATE TABLE note (id INTEGER PRIMARY KEY, text, other); INSERT INTO note {rows}")
+        node.django["DATABASE"] = {"OPTIONS": {"init_command": init_command}}
+        node.environment |= project(tmp_path, COPIED % operation)
+        node.succeed("litefs_migrate")
+        assert (connection.serialize().count(b"markxxx") > 1500) == keeps_old_pages
+
+
+def test_a_migration_needs_no_savepoint(node: Node, tmp_path: Path) -> None:
+    """After one, SQLite before 3.50.2 would keep all changed pages in memory."""
+    check = "migrations.RunPython(lambda apps, editor: print('savepoints:', editor.connection.savepoint_ids))"
+    node.environment |= project(tmp_path, SLOW.replace("migrations.RunPython(stop)", check))
+    assert "savepoints: []" in node.succeed("litefs_migrate")
