@@ -1,9 +1,10 @@
 """Real migrations of a large table: litefs_migrate on three nodes, against Django's migrate on a plain file.
 
 The table has as many MB as LITEFS_BENCH_MB says, in rows of 500 bytes that LZ4 halves. The migrations run one after
-another on it. `seconds` is the time from pre_migrate to post_migrate, and `all nodes` until each node has the result. `MB` is the most memory
-that the command has had, and `disk MB` the largest growth of the primary's data. LITEFS_BENCH_RELEASE adds a cluster
-with that release of tests/released. Each side must end with the same schema and rows, and no primary may lose its role.
+another on it. `seconds` is the time from pre_migrate to post_migrate, and `all nodes` until each node has the result.
+`MB` is the most memory that the command has had, and `disk MB` the largest growth of the primary's data.
+LITEFS_BENCH_RELEASE adds a cluster with that release of tests/released. Each side must end with the same schema and
+rows, and no primary may lose its role.
 """
 
 from __future__ import annotations
