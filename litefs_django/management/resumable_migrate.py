@@ -54,7 +54,8 @@ class ResumableMigrate(migrate.Command):
                 self._changes.enter_context(_without_erasing(self._connection))
             self._changes.callback(setattr, migration, "operations", migration.operations)  # for post_migrate
             if migration.atomic:
-                migration.operations = [*migration.operations, _DeferredSql()]
+                self._commit = _CommitWatch()
+                migration.operations = [self._commit, *migration.operations, _DeferredSql()]
             else:
                 self._steps = migration.operations = _as_steps(migration, self._connection)
         elif action == "apply_success":
@@ -66,7 +67,8 @@ class ResumableMigrate(migrate.Command):
         name = f"{migration.app_label}.{migration.name}"
         failure = f"Migration {name} failed: {error}"
         if migration.atomic:
-            return f"{failure}\nIt was rolled back."
+            outcome = "applied, and the error came after its commit" if self._commit.has_happened else "rolled back"
+            return f"{failure}\nIt was {outcome}."
         step = next((step for step in self._steps if not step.is_finished), None)
         if step is None:
             return failure
@@ -83,6 +85,18 @@ def create_command() -> ResumableMigrate:
     found = load_command_class(get_commands()["migrate"], "migrate")
     command: ResumableMigrate = type("Command", (ResumableMigrate, type(found)), {})()
     return command
+
+
+class _CommitWatch(Operation):
+    """Notes the commit of a migration, before any other on_commit() hook can fail."""
+
+    has_happened = False
+
+    def state_forwards(self, app_label: str, state: ProjectState) -> None:
+        pass
+
+    def database_forwards(self, app_label: str, schema_editor: BaseDatabaseSchemaEditor, *states: ProjectState) -> None:
+        schema_editor.connection.on_commit(lambda: setattr(self, "has_happened", True))
 
 
 class _DeferredSql(Operation):
@@ -143,7 +157,7 @@ def _keeps_all_data(operation: Operation) -> bool:
 
 @contextmanager
 def _without_erasing(connection: Any) -> Iterator[None]:
-    """Leave a copied table's old pages as they are, unless the site has chosen `secure_delete` itself.
+    """Leave a copied table's old pages as they are, unless OPTIONS["init_command"] sets `secure_delete`.
 
     Debian's SQLite overwrites them with zeros, which doubles what LiteFS has to write and to replicate.
     """

@@ -292,3 +292,9 @@ def test_a_migration_needs_no_savepoint(node: Node, tmp_path: Path) -> None:
     check = "migrations.RunPython(lambda apps, editor: print('savepoints:', editor.connection.savepoint_ids))"
     node.environment |= project(tmp_path, SLOW.replace("migrations.RunPython(stop)", check))
     assert "savepoints: []" in node.succeed("litefs_migrate")
+
+
+def test_an_error_after_the_commit(node: Node, tmp_path: Path) -> None:
+    node.environment |= project(tmp_path, AFTER_COMMIT.replace("stop(apps, schema_editor))", "1 / 0)"))
+    assert "It was applied, and the error came after its commit." in node.run_command("litefs_migrate").stdout
+    assert "made" in tables(node)
