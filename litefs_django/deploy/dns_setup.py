@@ -77,7 +77,8 @@ class DnsSetup:
         found = {**last, **(deployed[0].machines if deployed else {})}
         for machine in cluster.data_nodes:
             # Behind NAT, a machine keeps its public address if ssh now uses a private one.
-            earlier = [it for it in found.get(machine.name, ()) if type_of(it) == "A" and "dns" in machine.facts]
+            may_be_hidden = "dns" in machine.facts and not ip_address(machine.address).is_global
+            earlier = [each for each in found.get(machine.name, ()) if may_be_hidden and type_of(each) == "A"]
             found[machine.name] = public_addresses(machine.address, [*machine.facts["addresses"].split(), *earlier])
         return {name: found[name] for name in cluster.deploy.data_nodes if name in found}
 

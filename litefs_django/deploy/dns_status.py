@@ -20,7 +20,7 @@ def wait_for_records(cluster: Cluster, changed: Collection[str]) -> None:
     """Wait until the records show these new and former addresses, or the provider fails. `check_records` reports."""
     deadline = time.monotonic() + _START_TIMEOUT + 2 * RETURN_DELAY * bool(changed)
     while time.monotonic() < deadline:
-        states = _read_states(cluster)
+        states = read_states(cluster)
         keeper = _find_keeper(cluster, states)
         if _failure(states):
             return
@@ -29,9 +29,8 @@ def wait_for_records(cluster: Cluster, changed: Collection[str]) -> None:
         time.sleep(1)
 
 
-def check_records(cluster: Cluster) -> Findings:
+def check_records(cluster: Cluster, states: Collection[State]) -> Findings:
     """Return the problems that litefs_status does not report."""
-    states = _read_states(cluster)
     if (keeper := _find_keeper(cluster, states)) is None:
         reason = _failure(states) or "That needs a majority of the machines, and a deploy that has ended."
         return Findings({"dns": f"No machine manages the records of all domains. {reason}"})
@@ -57,7 +56,7 @@ def check_records(cluster: Cluster) -> Findings:
     return found
 
 
-def _read_states(cluster: Cluster) -> list[State]:
+def read_states(cluster: Cluster) -> list[State]:
     texts = cluster.each(lambda each: each.ask("content", str(layout.DNS_STATE)), cluster.data_nodes, may_die=True)
     return [state for text in texts.values() if (state := State.parse(text.rpartition("\n")[2]))]
 

@@ -48,25 +48,28 @@ def visit_site(
         return found
 
     places = {machine.name: found for machine, found in cluster.each(visit_machine, cluster.data_nodes).items()}
+    states = dns_status.read_states(cluster) if cluster.deploy.dns else []
+    managed = [address for state in states for address in state.addresses]
     if has_balancer:
         places["the balancer"] = visit(
             PublicSide((cluster.data_nodes or cluster.machines)[0], None), may_be_closed=False
         )
     elif has_new_records:  # this computer's resolver may have the old ones in its cache
-        lost = _check_records(cluster, release).flaws
+        lost = _check_records(cluster, release, managed).flaws
         places["DNS"] = Findings(warnings=[f"This computer does not see the new records of {it} yet." for it in lost])
     else:
-        places["DNS"] = _check_records(cluster, release)
+        places["DNS"] = _check_records(cluster, release, managed)
     if cluster.deploy.dns:
-        places[cluster.deploy.dns] = dns_status.check_records(cluster)
+        places[cluster.deploy.dns] = dns_status.check_records(cluster, states)
     return (
         _merge({name: found.flaws.values() for name, found in places.items()}),
         _merge({name: found.warnings for name, found in places.items()}),
     )
 
 
-def _check_records(cluster: Cluster, release: Release) -> Findings:
+def _check_records(cluster: Cluster, release: Release, managed: Iterable[str]) -> Findings:
     own = {each for machine in cluster.data_nodes for each in (machine.address, *machine.facts["addresses"].split())}
+    own.update(managed)
     lost = [domain for domain in _domains(release) if own.isdisjoint(addresses_of(domain))]
     return Findings({each: f"{each} points to no machine that answers. Correct its records." for each in lost})
 

@@ -45,11 +45,10 @@ def type_of(address: str) -> str:
     return "AAAA" if ":" in address else "A"
 
 
-def combine(machines: Mapping[str, Sequence[str]], views: Mapping[str, Verdicts], node: str) -> dict[str, Verdict]:
+def combine(machines: Mapping[str, Sequence[str]], views: Mapping[str, Verdicts]) -> dict[str, Verdict]:
     """Return the best verdict of the other machines on each address. `views` has each machine's verdicts.
 
-    A machine reaches itself even if its network is broken, so its own verdict counts only if there is no other. If two
-    machines blame each other, the view of this `node` counts: with a broken network, it cannot change records anyway.
+    A machine reaches itself even if its network is broken, so its own verdict counts only if there is no other.
     """
     combined = {}
     for name, addresses in machines.items():
@@ -57,7 +56,13 @@ def combine(machines: Mapping[str, Sequence[str]], views: Mapping[str, Verdicts]
             votes = {voter: view[address] for voter, view in views.items() if address in view}
             own = votes.pop(name, Verdict.UNSURE)
             combined[address] = max(votes.values(), default=own)
-    return combined | dict(views.get(node, {})) if set(combined.values()) == {Verdict.DOWN} else combined
+    return combined
+
+
+def break_tie(combined: Verdicts, views: Mapping[str, Verdicts], node: str) -> dict[str, Verdict]:
+    """If just two machines blame each other, believe this `node`. With a broken network, it cannot change records."""
+    is_tie = sum(map(bool, views.values())) == 2 and set(combined.values()) == {Verdict.DOWN}
+    return {**combined, **(views[node] if is_tie else {})}
 
 
 def additions(records: Sequence[Record], verdicts: Verdicts) -> list[Record]:

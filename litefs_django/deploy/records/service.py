@@ -92,7 +92,8 @@ class Service:
         self._config = config
         self._prober = probes.Prober(config.zones, (each for own in config.machines.values() for each in own))
         self._keepers = [DomainKeeper(config, domain) for domain in config.zones]
-        self._verdicts: dict[str, Verdicts] = {}
+        self._combined: dict[str, Verdicts] = {}  # by domain, for problems
+        self._verdicts: dict[str, Verdicts] = {}  # for the records
         self._served_at = dict.fromkeys(config.zones, time.monotonic())
 
     def run(self) -> None:
@@ -119,7 +120,8 @@ class Service:
                 for name, each in views.items()
             }
             former = dict.fromkeys(config.former, Verdict.FORMER)
-            self._verdicts[domain] = former | plan.combine(config.machines, votes, config.node)
+            self._combined[domain] = combined = plan.combine(config.machines, votes)
+            self._verdicts[domain] = former | plan.break_tie(combined, votes, config.node)
             if any(votes.values()) or not may_change():
                 self._served_at[domain] = time.monotonic()
         listed = {keeper.domain: records for keeper in self._keepers if (records := keeper.records) is not None}
@@ -145,7 +147,7 @@ class Service:
             message = f"No machine gets /litefs/serving of {', '.join(domains)} from any address, so no record changes."
             yield Rule.DNS_FAILS.problem(message, node, "Check the certificates, port 443, and your own templates.")
         for address in config.machines[node]:
-            if domains := [name for name, verdicts in self._verdicts.items() if verdicts[address] is Verdict.DOWN]:
+            if domains := [name for name, verdicts in self._combined.items() if verdicts[address] is Verdict.DOWN]:
                 yield Rule.ADDRESS_DOWN.problem(f"{address} does not serve {', '.join(domains)} to visitors.", node)
 
 

@@ -18,6 +18,7 @@ from litefs_django.deploy.records.files import Config, State
 from litefs_django.deploy.records.plan import Record
 from litefs_django.deploy.records.providers import check_options
 from litefs_django.deploy.records.request import Listing
+from litefs_django.deploy.visit import Findings
 
 A, B = "192.0.2.1", "192.0.2.2"
 DEPLOYED = Config(
@@ -84,6 +85,11 @@ def cluster_with(file: Config | State | None, address: str = A, domains: str = "
     cluster = Cluster(DeploySettings(domains=domains.split(), machines={"web1": "x"}, dns="hetzner"), Mock())
     cluster.machines = [machine]
     return cluster
+
+
+def check_records(state: State) -> Findings:
+    cluster = cluster_with(state)
+    return dns_status.check_records(cluster, dns_status.read_states(cluster))
 
 
 def configured(cluster: Cluster) -> list[Config | None]:
@@ -156,13 +162,13 @@ def test_the_machines_get_a_new_domain_only_after_its_handover(provider: Mock, t
 )
 def test_status(records: list[Record] | None, flaw: str, warning: str) -> None:
     listed = {} if records is None else {"a.test": [asdict(record) for record in records]}
-    found = dns_status.check_records(cluster_with(State(expires=0, view={}, addresses=[A], records=listed)))
+    found = check_records(State(expires=0, view={}, addresses=[A], records=listed))
     assert [flaw in each for each in found.flaws.values()] == [True] * bool(flaw)
     assert [warning in each for each in found.warnings] == [True] * bool(warning)
 
 
 def test_status_of_a_failing_provider_or_probe() -> None:
     state = State(expires=0, view={}, addresses=[A], problems=[{"id": "dns-fails", "message": "Expired."}])
-    assert dns_status.check_records(cluster_with(state)).flaws["dns"].endswith(" Expired.")
+    assert check_records(state).flaws["dns"].endswith(" Expired.")
     state = replace(state, problems=[], records={"a.test": [asdict(Record("A", A))]}, unsettled=[A])
-    assert dns_status.check_records(cluster_with(state)).flaws["dns"].startswith("No address")
+    assert check_records(state).flaws["dns"].startswith("No address")

@@ -73,12 +73,15 @@ def test_spelling_of_the_provider() -> None:
     ],
 )
 def test_other_machines_decide(views: dict[str, plan.Verdicts], expected: Verdict) -> None:
-    assert plan.combine({"a": [A]}, views, "b") == {A: expected}
+    assert plan.combine({"a": [A]}, views) == {A: expected}
 
 
 def test_two_machines_blame_each_other() -> None:
     views = {"a": {A: STEADY, B: DOWN}, "b": {A: DOWN, B: STEADY}}
-    assert plan.combine({"a": [A], "b": [B]}, views, "b") == views["b"]
+    combined = plan.combine({"a": [A], "b": [B]}, views)
+    assert combined == {A: DOWN, B: DOWN}
+    assert plan.break_tie(combined, views, "b") == views["b"]
+    assert plan.break_tie(combined, views | {"c": combined}, "b") == combined
 
 
 def test_unsettled() -> None:
