@@ -32,7 +32,7 @@ def wait_for_records(cluster: Cluster, changed: Collection[str]) -> None:
 def check_records(cluster: Cluster, states: Collection[State]) -> Findings:
     """Return the problems that litefs_status does not report."""
     if (keeper := _find_keeper(cluster, states)) is None:
-        reason = _failure(states) or "That needs a majority of the machines, and a deploy that has ended."
+        reason = _failure(states) or "Check that a majority of the machines is up, and complete a deploy."
         return Findings({"dns": f"No machine manages the records of all domains. {reason}"})
     found, ttl = Findings(), cluster.deploy.dns_ttl
     if set(keeper.unsettled) >= set(keeper.addresses):

@@ -60,7 +60,10 @@ def combine(machines: Mapping[str, Sequence[str]], views: Mapping[str, Verdicts]
 
 
 def break_tie(combined: Verdicts, views: Mapping[str, Verdicts], node: str) -> dict[str, Verdict]:
-    """If just two machines blame each other, believe this `node`. With a broken network, it cannot change records."""
+    """Use the verdicts of `node` if only two machines judge, and each finds the other down.
+
+    If `node` is the one with the broken network, it cannot reach the provider anyway.
+    """
     is_tie = sum(map(bool, views.values())) == 2 and set(combined.values()) == {Verdict.DOWN}
     return {**combined, **(views[node] if is_tie else {})}
 
