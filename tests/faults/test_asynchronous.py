@@ -11,6 +11,7 @@ import pytest
 from litefs_django._litefs.system.node_file import name_digest
 from tests.faults.actions import open_transaction
 from tests.support.cluster import Cluster
+from tests.support.node import Node
 from tests.support.traffic import Traffic
 from tests.support.visitor import Visitor, now
 
@@ -34,13 +35,23 @@ def test_no_commits_without_a_lease_process(asynchronous_hosts: Cluster) -> None
     assert not [write for write in traffic.lost if write.began > blocked + LOCKING]
 
 
+def isolate_with_later_writes(cluster: Cluster) -> Node:
+    """Return a primary that is cut off, with transactions that no other node has."""
+    for _ in range(5):
+        primary = cluster.wait_settled()
+        cluster.network.isolate(cluster.host(primary))
+        if all(Visitor("other").write(primary).by == primary.name for _ in range(5)):
+            return primary
+        cluster.network.heal()  # on a busy machine, the lease has expired before the last write
+        cluster.wait_equal()
+    raise AssertionError("The primary has never completed the writes within its lease.")
+
+
 def test_former_primary_with_another_history(asynchronous_hosts: Cluster) -> None:
     """It has as many transactions as the new primary, but not the visitor's write, so it forwards the request."""
     cluster, visitor = asynchronous_hosts, Visitor()
-    primary, replicas = cluster.primary, cluster.replicas
-    cluster.network.isolate(cluster.host(primary))
-    assert [Visitor("other").write(primary).by for _ in range(10)] == [primary.name] * 10
-    successor = cluster.wait_primary(replicas)
+    primary = isolate_with_later_writes(cluster)
+    successor = cluster.wait_primary(cluster.others(primary))
     assert visitor.write(successor).value == 1
     with open_transaction(primary):  # LiteFS cannot replace the database then
         cluster.network.heal()

@@ -105,7 +105,8 @@ class Machines(CleanedUp):
         self.set_hosts({})
         self.computer = self._new_namespaces(self._stack)
         for command in (
-            "ip link add switch type bridge",
+            # Otherwise the bridge takes a port's address, and changes it when that machine loses power.
+            "ip link add switch address 02:00:00:00:01:00 type bridge",
             f"ip address add {COMPUTER}/24 dev switch",
             "ip link set switch up",
             f"mount --bind {self.directory}/hosts /etc/hosts",
