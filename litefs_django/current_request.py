@@ -26,6 +26,7 @@ class StopReason(Enum):
 
     NODE = auto()  # it is a replica, or its LiteFS does not work
     CACHE = auto()  # it is a replica, and the database cache tried to write
+    LONG_READ = auto()  # a read has blocked replication, and was canceled
     STALE_SNAPSHOT = auto()  # a transaction without SQLite's write lock tried to write after another one had
 
 

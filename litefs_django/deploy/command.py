@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from litefs_django._litefs.config.validators import redacted
-from litefs_django.deploy import installing, layout, preflight
+from litefs_django.deploy import daily, installing, layout, preflight, shrinking
 from litefs_django.deploy.clearance import Clearance
 from litefs_django.deploy.cluster import Cluster
 from litefs_django.deploy.console import Console
@@ -112,6 +112,13 @@ class Deployment:
                 self._note_machines()
                 installing.claim_machines(self.cluster, installing.cluster_secrets(self.cluster))
             Rollout(self.cluster, self._console, self._temporary).roll_back()
+
+    def shrink(self, alias: str) -> None:
+        with ExitStack() as stack:
+            with self._console.step("Checking the machines"):
+                daily.deployed(self.cluster, stack)
+                self.cluster.read_status()
+            shrinking.shrink(self.cluster, self._console, alias)
 
     def _check(self, stack: ExitStack | None, *, replaces_secrets: bool) -> Clearance:
         """Without a `stack` for the locks, this is a dry run."""

@@ -6,6 +6,7 @@ import json
 import subprocess
 import sys
 from collections.abc import Sequence
+from contextlib import ExitStack
 from datetime import UTC, datetime
 
 from litefs_django._litefs.health.rules import Rule
@@ -23,9 +24,9 @@ _MANAGE = (f"{layout.CURRENT}/run", "python", "manage.py")
 _NOT_SERVING = (Rule.NODE_DOWN, Rule.RELEASE_FAILED, Rule.RELEASE_OUTDATED, Rule.SERVER_HELD)
 
 
-def _deployed(cluster: Cluster) -> list[Machine]:
-    """Connect, and return the machines that have a release, those of the last deploy first."""
-    cluster.connect()
+def deployed(cluster: Cluster, stack: ExitStack | None = None) -> list[Machine]:
+    """Connect, and return the machines that have a release, those of the last deploy first. `stack` locks them."""
+    cluster.connect(stack)
     found = [each for each in cluster.machines if each.facts["current"] and each.facts["NODE"] == each.name]
     found = [each for each in found if set(each.facts["domains"].split()) & set(cluster.deploy.domains)]
     if not found:
@@ -35,7 +36,7 @@ def _deployed(cluster: Cluster) -> list[Machine]:
 
 def manage(cluster: Cluster, arguments: Sequence[str]) -> int:
     """Run a management command on the primary; without one, on another node. Return its exit code."""
-    machines = _deployed(cluster)
+    machines = deployed(cluster)
     cluster.read_status()
     machine = cluster.primary or next((each for each in machines if each in cluster.running), machines[0])
     if machine is not cluster.primary:
@@ -46,7 +47,7 @@ def manage(cluster: Cluster, arguments: Sequence[str]) -> int:
 
 def show_status(cluster: Cluster, console: Console) -> int:
     """Print the release of each machine, litefs_status, and what fails for visitors. Return 1 if something is wrong."""
-    machines = _deployed(cluster)
+    machines = deployed(cluster)
     manifest = machines[0].ask("release_file", machines[0].facts["current"], "release.json")
     release = Release(**known_fields(Release, json.loads(manifest.rpartition("\n")[2])))
     visit = run_in_thread(lambda: health.visit_site(cluster, release))
@@ -79,7 +80,7 @@ def show_status(cluster: Cluster, console: Console) -> int:
 
 def show_logs(cluster: Cluster, console: Console, *, follows: bool) -> None:
     """Print the last lines of all machines in the order of their times. If it `follows`, continue until Ctrl-C."""
-    machines = _deployed(cluster)
+    machines = deployed(cluster)
     for error in cluster.absent.values():
         console.note(str(error))
     journal = ("journalctl", "--unit=litefs-site*", "--output=json", "--output-fields=MESSAGE", "--all")

@@ -8,12 +8,17 @@ SETTINGS_MODULE = "litefs_settings"
 SETTINGS_FILE = f"{SETTINGS_MODULE}.py"
 RESULT = "litefs_deploy result: "  # begins the line with the result of a task; the site may print others
 OFFLINE_SETTINGS = "litefs_django.deploy.on_machine.offline_settings"
+READER_SETTINGS = "litefs_django.deploy.on_machine.reader_settings"
+FORMAT = 6  # of the files on a machine (DESIGN.md)
 HOST_SUFFIX = ".litefs.internal"
 PUBLIC_PORT = 443
 RELAY_PORT = 20204
 PROXY_PORT = 20205
 LOOP_STATUS = 508  # Caddy's answer to a proxy that would be redirected in a loop
 MAX_WAIT = 60  # seconds that a request may wait for a server
+NOT_SAVED = b"Nothing was saved because the server was unavailable. Please try again.\n"
+RETRY_AFTER = "10"  # seconds, after a request has waited in vain
+SPARE_SPACE = 100 << 20  # bytes that a deploy leaves free for the running site
 
 CURRENT = Path("/srv/litefs-site/current")
 GENERATION = Path("/srv/litefs-site/generation")
@@ -22,9 +27,12 @@ PUBLIC_CADDYFILE = Path("/etc/caddy/public.Caddyfile")
 STATE = Path("/var/lib/litefs-site")
 NEWEST_GENERATION = STATE / "newest_generation"  # the highest one that another machine has reported
 SCHEDULED = STATE / "scheduled"  # the last result of each scheduled command
+READER_COPY = STATE / "reader_copy"
 
 RUN = Path("/run/litefs-site")
 SERVER_STATUS = RUN / "server"
+SERVER_SOCKET = RUN / "server.socket"  # for the requests that have waited
+READER_STATUS = RUN / "reader"
 STARTED = RUN / "started"  # a link to the release of litefs_run
 WORKERS_LOCK = RUN / "workers"
 EXITING_WORKERS = RUN / "exiting_workers"
@@ -37,3 +45,4 @@ DNS_BRIEFING = RUN / "dns_briefing.json"
 
 HOLD_WORKERS = Path("/run/litefs-deploy/hold-workers")
 HOLD_REQUESTS = Path("/run/litefs-deploy/hold-requests")
+HOLD_READER = Path("/run/litefs-deploy/hold-reader")  # what the reader is to use: "mount" or "copy"

@@ -69,12 +69,23 @@ facts() {
     echo "releases=$(cd "$SITE/releases" 2> /dev/null && echo */installed | sed 's|/installed||g')"
     echo "current=$(link_name "$SITE/current")"
     [ ! -e "$SITE/current/files.json" ] || echo "keeps_files=yes"
+    ! has_format 6 || echo "has_reader=yes"
     echo "previous=$(link_name "$SITE/previous")"
     echo "generation=$(content "$SITE/generation")"
     echo "fingerprint=$(content "$SITE/releases/$(link_name "$RUN/started")/fingerprint")"
     echo "service=$(systemctl is-active litefs-site 2> /dev/null)"
     echo "server=$(from_site "$RUN/server")"
 }
+
+# Succeeds if the release of the server and that of litefs_run have at least this format.
+has_format() {
+    local link
+    for link in "$SITE/current" "$RUN/started"; do
+        [ "$(content "$SITE/releases/$(link_name "$link")/format")" -ge "$1" ] 2> /dev/null || return 1
+    done
+}
+
+free_space() { df --output=avail --block-size=1 "$STATE" | tail -n 1; }
 
 # Reads a file of the site's user with that user's rights: it may be a link.
 from_site() { setpriv --reuid=litefs-site --regid=litefs-site --clear-groups head -c 100 "$1" 2> /dev/null | tr -cd 'a-z0-9 ' || true; }
@@ -348,6 +359,17 @@ hold_requests() {
         ((SECONDS < 40)) || fail "The server has not stopped within 40 seconds."
         sleep 0.05
     done
+}
+
+# start_reader mount|copy: prints "serving" or "failed". After "copy", no server of the site uses the mount.
+start_reader() {
+    local source state
+    write "$DEPLOY/hold-reader" <<< "$1"
+    until read -r source state <<< "$(from_site "$RUN/reader")"; [ "$source" = "$1" ]; do
+        ((SECONDS < 180)) || fail "The server for reads has not started within 3 minutes."
+        sleep 0.05
+    done
+    echo "$state"
 }
 
 end_hold() { rm -f "$DEPLOY"/hold-*; }

@@ -16,6 +16,7 @@ from litefs_django.deploy.finishing import finish
 from litefs_django.deploy.installing import names, page_arguments
 from litefs_django.deploy.local_data import LocalData
 from litefs_django.deploy.machine import Machine
+from litefs_django.deploy.migrating import Migrations, rehearse
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.switching import Switch, can_forward_page
 
@@ -66,20 +67,12 @@ class Rollout:
             with self._console.step(f"Copying {data}"):
                 data.copy_to(cluster, self._primary(), release, self._directory, self._console)
         switch = Switch(cluster, self._console, release, previous)
-        has_migrations = (
-            bool(self._current) and switch.is_needed and not is_migrated and self._rehearse(release, keeps_serving)
-        )
+        migrations = None
+        if self._current and switch.is_needed and not is_migrated:
+            migrations = rehearse(cluster, self._console, self._primary(), release, keeps_serving=keeps_serving)
         try:
             self._configure(release)
-            if not self._current:
-                switch.together("Migrating, and starting the servers")
-            elif has_migrations and not keeps_serving:
-                cluster.wait_until_healthy(cluster.running)
-                switch.together("Migrating and switching, while requests wait")
-            elif switch.is_needed:
-                switch.one_by_one(primary_first=has_migrations)
-            else:
-                switch.verify()
+            self._switch(switch, migrations)
             switch.complete(cluster.machines)
         except NotServing as error:
             raise self._recover(error, release, *way_back, running) from error
@@ -87,6 +80,17 @@ class Rollout:
             self._check_stored_domains(release)
         dns.hand_over()
         finish(self._cluster, self._console, release, dns)
+
+    def _switch(self, switch: Switch, migrations: Migrations | None) -> None:
+        if not self._current:
+            switch.together("Migrating, and starting the servers")
+        elif migrations is not None and migrations.needs_hold:
+            self._cluster.wait_until_healthy(self._cluster.running)
+            switch.together("Migrating and switching, while writes wait", aliases=migrations.aliases)
+        elif switch.is_needed:
+            switch.one_by_one(primary_first=migrations is not None)
+        else:
+            switch.verify()
 
     def _check_alerts(self, release: Release) -> None:
         machine = self._cluster.machines[0]
@@ -191,31 +195,6 @@ class Rollout:
         assert self._cluster.primary is not None
         return self._cluster.primary
 
-    def _rehearse(self, release: Release, keeps_serving: bool) -> bool:
-        """Run the migrations on a copy, and tell the user what they mean. Return False if there are none."""
-        console = self._console
-        with console.step("Trying the migrations on a copy of the database"):
-            try:
-                found = self._primary().task(release.id, "rehearse", **page_arguments(release))
-            except DeployError as error:
-                raise DeployError(f"{error}\n\nThe trial has failed. The database is unchanged.") from error
-            health.refuse_new_flaws(self._cluster, release, found["flaws"])
-        if not found["names"]:
-            return False
-        console.note(f"Migrations: {', '.join(found['names'])} ({found['seconds']:.1f} s on the copy)")
-        # On LiteFS, they take longer.
-        is_long = not keeps_serving and found["seconds"] > layout.MAX_WAIT / 4
-        if is_long:
-            console.note(
-                f"Warning: all requests wait for the migrations, and fail after {layout.MAX_WAIT} s. If the old "
-                "release works with the new tables, use --keep-serving."
-            )
-        if found["obstacles"]:
-            console.note(f"Warning: a rollback will not be possible: {'; '.join(found['obstacles'])}.")
-        if is_long or found["obstacles"]:
-            console.confirm("Continue")
-        return True
-
     def _recover(
         self, error: NotServing, failed: Release, target: str, previous: str, machines: Sequence[Machine]
     ) -> DeployError:
@@ -271,7 +250,7 @@ class Rollout:
         self._configure(release)
         switch = Switch(cluster, console, release, previous)
         if plan["names"]:
-            switch.together("Unapplying the migrations and switching, while requests wait", unapply)
+            switch.together("Unapplying the migrations and switching, while writes wait", unapply)
         else:
             switch.one_by_one(needs_health=asks)
         switch.complete(machines)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 
 from litefs_django.deploy.check_page import page_problem
@@ -12,6 +12,7 @@ from litefs_django.deploy.cluster import Cluster
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, NotServing, Unreachable
 from litefs_django.deploy.health import is_caddy_running
+from litefs_django.deploy.holding import holding
 from litefs_django.deploy.installing import names
 from litefs_django.deploy.machine import Machine
 from litefs_django.deploy.packing.release import Release
@@ -73,27 +74,15 @@ class Switch:
                 self._cluster.each(self._switch, [machine], may_die=True)
                 self._await([machine])
 
-    def together(self, title: str, while_held: Callable[[], None] = lambda: None) -> None:
-        """Stop the old release everywhere before the new one migrates. Requests wait meanwhile."""
-
+    def together(
+        self, title: str, while_held: Callable[[], None] = lambda: None, aliases: Sequence[str] | None = None
+    ) -> None:
+        """Stop the old release everywhere before the new one migrates these databases. Writes wait meanwhile."""
         with self._console.step(title):
-            with self._holding():
+            with holding(self._cluster, self._console, self._running, aliases):
                 while_held()
                 self._cluster.each(partial(self._switch, function="switch_and_publish"), self._running, may_die=True)
             self._await(self._running)
-
-    @contextmanager
-    def _holding(self) -> Iterator[None]:
-        cluster = self._cluster
-        servers = [machine for machine in self._running if not machine.is_witness]
-        primary = [machine for machine in servers if machine is cluster.primary]
-        cluster.each(lambda machine: machine.change("hold_workers"), servers, may_die=True)
-        # The primary serves until the replicas have finished the requests that they forward.
-        for group in ([machine for machine in servers if machine not in primary], primary):
-            cluster.each(lambda machine: machine.change("hold_requests"), group, may_die=True)
-        # After an error, the hold ends with the deploy's lock.
-        yield
-        cluster.each(lambda machine: machine.change("end_hold"), servers, may_die=True)
 
     def _switch(self, machine: Machine, function: str = "switch") -> None:
         machine.change(function, self._release.id, self._previous, str(self._generation))

@@ -21,6 +21,7 @@ from litefs_django.forwarding import (
     cache_changes,
     error_pages,
     function_calls,
+    long_views,
     read_or_write,
     read_your_writes,
     receiving,
@@ -85,9 +86,10 @@ class _Flow:
             return HttpResponseNotFound()
         self.original.read_small_body()
         self.cookie = PositionCookie(self.request, self.settings)
-        self.is_write = self.is_from_node or read_or_write.is_write(self.request, self.settings.writes)
+        is_forwarded_write = self.is_from_node and not self.original.is_long_read
+        self.is_write = is_forwarded_write or read_or_write.is_write(self.request, self.settings.writes)
         # The session is saved after the view, which must not take the writer lock for that.
-        needs_primary = self.is_write or read_or_write.saves_session(self.request)
+        needs_primary = self.is_from_node or self.is_write or read_or_write.saves_session(self.request)
         response = yield from self._route_write() if needs_primary else self._route_read()
         return response if response is not None else (yield from self._run_here())
 
@@ -106,14 +108,17 @@ class _Flow:
         return None
 
     def _route_read(self) -> Steps[HttpResponseBase | None]:
-        """Return the primary's response if the request probably writes, or this node lacks what the client wrote.
+        """Return the primary's response if the request probably writes or takes long, or this node lacks a write.
 
         Return None if this node should respond, including when no primary responds.
         """
         writing_view = writing_views.find(self.request)
-        may_write = writing_view is not None or read_or_write.may_be_callback(self.request)
+        self.original.is_long_read = long_views.is_long(self.request)
+        is_better_there = (
+            writing_view is not None or self.original.is_long_read or read_or_write.may_be_callback(self.request)
+        )
         is_current = (yield from self.cookie.catch_up()) and (yield from self.cookie.apply_received())
-        if is_current and not (may_write and (yield ReadMount(node.primary))):
+        if is_current and not (is_better_there and (yield ReadMount(node.primary))):
             return None
         if (response := (yield from self.forwarder.try_once())) is None:
             self._restart()
@@ -124,15 +129,17 @@ class _Flow:
     def _run_here(self) -> Steps[HttpResponseBase]:
         """Run the view on this node. If the view needs the primary, forward the request, or run the view again."""
         while True:
-            response, state = yield from _run_view(
+            began = time.monotonic()
+            response, state = yield from run_view(
                 self.request,
                 self.wait,
                 is_write=self.is_write,
                 skips_cache_writes=self.skips_cache_writes,
                 may_have_run=self.forwarder.is_outcome_unknown,
             )
-            self._remember_view(state)
+            self._remember_view(state, began)
             if response is not None:
+                long_views.watch(self.request, response, began)
                 yield from self.cookie.update(response, state.written)
                 return response
             self._log_reason(state)
@@ -160,8 +167,11 @@ class _Flow:
         """Replace the request by a copy of the original, to run it on this node."""
         self.request = self.original.copy()
 
-    def _remember_view(self, state: RequestState) -> None:
+    def _remember_view(self, state: RequestState, began: float) -> None:
         request, match = self.request, self.request.resolver_match
+        if state.reason is StopReason.LONG_READ:
+            self.original.is_long_read = not self.is_write
+            long_views.record(request, began)
         if match is None or self.is_write or request.method not in read_or_write.SAFE_METHODS:
             return
         if isinstance(state.stopped_by, NotPrimaryError) and state.reason is StopReason.NODE:
@@ -196,7 +206,7 @@ class _Flow:
             )
 
 
-def _run_view(
+def run_view(
     request: HttpRequest, wait: Wait, *, is_write: bool, skips_cache_writes: bool, may_have_run: bool
 ) -> Steps[tuple[HttpResponseBase | None, RequestState]]:
     """Return the project's response, and what the request did to the databases.

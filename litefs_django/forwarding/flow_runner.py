@@ -33,42 +33,33 @@ from litefs_django.forwarding.blocking_steps import (
     Steps,
 )
 from litefs_django.forwarding.flow import handle
+from litefs_django.forwarding.transport import OutgoingRequest, PrimaryResponse
 from litefs_django.monitoring import signal_sender
 
 T = TypeVar("T")
 
 
-class ForwardingMiddleware:
-    """Forwards requests to the primary. Raise ImproperlyConfigured if LITEFS lacks a setting that FORWARDING needs."""
+class StepMiddleware:
+    """Middleware for WSGI and ASGI that executes `steps`."""
+
+    _send: Callable[[OutgoingRequest], Awaitable[PrimaryResponse]]
 
     def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
-        settings = conf.get_settings()
-        if problems := forwarding_problems(settings):
-            raise ImproperlyConfigured("\n".join(map(str, problems)))
         self.get_response = get_response
         self.is_async = iscoroutinefunction(get_response)
         if self.is_async:
             markcoroutinefunction(self)
-            try:
-                from litefs_django.forwarding import aiohttp_client
-            except ImportError as error:
-                raise ImproperlyConfigured(
-                    f"LiteFSMiddleware under ASGI needs aiohttp ({error}): install 'litefs-django[asgi]'."
-                ) from error
-            self._send = aiohttp_client.send
-        host_names.resolve_in_advance(endpoint(node.url)[0] or "" for node in settings.cluster.others if node.url)
-        other_databases.track_commits()
-        cache_changes.track()
-        metrics.create_series(database.alias for database in settings.databases)
-        signal_sender.start()
+
+    def steps(self, request: HttpRequest) -> Steps[HttpResponseBase]:
+        raise NotImplementedError
 
     def __call__(self, request: HttpRequest) -> HttpResponseBase | Awaitable[HttpResponseBase]:
         if self.is_async:
             return self.__acall__(request)
-        return run_steps(handle(request, holds_thread=True), self.get_response)
+        return run_steps(self.steps(request), self.get_response)
 
     async def __acall__(self, request: HttpRequest) -> HttpResponseBase:
-        steps = handle(request, holds_thread=False)
+        steps = self.steps(request)
         try:
             step = next(steps)
             while True:
@@ -81,12 +72,6 @@ class ForwardingMiddleware:
         except StopIteration as end:
             response: HttpResponseBase = end.value
             return response
-
-    def process_exception(self, request: HttpRequest, exception: Exception) -> None:
-        """Forward the request after a NotPrimaryError that did not come from a Django cursor."""
-        if isinstance(exception, NotPrimaryError):
-            with suppress(NotPrimaryError):  # Django handles it
-                raise_for_request(exception, exception.alias)
 
     async def _aexecute(self, step: Step) -> Any:
         match step:
@@ -107,6 +92,38 @@ class ForwardingMiddleware:
                 return await asyncio.sleep(seconds)
             case Forward(outgoing):
                 return await self._send(outgoing)
+
+
+class ForwardingMiddleware(StepMiddleware):
+    """Forwards requests to the primary. Raise ImproperlyConfigured if LITEFS lacks a setting that FORWARDING needs."""
+
+    def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
+        settings = conf.get_settings()
+        if problems := forwarding_problems(settings):
+            raise ImproperlyConfigured("\n".join(map(str, problems)))
+        super().__init__(get_response)
+        if self.is_async:
+            try:
+                from litefs_django.forwarding import aiohttp_client
+            except ImportError as error:
+                raise ImproperlyConfigured(
+                    f"LiteFSMiddleware under ASGI needs aiohttp ({error}): install 'litefs-django[asgi]'."
+                ) from error
+            self._send = aiohttp_client.send
+        host_names.resolve_in_advance(endpoint(node.url)[0] or "" for node in settings.cluster.others if node.url)
+        other_databases.track_commits()
+        cache_changes.track()
+        metrics.create_series(database.alias for database in settings.databases)
+        signal_sender.start()
+
+    def steps(self, request: HttpRequest) -> Steps[HttpResponseBase]:
+        return handle(request, holds_thread=not self.is_async)
+
+    def process_exception(self, request: HttpRequest, exception: Exception) -> None:
+        """Forward the request after a NotPrimaryError that did not come from a Django cursor."""
+        if isinstance(exception, NotPrimaryError):
+            with suppress(NotPrimaryError):  # Django handles it
+                raise_for_request(exception, exception.alias)
 
 
 def run_steps(steps: Steps[T], get_response: Callable[[HttpRequest], Any]) -> T:

@@ -31,6 +31,8 @@ _HOP, _ENVELOPE, _OCTETS = (f"{_OURS}{name}" for name in ("HOP", "ENVELOPE", "OC
 # Variables that the application server sets, and Django uses. PATH is added to them.
 _VARIABLES = ("SERVER_NAME", "SERVER_PORT", "SCRIPT_NAME", "REMOTE_USER")
 
+_LONG_READ = "litefs_django.long_read"  # earlier releases ignore this variable
+
 # Variables that describe the connection between the nodes.
 _CONNECTION = {"CONTENT_TYPE", "REMOTE_HOST", "REMOTE_PORT"}
 _SERVER = {"REDIRECT_URL", "REMOTE_USER", "SCRIPT_URL"}
@@ -41,11 +43,14 @@ class OriginalRequest(ABC):
 
     `envelope` is the value of the ENVELOPE header. `length` is the size of the body in bytes. Under WSGI, it is 0 for a
     chunked body until `read_small_body` has run.
+
+    `is_long_read` is True if the request goes to the primary only because a replica would cancel its reads.
     """
 
     client: str
     scheme: str
     length: int
+    is_long_read = False
     _file: IO[bytes] | None = None
     _body: Body | None = None
 
@@ -68,11 +73,12 @@ class OriginalRequest(ABC):
             target=self._target(),
             host=headers.checked_host(self._host),
             headers=headers.request_headers([*self._headers(), *headers.unpacked(self._octets)]),
-            variables=self._variables,
+            variables=self._variables | ({_LONG_READ: "1"} if self.is_long_read else {}),
         )
 
     def restore(self, hop: Hop, parts: SignedParts) -> None:
         """Give a request from another node the values that it had on that node."""
+        self.is_long_read = parts.variables.pop(_LONG_READ, None) is not None
         request: Any = self.request
         stream, has_been_read = request._stream, request._read_started
         for name in [name for name in vars(request) if isinstance(getattr(type(request), name, None), cached_property)]:

@@ -40,7 +40,7 @@ class PositionCookie:
     def __init__(self, request: HttpRequest, settings: LiteFSSettings) -> None:
         self._request = request
         self._settings = settings
-        self._positions = _read(request)
+        self._positions = read_positions(request)
         self._history = self._positions.pop(_HISTORY, 0)
         # True if the primary itself has not reached the position: the database was replaced.
         self._is_stale = False
@@ -131,7 +131,7 @@ class PositionCookie:
         return position.txid if position else 0
 
 
-def _read(request: HttpRequest) -> dict[str, int]:
+def read_positions(request: HttpRequest) -> dict[str, int]:
     """Return the TXID of each alias, from the cookie or the header: a client may have both, of different ages."""
     cookie, header = _parse(request.COOKIES.get(NAME)), _parse(request.META.get(META_KEY))
     return cookie | {alias: max(txid, cookie.get(alias, 0)) for alias, txid in header.items()} if header else cookie

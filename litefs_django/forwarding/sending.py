@@ -31,6 +31,8 @@ from litefs_django.forwarding.waiting import OldPrimaryTimeout, Wait
 
 # Seconds to connect that each attempt has at least, even if FORWARDING_TIMEOUT has passed.
 MIN_CONNECT_TIMEOUT = 0.1
+# Seconds to wait for a view that is known to take long. TCP keep-alive finds a dead primary much earlier.
+LONG_READ_TIMEOUT = 3600.0
 # Bytes. A larger body takes several round trips anyway, and the tunnel could lose a response that comes before its end.
 MAX_TUNNELED = 64 << 10
 
@@ -201,7 +203,7 @@ class Forwarder:
             body=body,
             identity=https_identity(self.settings),
             tunnel=find_tunnel(self.settings.run_path, primary.name) if may_tunnel else None,
-            timeout=self.settings.forwarding_timeout,
+            timeout=LONG_READ_TIMEOUT if self.original.is_long_read else self.settings.forwarding_timeout,
             connect_timeout=connect_timeout,
             # A slow view on the primary must not keep other requests from being sent.
             on_connected=self.wait.end,

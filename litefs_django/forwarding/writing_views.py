@@ -36,4 +36,9 @@ def record(request: HttpRequest, match: ResolverMatch, *, has_written: bool) -> 
     if missing > 0:
         _prefixes.pop(key, None)
     else:
-        _prefixes[key] = "/" + re.split(r"[^\w/-]|.[?*{]", match.route.removeprefix("^"), maxsplit=1)[0]
+        _prefixes[key] = path_prefix(match.route)
+
+
+def path_prefix(route: str) -> str:
+    """Return the text with which each path of this route begins."""
+    return "/" + re.split(r"[^\w/-]|.[?*{]", route.removeprefix("^"), maxsplit=1)[0]

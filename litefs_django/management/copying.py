@@ -208,8 +208,15 @@ def open_like_site(database: DatabaseWrapper, path: Path) -> Iterator[tuple[sqli
     The copy is attached to a connection that is complete: receivers of connection_created may write or run PRAGMAs,
     which must not change the copy or fail on it.
     """
+    with open_reader(database) as reader, attach(reader, path) as attached:
+        yield attached
+
+
+@contextmanager
+def attach(reader: DatabaseWrapper, path: Path) -> Iterator[tuple[sqlite3.Cursor, str]]:
+    """Do the same with a connection of `open_reader`."""
     with ExitStack() as stack:
-        connection = stack.enter_context(open_reader(database)).connection
+        connection = reader.connection
         connection.setup.is_custom = True  # prevents reuse
         cursor, schema = sqlite3.Cursor(connection), _SCHEMA
         try:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 _HEADER = struct.Struct(">I4xI4x8s8s")  # magic, page size, salt, checksum
@@ -67,6 +67,26 @@ def has_commit_after(wal: int, frames: int) -> bool:
         offset += step
         frame = os.pread(wal, _FRAME.size, offset)
     return False
+
+
+def find_page(wal: int, number: int, end: int) -> bytes:
+    """Return the last version of a page in the first `end` bytes; b"" if there is none."""
+    page_size = _HEADER.unpack(read_header(wal))[1]
+    for offset in reversed(range(_HEADER.size, end, _FRAME.size + page_size)):
+        if int.from_bytes(os.pread(wal, 4, offset)) == number:
+            return os.pread(wal, page_size, offset + _FRAME.size)
+    return b""
+
+
+def commit_sizes(wal: int) -> Iterator[int]:
+    """Yield the number of frames in each transaction of a log that has never been overwritten."""
+    header, first = read_header(wal), 0
+    if len(header) == _HEADER.size:
+        page_size = _HEADER.unpack(header)[1]
+        for frame in range(count_frames(os.fstat(wal).st_size, page_size)):
+            if any(os.pread(wal, 4, _HEADER.size + frame * (_FRAME.size + page_size) + 4)):
+                yield frame + 1 - first
+                first = frame + 1
 
 
 def checksum(words: Sequence[int], first: int = 0, second: int = 0) -> tuple[int, int]:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
+from pathlib import Path
 
 from litefs_django._litefs.config.settings import LiteFSSettings
+from litefs_django._litefs.databases.free_pages import Space, read_space
 from litefs_django._litefs.diagnosis.results import Lease, NodeStatus
 from litefs_django._litefs.diagnosis.roles import distances, role_reasons
 from litefs_django._litefs.health.backup import BackupReport, backup_reports
@@ -18,6 +21,7 @@ from litefs_django._litefs.health.supervisor_status import SupervisorStatus
 from litefs_django._litefs.peers.peers import NodeReport
 from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.replication.unreplicated import UnreplicatedTransactions
+from litefs_django._litefs.system.threads import run_in_thread
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -36,6 +40,7 @@ class ClusterStatus:
     `events` are the latest log lines, oldest first: of all nodes with Raft, otherwise only of `this`. `lease` is None
     without Raft, or if it is unknown. `unreplicated` are transactions that only `this` has, saved when it lost the
     primary role. `backups` has the state of each database's backup, without Raft only if `this` is the primary.
+    `spaces` has the size of each database on `this`, and how much of it is free, by file name.
 
     With SYNCHRONOUS_MODE, `standbys` are the nodes that receive each write before it is acknowledged, and `standby`
     is the first one. `alone_since` is the time since which the primary has been writing without one. `hands_over_in`
@@ -53,6 +58,7 @@ class ClusterStatus:
     unreplicated: tuple[UnreplicatedTransactions, ...] = ()
     backups: tuple[BackupReport, ...] = ()
     events: tuple[Event, ...] = ()
+    spaces: Mapping[str, Space] = field(default_factory=dict)
 
     @property
     def is_healthy(self) -> bool:
@@ -91,7 +97,17 @@ def cluster_status(settings: LiteFSSettings) -> ClusterStatus:
         unreplicated=tuple(facts.own.unreplicated),
         backups=tuple(backup_reports(facts)),
         events=tuple(sorted(_events(facts.supervisors))),
+        spaces=_spaces(settings.data_path),
     )
+
+
+def _spaces(data_path: Path) -> dict[str, Space]:
+    def read() -> dict[str, Space]:
+        return {path.name: space for path in sorted(data_path.glob("dbs/*")) if (space := read_space(path))}
+
+    with suppress(TimeoutError, OSError):  # the disk may hang
+        return run_in_thread(read).result(1.0)
+    return {}
 
 
 def _node(

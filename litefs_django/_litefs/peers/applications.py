@@ -17,6 +17,9 @@ from litefs_django._litefs.config.settings import LiteFSSettings, endpoint
 from litefs_django._litefs.peers.identity import Identity, load_certificate
 from litefs_django._litefs.system import host_names
 
+# The header with which a server that only reads declines a request. Nothing was written.
+MUST_WAIT = "Litefs-Django-Must-Wait"
+
 # There is no limit between the chunks of a stream. TCP keep-alive detects a dead primary after 25 s. After a network
 # failure, only a probe shows that the primary's kernel has given up a response, so probes are frequent.
 _KEEPALIVE = {socket.TCP_KEEPIDLE: 2, socket.TCP_KEEPINTVL: 1, socket.TCP_KEEPCNT: 23}

@@ -20,11 +20,11 @@ from django.http import Http404
 from django.urls import get_resolver
 from django.utils.module_loading import import_string
 
-from litefs_django.deploy.layout import MAX_WAIT
+from litefs_django.deploy.layout import MAX_WAIT, NOT_SAVED, RETRY_AFTER
 from litefs_django.deploy.on_machine.client_address import Proxies
 
 _FORWARDED_FOR = b"x-forwarded-for"
-_TOO_LATE = b"Nothing was saved because the server was unavailable. Please try again.\n"
+_HEADERS = [("Content-Type", "text/plain"), ("Retry-After", RETRY_AFTER)]
 
 
 def post_worker_init(worker: object) -> None:
@@ -38,8 +38,8 @@ def wsgi(path: str, trusted_proxies: Sequence[str] = ()) -> Callable[..., Any]:
 
     def application(environ: dict[str, Any], start_response: Callable[..., object]) -> Any:
         if _has_expired(environ.get("HTTP_X_REQUEST_START", "")):
-            start_response("503 Service Unavailable", [("Content-Type", "text/plain")])
-            return [_TOO_LATE]
+            start_response("503 Service Unavailable", _HEADERS)
+            return [NOT_SAVED]
         client = proxies.client(environ.get("HTTP_X_FORWARDED_FOR", ""), environ.pop("HTTP_PROXIED", ""))
         environ["REMOTE_ADDR"] = client
         if "HTTP_X_FORWARDED_FOR" in environ:
@@ -55,8 +55,9 @@ def asgi(path: str, trusted_proxies: Sequence[str] = ()) -> Callable[..., Any]:
     async def application(scope: dict[str, Any], receive: Any, send: Any) -> None:
         headers = dict(scope.get("headers", ()))
         if scope["type"] == "http" and _has_expired(headers.get(b"x-request-start", b"").decode("latin-1")):
-            await send({"type": "http.response.start", "status": 503, "headers": [(b"content-type", b"text/plain")]})
-            await send({"type": "http.response.body", "body": _TOO_LATE})
+            sent = [(name.lower().encode(), value.encode()) for name, value in _HEADERS]
+            await send({"type": "http.response.start", "status": 503, "headers": sent})
+            await send({"type": "http.response.body", "body": NOT_SAVED})
         else:
             client = proxies.client(*(headers.get(it, b"").decode("latin-1") for it in (_FORWARDED_FOR, b"proxied")))
             kept = [

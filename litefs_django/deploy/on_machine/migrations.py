@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
+from typing import Any
 
 from django.db import connections
 from django.db.migrations import Migration, operations
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.operations.base import Operation
-from django.db.models import NOT_PROVIDED
+from django.db.models import NOT_PROVIDED, Field
 
 # Operations after which older code still reads and writes its tables.
 _ADDITIONS = (
@@ -81,14 +82,28 @@ def obstacles(migrations: Iterable[Migration], known: Collection[str] = ()) -> l
 
 def are_additions(migrations: Iterable[Migration]) -> bool:
     """Return True if older code works without unapplying these migrations."""
-    return all(_is_addition(each) for migration in migrations for each in _database_operations(migration.operations))
+    return all(
+        _is_addition(each, migration) for migration in migrations for each in _database_operations(migration.operations)
+    )
 
 
-def _is_addition(operation: Operation) -> bool:
+def _is_addition(operation: Operation, migration: Migration) -> bool:
+    if isinstance(operation, operations.AlterField):
+        state = MigrationLoader(None).project_state((migration.app_label, migration.name), at_end=False)
+        model = state.models.get((migration.app_label, operation.model_name_lower))
+        before = model.fields.get(operation.name) if model else None
+        return before is not None and _column(before) == _column(operation.field)
     if isinstance(operation, operations.AddField):
         field = operation.field
         return field.null or bool(field.many_to_many) or field.db_default is not NOT_PROVIDED
     return isinstance(operation, _ADDITIONS)
+
+
+def _column(field: Field[Any, Any]) -> object:
+    """Return what matters about a field for code that uses its column. SQLite ignores max_length."""
+    _, path, arguments, options = field.deconstruct()
+    ignored = {*field.non_db_attrs, "default", "max_length", "db_index", "upload_to"} - {"db_column"}
+    return path, arguments, {name: value for name, value in options.items() if name not in ignored}
 
 
 def _database_operations(listed: Iterable[Operation]) -> Iterator[Operation]:

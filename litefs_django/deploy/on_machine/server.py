@@ -4,35 +4,35 @@ from __future__ import annotations
 
 import logging
 import os
+import shutil
 import signal
+import socket
 import subprocess
 import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from http.client import HTTPException
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-from litefs_django._litefs.errors import SupervisorError
-from litefs_django._litefs.peers.applications import health_check
-from litefs_django._litefs.peers.control import ask
 from litefs_django._litefs.supervisor.os_signals import FORWARDED
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.system.atomic_file import write_atomically
 from litefs_django._litefs.system.paths import exists
-from litefs_django._litefs.system.threads import Loop, call_for_each
+from litefs_django._litefs.system.threads import Loop
 from litefs_django.deploy import layout
+from litefs_django.deploy.on_machine.generations import Peers, read_number, read_text
 from litefs_django.deploy.on_machine.reporter import Reporter
 from litefs_django.deploy.on_machine.variables import without_site_variables
+from litefs_django.deploy.on_machine.waiting_room import WaitingRoom
 
 logger = logging.getLogger(__name__)
 
 _INTERVAL = 0.05  # seconds between two looks at the files
 _PEER_INTERVAL = 1.0
-_PEER_TIMEOUT = 1.0
 _START_TIMEOUT = 120.0
 _RETRY_DELAY = 30.0
+_BACKLOG = 4096
 _SOCKET = 3  # from litefs-site.socket
 
 
@@ -42,55 +42,33 @@ class Order(NamedTuple):
     state: Literal["serving", "waiting", "held", "outdated", "stopped"]
     release: Path
     generation: int
+    reader: str = ""  # "mount" or "copy" if a reader is to use that, "none" if none may run
 
 
 class _OrderChanged(Exception):
     pass
 
 
-def read_number(path: Path) -> int:
-    with suppress(FileNotFoundError):
-        return int(path.read_text())
-    return 0
-
-
-class Peers:
-    """Asks the other machines for the newest generation. `is_known` is False until an answer can be trusted."""
-
-    def __init__(self, config: SupervisorConfig) -> None:
-        self._config = config
-        self.newest = read_number(layout.NEWEST_GENERATION)
-        self.is_known = not self._config.others
-
-    def update(self) -> None:
-        answers = call_for_each(self._config.others, self._ask, 2 * _PEER_TIMEOUT).values()
-        found = [generation for generation in answers if generation is not None]
-        self.newest = max([self.newest, *found])
-        self.is_known = self.is_known or bool(found) or self._is_primary()
-
-    def _ask(self, name: str) -> int | None:
-        url, identity = self._config.applications[name], self._config.https_identity
-        with (
-            suppress(OSError, HTTPException, ValueError),
-            health_check(url, "generation", _PEER_TIMEOUT, identity) as response,
-        ):
-            return 0 if response.status == 404 else int(response.read())
-        return None
-
-    def _is_primary(self) -> bool:
-        """A node that was away during a deploy is not in sync, so it is not elected."""
-        with suppress(SupervisorError):
-            return bool(ask(self._config.run_path, "status", timeout=_PEER_TIMEOUT)["role"] == "primary")
-        return False
+def _listen(path: Path) -> socket.socket:
+    path.unlink(missing_ok=True)
+    listener = socket.socket(socket.AF_UNIX)
+    listener.bind(str(path))
+    path.chmod(0o600)
+    listener.listen(_BACKLOG)
+    return listener
 
 
 class ServerRunner:
-    def __init__(self, peers: Peers, reporter: Reporter) -> None:
+    def __init__(self, peers: Peers, reporter: Reporter, room: WaitingRoom, second_socket: socket.socket) -> None:
         self._reporter = reporter
+        self._room = room
+        self._second_socket = second_socket
         self._peers = peers
         self._is_stopping = False
         self._server: subprocess.Popen[bytes] | None = None
         self._release: Path | None = None  # of `_server`
+        self._reader: subprocess.Popen[bytes] | None = None
+        self._reader_source = ""  # of the last attempt to start one
         self._ending: list[subprocess.Popen[bytes]] = []
         self._order = self._read_order()
 
@@ -109,11 +87,19 @@ class ServerRunner:
                     self._serve()
                 # First, because the server accepts no request while it finishes its last ones.
                 self._reporter.set_server(order.state, order.release, is_held=order.state != "outdated")
+                if order.state == "held":
+                    self._room.open()
+                else:
+                    self._room.release(has_server=False)
+                if order.state != "held" or order.reader == "none":
+                    self._end_reader()
                 self._end(self._server)
                 self._server = None
                 self._wait_until(lambda: not self._ending)
                 if order.state == "stopped":
                     return
+                if order.reader == "copy":
+                    self._replace_reader()
                 self._write_state(order.state)
                 self._wait_until(lambda: False)
 
@@ -121,22 +107,27 @@ class ServerRunner:
         # A deploy changes the link first, and holds requests until it has changed the generations of all machines.
         newest, is_held = self._peers.newest, exists(layout.HOLD_REQUESTS)
         generation, release = read_number(layout.GENERATION), layout.CURRENT.resolve()
-        is_outdated = newest > generation
+        is_outdated, reader = newest > generation, read_text(layout.HOLD_READER)
         if self._is_stopping:
             return Order("stopped", release, generation)
         if is_held:
-            return Order("held", release, generation)
+            # A deploy that has lost this machine goes on to migrate.
+            return Order("held", release, generation, "none" if is_outdated and reader == "mount" else reader)
         if is_outdated != ("LITEFS_OUTDATED" in os.environ):
             write_atomically(layout.NEWEST_GENERATION, str(newest))
             self._is_stopping = True
             return Order("stopped", release, generation)
         if is_outdated:
             return Order("outdated", release, generation)
-        return Order("serving" if generation and self._peers.is_known else "waiting", release, generation)
+        return Order("serving" if generation and self._peers.is_known else "waiting", release, generation, reader)
 
     def _serve(self) -> None:
         # Only this start is planned. A later one follows a failure, which lasts until a server runs.
         self._reporter.set_server("starting", self._order.release, is_held=self._server is None)
+        if self._server is None:
+            if self._reader_source == "mount" and self._release != self._order.release:
+                self._end_reader()  # it would see the migrations
+            self._wait_until(lambda: not self._ending)
         while True:
             if self._release != self._order.release or self._server is None or self._server.poll() is not None:
                 self._write_state("starting")
@@ -145,8 +136,16 @@ class ServerRunner:
                     self._write_state("failed")
                     self._wait_until(lambda: False, _RETRY_DELAY)
                     continue
+            self._room.release(has_server=True)
             self._reporter.set_server("serving", self._order.release, is_held=False)
+            if self._order.reader != "mount" or self._reader_source == "copy":
+                self._end_reader()
             self._write_state("serving")
+            if self._order.reader == "mount":
+                self._replace_reader()
+            elif exists(layout.READER_COPY):
+                self._wait_until(lambda: not self._ending)
+                shutil.rmtree(layout.READER_COPY, ignore_errors=True)
             self._wait_until(lambda: self._server is None or self._server.poll() is not None)
 
     def _migrate(self) -> bool:
@@ -159,20 +158,57 @@ class ServerRunner:
         return process.returncode == 0
 
     def _replace_server(self) -> bool:
-        """Start the new server on the same socket. Stop the old one once the new one has loaded the site."""
-        release, ready = self._order.release, layout.RUN / "ready"
-        ready.unlink(missing_ok=True)
-        gunicorn = ["sh", "-c", 'LISTEN_PID=$$ exec gunicorn --config "$0"', str(release / "gunicorn.conf.py")]
-        environment = without_site_variables() | {"LITEFS_READY_FILE": str(ready)}
-        process = subprocess.Popen([release / "run", *gunicorn], env=environment, pass_fds=[_SOCKET])
-        unused: subprocess.Popen[bytes] | None = process
+        """Start the new server on the same sockets. Stop the old one once the new one has loaded the site."""
+        process = self._start_gunicorn(self._order.release, self._second_socket, "4<&0", {"LISTEN_FDS": "2"})
+        if process is not None:
+            self._end(self._server)
+            self._server, self._release = process, self._order.release
+        return process is not None
+
+    def _replace_reader(self) -> None:
+        """Start the reader of the order, with the last server's release. Return when the one before it has ended."""
+        source = self._order.reader
+        if source != self._reader_source and self._release is not None:
+            variables = {"LISTEN_FDS": "1", "LITEFS_COPY_PATH": str(layout.READER_COPY) * (source == "copy")}
+            with _listen(path := layout.RUN / f"{source}.socket") as listener:
+                process = self._start_gunicorn(self._release, listener, "3<&0", variables, layout.READER_SETTINGS)
+            self._room.reader = path if process else None
+            self._end(self._reader)
+            self._reader, self._reader_source = process, source
+        if source == "copy":
+            self._wait_until(lambda: not self._ending)
+        write_atomically(layout.READER_STATUS, f"{source} {'serving' if self._reader else 'failed'}")
+
+    def _end_reader(self) -> None:
+        layout.READER_STATUS.unlink(missing_ok=True)
+        self._room.reader = None
+        self._end(self._reader)
+        self._reader, self._reader_source = None, ""
+
+    def _start_gunicorn(
+        self,
+        release: Path,
+        listener: socket.socket,
+        redirection: str,
+        variables: dict[str, str],
+        settings: str = layout.SETTINGS_MODULE,
+    ) -> subprocess.Popen[bytes] | None:
+        """Return it once it has loaded the site; None if it fails. `redirection` gives `listener` its descriptor."""
+        for earlier in layout.RUN.glob("ready*"):
+            earlier.unlink()
+        ready = layout.RUN / f"ready-{time.monotonic_ns()}"  # a late worker of an earlier start creates its file again
+        script = f'DJANGO_SETTINGS_MODULE=$1 LISTEN_PID=$$ exec gunicorn --config "$0" {redirection} < /dev/null'
+        command = [str(release / "run"), "sh", "-c", script, str(release / "gunicorn.conf.py"), settings]
+        environment = without_site_variables() | variables | {"LITEFS_READY_FILE": str(ready)}
+        process = subprocess.Popen(command, env=environment, stdin=listener.fileno(), pass_fds=[_SOCKET])
+        is_ready = False
         try:
             self._wait_until(lambda: exists(ready) or process.poll() is not None, _START_TIMEOUT)
-            if exists(ready) and process.poll() is None:
-                unused, self._server, self._release = self._server, process, release
+            is_ready = exists(ready) and process.poll() is None
         finally:
-            self._end(unused)
-        return self._server is process
+            if not is_ready:
+                self._end(process)
+        return process if is_ready else None
 
     def _end(self, process: subprocess.Popen[bytes] | None) -> None:
         if process is not None:
@@ -199,12 +235,14 @@ def main() -> None:
     logging.basicConfig(level=logging.INFO, format="server | %(message)s")
     config = SupervisorConfig.read(Path(sys.argv[1], "node.json"))
     peers, reporter = Peers(config), Reporter(config)
-    runner = ServerRunner(peers, reporter)
+    room = WaitingRoom(socket.socket(fileno=_SOCKET), layout.SERVER_SOCKET)
+    runner = ServerRunner(peers, reporter, room, _listen(layout.SERVER_SOCKET))
     for number in (signal.SIGTERM, *FORWARDED):
         signal.signal(number, runner.on_signal)
     Loop("generation", peers.update, _PEER_INTERVAL).start().wake()
     reporter.start()
     runner.run()
+    room.close()
 
 
 if __name__ == "__main__":

@@ -5,11 +5,6 @@ Arguments and results are JSON. A later version of litefs_django calls the tasks
 
 from __future__ import annotations
 
-import os
-import shutil
-import subprocess
-import sys
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -17,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 from django.core.checks import run_checks
-from django.core.management import call_command
 from django.db import OperationalError, connections
 
 from litefs_django import conf
@@ -25,8 +19,9 @@ from litefs_django.checks.alerts import check_alert_urls
 from litefs_django.checks.base import is_litefs_mounted
 from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError
-from litefs_django.deploy.on_machine import migrations
+from litefs_django.deploy.on_machine import copies, migrations
 from litefs_django.deploy.on_machine.old_uploads import import_uploads
+from litefs_django.deploy.on_machine.rehearsal import rehearse
 from litefs_django.deploy.on_machine.stored_domains import check_stored_domains
 from litefs_django.deploy.on_machine.trial import try_server
 from litefs_django.deploy.review.description import check_texts, describe
@@ -59,43 +54,6 @@ def trial(release: str, domain: str, path: str) -> dict[str, Any]:
     return {"is_migrated": is_migrated, "has_later_migrations": has_later, "flaws": flaws}
 
 
-def rehearse(release: str, domain: str, path: str) -> dict[str, Any]:
-    """Migrate a copy of the databases, and request the page from it. Return what the user should know."""
-    pending = [each for alias in conf.databases() for each in migrations.pending_migrations(alias)]
-    seconds, flaws = 0.0, {}
-    if pending:
-        directory = layout.STATE / "rehearsal"
-        shutil.rmtree(directory, ignore_errors=True)
-        variables = {
-            "DJANGO_SETTINGS_MODULE": layout.OFFLINE_SETTINGS,
-            "LITEFS_OFFLINE_PATH": str(directory),
-            "LITEFS_REHEARSAL": "1",
-        }
-        try:
-            _export(directory)
-            began = time.monotonic()
-            command = [sys.executable, "manage.py", "litefs_migrate", "--verbosity=0"]
-            if subprocess.call(command, env=os.environ | variables, stdout=sys.stderr):
-                raise DeployError("The migrations fail on a copy of the database.")
-            seconds = time.monotonic() - began
-            flaws = try_server(Path(release), domain, path, variables)
-        finally:
-            shutil.rmtree(directory, ignore_errors=True)
-    return {
-        "names": sorted(set(map(str, pending))),
-        "obstacles": migrations.obstacles(pending),
-        "seconds": seconds,
-        "flaws": flaws,
-    }
-
-
-def _export(directory: Path) -> None:
-    directory.mkdir(mode=0o700, parents=True)
-    for database in conf.read().databases:
-        if connections[database.alias].introspection.table_names():
-            call_command("litefs_export", database.alias, directory / database.name, interactive=False, verbosity=0)
-
-
 def plan_way_back(known: list[str]) -> dict[str, Any]:
     """Return the migrations to unapply for a release with the `known` ones, and the reasons why that is impossible."""
     later = [each for alias in conf.databases() for each in migrations.later_migrations(alias, known)]
@@ -106,7 +64,7 @@ def plan_way_back(known: list[str]) -> dict[str, Any]:
 def unapply(known: list[str]) -> str:
     """Copy the databases, then unapply the migrations that are not `known`. Return the directory of the copies."""
     directory = layout.STATE / "before_rollback" / f"{datetime.now(UTC):%Y-%m-%dT%H%M%S}"
-    _export(directory)
+    copies.export(directory)
     for alias in conf.databases():
         if later := migrations.later_migrations(alias, known):
             migrations.unapply(alias, later)
@@ -126,6 +84,8 @@ _ALL: list[Callable[..., object]] = [
     certificates,
     check_alerts,
     check_stored_domains,
+    copies.copy_for_reading,
+    copies.sizes,
     databases_with_tables,
     describe,
     import_uploads,

@@ -152,6 +152,7 @@ class ReleaseBuilder:
         contents = {
             _MANIFEST: json.dumps(asdict(release)).encode(),
             "fingerprint": release.fingerprint.encode(),
+            "format": str(layout.FORMAT).encode(),
         } | contents
         with tarfile.open(archive, "w:gz", compresslevel=3) as tar:
             for name, data in contents.items():

@@ -23,6 +23,8 @@ from litefs_django.deploy.on_machine.tasks import TASKS
 from litefs_django.deploy.settings_file import choose_deployment
 from litefs_django.management.base import LiteFSCommand, add_noinput_argument
 
+_FOR_DEPLOYED_SITES = ("rollback", "status", "logs", "manage", "shrink")
+
 
 class Command(LiteFSCommand):
     help = "Deploys the site with ssh. The first time, name the domain and the machines."
@@ -74,6 +76,9 @@ class Command(LiteFSCommand):
             nargs=argparse.REMAINDER,
             help="Run this management command, with its arguments, on the primary.",
         )
+        action.add_argument(
+            "--shrink", nargs="?", const="default", metavar="ALIAS", help="Return a database's free space to the disks."
+        )
         action.add_argument("--task", choices=TASKS, help=argparse.SUPPRESS)
 
     def handle(self, *, task: str | None, interactive: bool, **options: Any) -> None:
@@ -108,6 +113,8 @@ def _run(console: Console, options: dict[str, Any], temporary: Path) -> int:
         daily.show_logs(deployment.cluster, console, follows=sys.stdout.isatty())
     elif options["rollback"]:
         deployment.roll_back()
+    elif options["shrink"] is not None:
+        deployment.shrink(options["shrink"])
     elif options["dry_run"]:
         deployment.dry_run()
     else:
@@ -142,8 +149,8 @@ def _first_arguments(options: dict[str, Any]) -> FirstArguments | None:
     values = {each.name: options[each.name] for each in fields(FirstArguments)}
     if not any(values.values()):
         return None
-    if options["rollback"] or options["status"] or options["logs"] or options["manage"] is not None:
-        raise CommandError("--rollback, --status, --logs and --manage take the machines from litefs_settings.py.")
+    if later := [name for name in _FOR_DEPLOYED_SITES if options[name] not in (None, False)]:
+        raise CommandError(f"--{later[0].replace('_', '-')} takes the machines from litefs_settings.py.")
     if not options["machines"]:
         example = f', like LITEFS_DEPLOY["DNS"] = {json.dumps(options["dns"])}' * bool(options["dns"])
         raise CommandError(

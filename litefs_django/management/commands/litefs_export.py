@@ -25,13 +25,14 @@ _WRITE_VERSION = 18  # offset in SQLite's header: 1 with a rollback journal, 2 i
 
 class Command(LiteFSCommand):
     help = "Copies a database to a plain SQLite file, on any node, while the site runs."
+    stealth_options = ("is_checked",)  # False for a temporary copy
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("name", metavar="NAME", help="The database's alias in DATABASES, or its file name.")
         parser.add_argument("file", type=Path, metavar="FILE", help="The copy. Only its owner may read it.")
         add_noinput_argument(parser, "Replace FILE without asking.")
 
-    def handle(self, *, name: str, file: Path, interactive: bool, **options: object) -> None:
+    def handle(self, *, name: str, file: Path, interactive: bool, is_checked: bool = True, **options: object) -> None:
         database = copying.find_database(name)
         with command_errors(f"{file} was not written."):
             target = _resolve_target(database, file)
@@ -40,7 +41,7 @@ class Command(LiteFSCommand):
             raise CommandError(f"{file} was not changed. Choose another name, or replace it with --noinput.")
         unchanged = f"{file} was not {'changed' if is_there else 'created'}."
         with command_errors(unchanged), self.progress() as progress:
-            summary = _export(database, target, progress)
+            summary = _export(database, target, progress, is_checked=is_checked)
         self.log(f"{file}: {summary}")
 
 
@@ -64,7 +65,7 @@ def _resolve_target(database: DatabaseWrapper, file: Path) -> Path:
     return target
 
 
-def _export(database: DatabaseWrapper, target: Path, progress: InterruptibleProgress) -> str:
+def _export(database: DatabaseWrapper, target: Path, progress: InterruptibleProgress, *, is_checked: bool) -> str:
     """Write a checked copy to `target` and return its description."""
     database_file = database.database_file
     name = f"database {database.alias!r} ({database_file.path.name})"
@@ -83,9 +84,11 @@ def _export(database: DatabaseWrapper, target: Path, progress: InterruptibleProg
                     source = begin_snapshot(reader)
                 position = source.position
                 copying.copy(source.connection, part.path, progress, "Copying")
-        progress.step("Checking")
-        with copying.open_like_site(database, part.path) as (cursor, schema):
-            checked = copying.check_integrity(cursor, f"The {name}", schema)
+        checked = "not checked"
+        if is_checked:
+            progress.step("Checking")
+            with copying.open_like_site(database, part.path) as (cursor, schema):
+                checked = copying.check_integrity(cursor, f"The {name}", schema)
         progress.step("Writing")
         size = format_size(part.path.stat().st_size)
         part.put(target)

@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-import shutil
 import sqlite3
 import stat
 from contextlib import ExitStack, closing, suppress
@@ -12,14 +11,12 @@ from django.db import DatabaseError
 
 from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.errors import LiteFSError
-from litefs_django._litefs.system.atomic_file import AtomicFile
 from litefs_django._litefs.system.paths import exists
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
-from litefs_django.db.backends.sqlite3.database_file import Role
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
 from litefs_django.db.backends.sqlite3.writing.large_transactions import extend
 from litefs_django.exceptions import CommitOutcomeUnknown
-from litefs_django.management import copying
+from litefs_django.management import copying, replacing
 from litefs_django.management.base import LiteFSCommand, add_noinput_argument, command_errors, confirm, format_size
 from litefs_django.management.copying import CopyError, Snapshot, begin_snapshot
 from litefs_django.management.progress import InterruptibleProgress
@@ -27,6 +24,7 @@ from litefs_django.management.wal_buffer import WalBuffer
 
 # An import needs this many times the size of FILE: for the checked copy, and LiteFS's WAL, LTX file and database.
 _COPIES = 4
+_MUCH_SPACE = 1_000_000  # bytes
 
 
 class Command(LiteFSCommand):
@@ -42,11 +40,14 @@ class Command(LiteFSCommand):
         name = f"database {database.alias!r} ({database.database_file.path.name})"
         with ExitStack() as stack:
             with command_errors("Nothing was imported."):
-                directory = _make_directory(database)
+                directory = replacing.make_directory(
+                    database, "litefs_import", "Copy FILE there and run litefs_import on it."
+                )
                 size = _file_size(database, file)
                 replaced = copying.database_size(database)
-                _check_room(directory, _COPIES * max(size, replaced) + replaced + _wal_size(database))
-                part = stack.enter_context(_part(directory, database, "import"))
+                needed = _COPIES * max(size, replaced) + replaced + replacing.wal_size(database)
+                replacing.check_room(directory, needed, "the import")
+                part = stack.enter_context(replacing.part(directory, database, "import"))
                 with self.progress() as progress:
                     content = _copy_and_check(database, file, part.path, progress)
                 question = f"Replace {name}, now {format_size(replaced)}, on all nodes with {file} ({content})"
@@ -61,6 +62,8 @@ class Command(LiteFSCommand):
         with command_errors(f"{file} was imported.{kept}"), self.progress() as progress:
             _checkpoint(database, progress)  # after the temporary copies are deleted: it needs their space
         self.log(f"Imported {file} ({content}) into {name}, now at {done.new.position}; {checked}.{kept}")
+        if replaced - content.size >= _MUCH_SPACE:
+            self.log(f"The database keeps its size of {format_size(replaced)}. litefs_shrink makes it smaller.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,28 +86,6 @@ class _Done:
     kept: Path | None
 
 
-def _make_directory(database: DatabaseWrapper) -> Path:
-    """Return the directory for the copies, created if missing. Raise CopyError if this node is not the primary."""
-    database_file = database.database_file
-    database_file.mount.check_access()
-    if database_file.mount.device() is None:
-        raise CopyError(
-            f"LiteFS is not mounted at {database_file.settings.mount_path}: {database_file.mount.missing_hint()}"
-        )
-    if not database_file.mount.is_primary(database_file.path.name):
-        this, primary = database_file.settings.cluster.this_name, database_file.as_not_primary_error().primary
-        where = f"The primary is {primary.name!r} ({primary.url or primary.address})." if primary else "None is known."
-        raise CopyError(f"{this!r} is not the primary. {where} Copy FILE there and run litefs_import on it.")
-    directory = database_file.settings.data_path / "replaced"
-    try:
-        directory.mkdir(mode=0o700, exist_ok=True)
-    except OSError as error:
-        raise CopyError(
-            f"{directory} cannot be created ({error.strerror}): run litefs_import as the user that runs litefs_run."
-        ) from error
-    return directory
-
-
 def _file_size(database: DatabaseWrapper, file: Path) -> int:
     """Return FILE's size in bytes. Raise CopyError if it is not a file, or one of LiteFS's."""
     status = file.stat()
@@ -114,17 +95,6 @@ def _file_size(database: DatabaseWrapper, file: Path) -> int:
     if file.resolve().is_relative_to(settings.data_path.resolve() / "dbs"):
         raise CopyError(f"{file} is a file of LiteFS without its WAL: copy the database with litefs_export instead.")
     return status.st_size
-
-
-def _wal_size(database: DatabaseWrapper) -> int:
-    """Return the bytes that the WalBuffer copies at its start. The file keeps the largest size that it has had."""
-    with suppress(FileNotFoundError):
-        return Path(f"{database.database_file.path}-wal").stat().st_size
-    return 0
-
-
-def _part(directory: Path, database: DatabaseWrapper, purpose: str) -> AtomicFile:
-    return AtomicFile(directory / f"{database.database_file.path.name}-{purpose}")
 
 
 def _copy_and_check(database: DatabaseWrapper, file: Path, path: Path, progress: InterruptibleProgress) -> _Content:
@@ -167,14 +137,6 @@ def _copy_file(file: Path, path: Path, progress: InterruptibleProgress) -> None:
         raise CopyError(f"{file} is damaged. SQLite reports: {error}.") from error
 
 
-def _check_room(directory: Path, needed: int) -> None:
-    free = shutil.disk_usage(directory).free
-    if free < needed:
-        raise CopyError(
-            f"The disk of {directory} has {format_size(free)} free; the import needs {format_size(needed)}."
-        )
-
-
 def _convert(
     database: DatabaseWrapper, path: Path, directory: Path, stack: ExitStack, progress: InterruptibleProgress
 ) -> Path:
@@ -188,20 +150,14 @@ def _convert(
         if page_size == wanted and not auto_vacuum:
             return path
         progress.step(f"Converting to pages of {wanted} bytes")
-        part = stack.enter_context(_part(directory, database, "converted"))
+        part = stack.enter_context(replacing.part(directory, database, "converted"))
         copied.execute(f"PRAGMA {schema}.page_size = {wanted}")
         copied.execute(f"PRAGMA {schema}.auto_vacuum = NONE")
-        try:
-            copied.execute(f"VACUUM {schema} INTO ?", [str(part.path)])
-        except sqlite3.OperationalError as error:
-            if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_ERROR:
-                raise
-            # SQLite 3.40 cannot copy a table that has both a generated column and a CHECK constraint.
-            raise CopyError(
-                f"SQLite {sqlite3.sqlite_version} cannot convert the file to pages of {wanted} bytes without "
-                f"auto_vacuum ({error}). Convert it with a newer sqlite3 program: PRAGMA page_size = {wanted}; "
-                "PRAGMA auto_vacuum = NONE; VACUUM;"
-            ) from error
+        advice = (
+            f"Convert it with a newer sqlite3 program: PRAGMA page_size = {wanted}; PRAGMA auto_vacuum = NONE; VACUUM;"
+        )
+        task = f"convert the file to pages of {wanted} bytes without auto_vacuum"
+        replacing.vacuum_into(copied, schema, part.path, task, advice)
         return part.path
 
 
@@ -220,7 +176,7 @@ def _replace(
         if keep_in is not None:
             kept = _keep(database, old, keep_in, progress)
         old.connection.execute("ROLLBACK")
-        _import(database, path, buffer, progress)
+        replacing.write_pages(database, path, buffer, progress, "Importing")
         is_committed = True
         try:
             return _Done(old.position, begin_snapshot(new_reader), kept)
@@ -240,17 +196,6 @@ def _replace(
     return done
 
 
-def _import(database: DatabaseWrapper, path: Path, buffer: WalBuffer, progress: InterruptibleProgress) -> None:
-    with closing(copying.open_plain_file(path, "mode=ro")) as source, closing(buffer):
-        try:
-            copying.backup(source, database.connection, progress, "Importing", buffer)
-        except CopyError:
-            # SQLite reports any error of a lock in WAL mode as "locked", also when LiteFS has ended.
-            if database.connection.role.refresh() is Role.GONE:
-                raise database.connection.role.as_unavailable("has stopped") from None
-            raise
-
-
 def _pad(path: Path, size: int) -> None:
     """Add free pages until the copy has `size` bytes: LiteFS stops replicating a database that shrinks."""
     if path.stat().st_size < size:
@@ -265,7 +210,7 @@ def _pad(path: Path, size: int) -> None:
 def _keep(database: DatabaseWrapper, old: Snapshot, directory: Path, progress: InterruptibleProgress) -> Path:
     target = directory / f"{database.database_file.path.name}-{old.position.txid:016x}"
     copying.read_into_cache(database, progress)
-    with _part(directory, database, "kept") as part:
+    with replacing.part(directory, database, "kept") as part:
         copying.copy(old.connection, part.path, progress, "Copying the old content")
         part.put(target)
     return target

@@ -64,7 +64,9 @@ class Command(LiteFSCommand):
             raise CommandError(f"No database in DATABASES has the ENGINE {conf.ENGINE!r}.")
         if not conf.is_enabled():
             for alias in aliases:
-                self._call_migrate(alias, check_unapplied=check)
+                self._call_migrate(alias, "migrate" if check else create_command(), check_unapplied=check)
+                if not check:
+                    delete_records(connections[alias])
             return
         settings = conf.read()
         LiteFSMount(settings.mount_path).check_access()
@@ -144,9 +146,7 @@ class Command(LiteFSCommand):
             raise
         return ""
 
-    def _call_migrate(
-        self, alias: str, command: str | BaseCommand = "migrate", *, check_unapplied: bool = False
-    ) -> None:
+    def _call_migrate(self, alias: str, command: str | BaseCommand, *, check_unapplied: bool = False) -> None:
         call_command(
             command,
             database=alias,

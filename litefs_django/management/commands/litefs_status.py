@@ -14,9 +14,10 @@ from litefs_django._litefs.diagnosis.results import Lease, NodeStatus
 from litefs_django._litefs.diagnosis.status import ClusterStatus, cluster_status
 from litefs_django._litefs.health.backup import BackupReport, formatted_duration
 from litefs_django._litefs.replication import unreplicated
-from litefs_django.management.base import LiteFSCommand, require_settings
+from litefs_django.management.base import LiteFSCommand, format_size, require_settings
 
 _HEAD = ("NODE", "ROLE", "CANDIDATE", "LAG", "DATABASE", "POSITION")
+_MUCH_SPACE = 10_000_000  # bytes
 _CLEAR_SCREEN = "\x1b[H\x1b[J"
 
 
@@ -80,7 +81,8 @@ class Command(LiteFSCommand):
         rows = list(_lease_rows(status.lease, status.this)) if status.lease else []
         if status.lease and status.lease.holder:
             rows += _in_sync_row(nodes)
-        if rows := [*rows, *_standby_row(status), *_role_rows(status), *map(_backup_row, status.backups)]:
+        rows += [*_standby_row(status), *_role_rows(status), *map(_backup_row, status.backups), *_space_rows(status)]
+        if rows:
             lines += [*_table(rows), ""]
         if any(node.role == "replica" and node.lag is not None for node in nodes):
             lines.append("LAG is the time since a replica last heard from its primary. Up to 1 s is normal.\n")
@@ -137,6 +139,13 @@ def _backup_row(backup: BackupReport) -> tuple[str, str]:
         tested = f"last tested {formatted_duration(backup.untested_for)} ago"
     unfinished = ", an upload was cut off (see litefs_backups)" if backup.has_unfinished_upload else ""
     return "BACKUP", f"{backup.database}: {formatted_duration(backup.behind)} behind, {tested}{unfinished}"
+
+
+def _space_rows(status: ClusterStatus) -> Iterator[tuple[str, str]]:
+    for name, space in status.spaces.items():
+        if space.unused >= max(_MUCH_SPACE, space.size / 10):
+            free = f"{format_size(space.unused)} of {format_size(space.size)} are free"
+            yield "SPACE", f"{name}: {free}. SQLite reuses them, and litefs_shrink returns them to the disks."
 
 
 def _expiry(seconds: float | None) -> str:
@@ -215,6 +224,7 @@ def _as_dict(status: ClusterStatus) -> dict[str, Any]:
             }
             for backup in status.backups
         ],
+        "spaces": {name: asdict(space) for name, space in status.spaces.items()},
         "events": [
             {"time": event.time.isoformat(timespec="milliseconds"), "node": event.node, "message": event.message}
             for event in status.events

@@ -684,3 +684,25 @@ def broken(request: HttpRequest) -> HttpResponse:
 def failing(request: HttpRequest) -> JsonResponse:
     add(request.POST["name"])
     raise RuntimeError(json.dumps("after the write"))
+
+
+@csrf_exempt
+@reads
+def report(request: HttpRequest) -> HttpResponseBase:
+    """Read until the file `until` exists. With `stream`, do that while the response is sent."""
+
+    def lines() -> Iterator[str]:
+        print(f"ran {request.GET['name']}", flush=True)
+        with connection.cursor() as cursor:
+            cursor.execute("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT 1 FROM n) SELECT i FROM n, sqlite_master")
+            while cursor.fetchone() and not Path(request.GET["until"]).exists():
+                time.sleep(0.01)
+        yield node()
+
+    return StreamingHttpResponse(lines()) if "stream" in request.GET else HttpResponse(list(lines()))
+
+
+def raw_write(request: HttpRequest) -> JsonResponse:
+    connection.ensure_connection()
+    connection.connection.execute("INSERT INTO cluster_author (name) VALUES ('raw')")
+    return respond()

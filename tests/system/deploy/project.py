@@ -243,7 +243,8 @@ class Visits:
     saved: list[str] = field(default_factory=list)
     failures: list[tuple[int, int, str]] = field(default_factory=list)
     releases: set[int] = field(default_factory=set)
-    longest: float = 0.0
+    longest_read: float = 0.0
+    longest_write: float = 0.0  # until it is saved, with repetitions
 
     def wait_for_more(self) -> None:
         count = len(self.saved)
@@ -256,13 +257,17 @@ def visitors(machines: Machines, *numbers: int) -> Iterator[Visits]:
     visits, stop = Visits(), threading.Event()
 
     def visit(number: int, writes: bool) -> None:
-        ticks = itertools.count()
+        ticks, first_try = itertools.count(), None
         while not stop.wait(0.2 if writes else 0.5):
             if machines.is_preparing and next(ticks) % 5:  # visits use much of the test's CPU time
                 continue
             text, began = f"{number}-{time.monotonic_ns()}" if writes else None, time.monotonic()
             status, body = request(machines, number, text=text)
-            visits.longest = max(visits.longest, time.monotonic() - began)
+            if writes:
+                visits.longest_write = max(visits.longest_write, time.monotonic() - (first_try or began))
+                first_try = None if status == 200 else first_try or began
+            else:
+                visits.longest_read = max(visits.longest_read, time.monotonic() - began)
             if status != 200:
                 visits.failures.append((number, status, body))
                 continue
@@ -281,7 +286,8 @@ def visitors(machines: Machines, *numbers: int) -> Iterator[Visits]:
         for thread in threads:
             thread.join()
     print(
-        f"{len(visits.saved)} writes, {len(visits.failures)} failed requests, the longest took {visits.longest:.1f} s\n"
+        f"{len(visits.saved)} writes, {len(visits.failures)} failed requests, "
+        f"the longest read took {visits.longest_read:.1f} s, the longest write {visits.longest_write:.1f} s\n"
     )
     wait_until(
         lambda: set(visits.saved) <= set(json.loads(request(machines, numbers[0], "/texts/")[1])), "no write is lost"

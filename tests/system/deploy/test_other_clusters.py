@@ -63,7 +63,7 @@ def test_asgi_from_one_machine_to_three(project: Project, machines: Machines) ->
         project.append("guestbook/models.py", "    likes = models.IntegerField(null=True)")
         project.manage("makemigrations")
         project.next_release()
-        assert "requests wait" not in project.deploy("--keep-serving")
+        assert "The running release serves during the migrations." in project.deploy()
         assert "unapply" not in project.deploy("--rollback")
     assert visits.failures == []
     assert json.loads(request(machines, 3)[1])["client"] == "10.0.0.100"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import signal
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -18,6 +19,14 @@ MODELS, URLS = "guestbook/models.py", "mysite/urls.py"
 MANAGE = "/srv/litefs-site/current/run python manage.py"
 SCHEDULE = {"""shell --command 'open("/var/tmp/works")'""": "2099-01-01"}
 FIRST = (DOMAIN, "root@10.0.0.1", "admin@10.0.0.2", "root@10.0.0.3")
+
+WAITING_OPERATION = """
+import os
+def wait(*arguments):
+    if "LITEFS_REHEARSAL" not in os.environ:
+        os.system("touch /var/tmp/migrating; until [ -e /var/tmp/go ]; do sleep 0.1; done")
+Migration.operations.append(migrations.RunPython(wait, migrations.RunPython.noop))
+"""
 
 
 def page(machines: Machines, number: int) -> dict[str, Any]:
@@ -148,7 +157,21 @@ def deploy_migrations(project: Project, machines: Machines) -> None:
     project.append(MODELS, "    stars = models.IntegerField(default=3)")
     project.manage("makemigrations", "--name=stars")
     release = project.next_release()
-    assert "a rollback" not in project.deploy()
+    project.append("guestbook/migrations/0002_stars.py", WAITING_OPERATION)
+    with ThreadPoolExecutor() as threads:
+        deploy, first = threads.submit(project.deploy), primary(machines)
+        try:
+            while machines.ssh(first, "sleep 1; test -e /var/tmp/migrating").returncode:
+                assert not deploy.done(), deploy.result()
+            waiting = threads.submit(request, machines, first, text="has waited")
+            assert [page(machines, number)["release"] for number in (1, 2, 3)] == [release - 1] * 3
+            assert not waiting.done()
+        finally:
+            machines.run(first, "touch /var/tmp/go")
+    assert json.loads(waiting.result()[1])["release"] == release
+    assert "Pages that only read are served meanwhile." in deploy.result()
+    assert "a rollback" not in deploy.result()
+    project.replace("guestbook/migrations/0002_stars.py", WAITING_OPERATION, "")
     assert "Migrations to unapply: guestbook.0002_stars" in project.deploy("--rollback", answers="y\n")
     assert page(machines, 1)["release"] == release - 1
 

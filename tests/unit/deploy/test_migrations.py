@@ -33,6 +33,21 @@ def test_way_back(operation: Operation, way_back: str) -> None:
     assert ("none" if obstacles(later) else "keep" if are_additions(later) else "unapply") == way_back
 
 
+@pytest.mark.parametrize(
+    ("field", "is_addition"),
+    [
+        (models.CharField("Title", max_length=9, unique=True, choices=[("a", "A")], default="a"), True),
+        (models.CharField(max_length=150, unique=True, db_column="title"), False),
+        (models.CharField(max_length=150, unique=True, null=True), False),
+        (models.IntegerField(unique=True), False),
+    ],
+)
+def test_changed_field(field: models.CharField[str, str], is_addition: bool) -> None:
+    changing = migrations.Migration("0012_alter_user_first_name_max_length", "auth")
+    changing.operations = [migrations.AlterField("Group", "name", field)]
+    assert are_additions([changing]) == is_addition
+
+
 def test_squashed_migration_of_both_releases() -> None:
     squashed = migration(migrations.RenameField("a", "b", "c"))
     squashed.replaces = [("shop", "0001"), ("shop", "0002")]

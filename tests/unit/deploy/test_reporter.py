@@ -61,7 +61,7 @@ def test_a_report_is_repeated_until_it_arrives(reporter: Reporter, request: pyte
 def test_only_a_planned_start_is_a_hold(reporter: Reporter, reports: Reports, monkeypatch: pytest.MonkeyPatch) -> None:
     """Mocks stand in for the processes: the migrations fail once, and then the server dies once."""
     layout.GENERATION.write_text("1")
-    runner, seen = server.ServerRunner(Mock(newest=1), reporter), []
+    runner, seen = server.ServerRunner(Mock(newest=1), reporter, Mock(), Mock()), []
 
     def migrate() -> bool:
         reporter.report_server()

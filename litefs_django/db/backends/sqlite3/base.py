@@ -71,7 +71,8 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
     @property
     def is_on_litefs(self) -> bool:
-        return conf.is_enabled_in_settings() and not self.is_in_memory_db()
+        # LITEFS_COPY is the path of a plain file, for forwarding/read_only.py.
+        return conf.is_enabled_in_settings() and not self.is_in_memory_db() and "LITEFS_COPY" not in self.settings_dict
 
     def get_litefs_settings(self) -> LiteFSSettings:
         """Return the settings of this connection's node. Raise ImproperlyConfigured."""
@@ -96,7 +97,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
             # The node that forwarded a request waits for FORWARDING_TIMEOUT. Half of it is left for the view.
             params.setdefault("timeout", max(5.0, self.get_litefs_settings().forwarding_timeout / 2))
         elif not self.is_in_memory_db():
-            params["database"] = conf.plain_file_path(params["database"])
+            params["database"] = self.settings_dict.get("LITEFS_COPY") or conf.plain_file_path(params["database"])
         return params
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:

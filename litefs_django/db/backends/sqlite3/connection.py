@@ -21,6 +21,7 @@ from litefs_django import current_request
 from litefs_django.db.backends.sqlite3.connection_state import Counters, Setup
 from litefs_django.db.backends.sqlite3.cursor import DjangoCursor, GuardedCursor
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
+from litefs_django.db.backends.sqlite3.reading.announced_rows import wait_until_applied
 from litefs_django.db.backends.sqlite3.reading.long_reads import OpenReads
 from litefs_django.db.backends.sqlite3.reading.read_lock import shared_read_lock
 from litefs_django.db.backends.sqlite3.role_tracking import RoleTracker
@@ -99,6 +100,7 @@ class GuardedConnection(sqlite3.Connection):
             if kind is not StatementKind.WRITE and not self.in_transaction:
                 if not self.is_writable:
                     self.read_lock.pause()
+                    wait_until_applied(self.database_file)
                 self.reads.begin_transaction()
             request = current_request.get() if self.setup.is_complete else None  # no request causes setup writes
             if request is not None and request.may_have_run and kind in _WRITES and self.is_writable:
@@ -119,6 +121,8 @@ class GuardedConnection(sqlite3.Connection):
         """Call this before a read outside of a transaction."""
         if self.role.generation is not None and self.read_lock.prepare_read() and self.is_writable:
             self.transaction.wal_index.try_to_repair()  # otherwise only the replicas would show a dead writer's commit
+        elif not self.is_writable:
+            wait_until_applied(self.database_file)
 
     def record_read(self) -> None:
         """Let the response to the current request wait until the standby has what the request reads."""

@@ -15,7 +15,7 @@ from django.utils.module_loading import import_string
 
 from litefs_django import current_request
 from litefs_django.current_request import StopReason
-from litefs_django.exceptions import NotPrimaryError
+from litefs_django.exceptions import NotPrimaryError, ReadCanceled
 
 _WRITE = re.compile(r'(INSERT INTO|UPDATE|DELETE FROM) "?([^"\s(]+)"?')
 
@@ -52,6 +52,8 @@ class GuardedErrorWrapper(DatabaseErrorWrapper):
     def __exit__(self, kind: Any, error: Any, trace: Any) -> None:
         if kind is None:
             return
+        if isinstance(error, ReadCanceled):
+            raise_for_request(error, error.alias)
         try:
             super().__exit__(kind, error, trace)
         except OperationalError as raised:
@@ -98,6 +100,10 @@ def raise_for_request(error: OperationalError, alias: str, sql: str = "") -> Non
             # The cache ignores errors of INSERT and UPDATE, but not of DELETE, which removes expired entries.
             if request is None and sql.startswith("DELETE"):
                 return
+    elif isinstance(error, ReadCanceled):
+        reason = StopReason.LONG_READ
+        if request is not None and request.has_written:  # it cannot run again, and may handle the error
+            request = None
     elif getattr(cause, "sqlite_errorname", None) == "SQLITE_BUSY_SNAPSHOT":
         request, reason = current_request.get(), StopReason.STALE_SNAPSHOT
         if request is not None and alias not in request.begun_without_lock:

@@ -1,0 +1,58 @@
+"""Lets async code outside of views, such as a consumer of Channels, read what this replica has received.
+
+A message about a new row is faster than replication while a long read keeps LiteFS from applying the transaction. A
+view has the position cookie for that, and can be forwarded. Other code has neither, so it waits.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from typing import Any
+
+from asgiref.sync import SyncToAsync
+from django.db import connections
+
+from litefs_django import current_request
+from litefs_django._litefs.errors import MountError
+from litefs_django._litefs.system.node_file import NOT_WAITING
+from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
+
+_PAUSE = 0.002  # seconds
+_POSITION_INTERVAL = 0.1
+_CANCELLATION = 3.0  # seconds after MAX_REPLICATION_WAIT in which long_reads.py ends a read
+
+
+def wait_until_applied(file: DatabaseFile) -> None:
+    """Call this outside of a transaction, before a read."""
+    if file.node_file.waiting_since() <= NOT_WAITING or not _is_consumer() or _is_reading():
+        return
+    deadline = time.monotonic() + min(file.settings.max_replication_wait, 60.0) + _CANCELLATION
+    first, next_check = _position(file), time.monotonic() + _POSITION_INTERVAL
+    while file.node_file.waiting_since() > NOT_WAITING and (now := time.monotonic()) < deadline:
+        time.sleep(_PAUSE)
+        if now >= next_check:
+            next_check = now + _POSITION_INTERVAL
+            if _position(file) != first:  # nothing blocks LiteFS, but new transactions may never end
+                deadline = min(deadline, now + file.settings.read_your_writes_timeout)
+
+
+def _is_consumer() -> bool:
+    """True in sync_to_async(), outside of a view. A plain thread could wait for the read of the one that started it."""
+    return current_request.get() is None and getattr(SyncToAsync.threadlocal, "main_event_loop_pid", 0) == os.getpid()
+
+
+def _is_reading() -> bool:
+    """True if the caller would wait for a read of its own."""
+    opened: list[Any] = [each.connection for each in connections.all(initialized_only=True)]
+    opened = [each for each in opened if hasattr(each, "reads")]
+    # A cursor has a description from its first result until it is closed.
+    cursors = [cursor() for each in opened for cursor in each.reads.cursors.copy()]
+    return any(each.reads.was_in_transaction for each in opened) or any(it and it.description for it in cursors)
+
+
+def _position(file: DatabaseFile) -> object:
+    try:
+        return file.mount.position(file.path.name)
+    except MountError:
+        return None

@@ -1,0 +1,92 @@
+"""Remembers the views whose reads this node has canceled, to send their requests to the primary for a day.
+
+All processes of the node share one file, with a line for each cancellation.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import lru_cache, partial
+from typing import Any
+
+from django.http import FileResponse, HttpRequest, StreamingHttpResponse
+from django.http.response import HttpResponseBase
+
+from litefs_django import conf
+from litefs_django.exceptions import ReadCanceled
+from litefs_django.forwarding.read_or_write import find_view
+from litefs_django.forwarding.writing_views import path_prefix
+
+_DURATION = 24 * 3600.0  # seconds
+
+
+def is_long(request: HttpRequest) -> bool:
+    path = _path()
+    # This runs for each request, and an exception would take longer.
+    if not os.access(path, os.F_OK):
+        return False
+    with suppress(OSError):
+        now, status = time.time(), os.stat(path)
+        routes = [
+            route
+            for (method, route), (since, prefix) in _read(path, status.st_size, status.st_mtime_ns).items()
+            if method == request.method and abs(now - since) < _DURATION and request.path_info.startswith(prefix)
+        ]
+        return bool(routes) and (match := find_view(request)) is not None and match.route in routes
+    return False
+
+
+def record(request: HttpRequest, began: float) -> None:
+    """Record a cancellation. Ignore an early one, whose cause is a change of the primary."""
+    match, seconds = request.resolver_match, time.monotonic() - began
+    if match is not None and seconds >= conf.get_settings().max_replication_wait:
+        with suppress(OSError), open(_path(), "a", encoding="utf-8") as file:
+            file.write(f"{json.dumps([request.method, match.route, time.time()])}\n")
+
+
+def watch(request: HttpRequest, response: HttpResponseBase, began: float) -> None:
+    """Record a cancellation that comes while the response is sent."""
+    if isinstance(response, StreamingHttpResponse) and not isinstance(response, FileResponse):
+        content: Any = response.streaming_content
+        watched = _watched_async if response.is_async else _watched
+        response.streaming_content = watched(content, partial(record, request, began))
+
+
+def _watched(content: Iterator[bytes], on_cancel: Callable[[], None]) -> Iterator[bytes]:
+    with _calling(on_cancel):
+        yield from content
+
+
+async def _watched_async(content: AsyncIterator[bytes], on_cancel: Callable[[], None]) -> AsyncIterator[bytes]:
+    with _calling(on_cancel):
+        async for chunk in content:
+            yield chunk
+
+
+@contextmanager
+def _calling(on_cancel: Callable[[], None]) -> Iterator[None]:
+    try:
+        yield
+    except ReadCanceled:
+        on_cancel()
+        raise
+
+
+def _path() -> str:
+    return f"{conf.get_settings().run_path}/long_views"
+
+
+@lru_cache(maxsize=1)
+def _read(path: str, *version: int) -> dict[tuple[str, str], tuple[float, str]]:
+    """Return the time of the last cancellation and the beginning of the paths, by method and route."""
+    found = {}
+    with open(path, "rb") as file:
+        for line in file:
+            with suppress(ValueError):  # a process has died while it wrote
+                method, route, since = json.loads(line)
+                found[method, route] = since, path_prefix(route)
+    return found

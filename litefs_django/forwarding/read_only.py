@@ -1,0 +1,124 @@
+"""Replaces LiteFSMiddleware in the server that answers reads during a migration (../deploy/DESIGN.md, "A hold").
+
+It stops a request before its first write, and responds with the header MUST_WAIT. The request can then run again.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.signals import connection_created
+from django.http import HttpRequest, JsonResponse
+from django.http.response import HttpResponseBase
+from django.utils.cache import add_never_cache_headers
+from django.utils.decorators import sync_and_async_middleware
+
+from litefs_django import conf, node
+from litefs_django._litefs.databases.positions import Position
+from litefs_django._litefs.peers.applications import MUST_WAIT
+from litefs_django.db.backends.sqlite3.error_handling import raise_for_request
+from litefs_django.exceptions import NotPrimaryError
+from litefs_django.forwarding import cache_changes, error_pages, other_databases, read_or_write, read_your_writes
+from litefs_django.forwarding.blocking_steps import ReadMount, Sleep, Steps
+from litefs_django.forwarding.error_pages import Abort
+from litefs_django.forwarding.flow import run_view
+from litefs_django.forwarding.flow_runner import StepMiddleware
+from litefs_django.forwarding.original_request import keep_original
+from litefs_django.forwarding.waiting import Wait
+from litefs_django.monitoring.endpoints import find_endpoint
+
+
+@sync_and_async_middleware
+class ReadOnlyMiddleware(StepMiddleware):
+    def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
+        super().__init__(get_response)
+        cache_changes.track()
+        connection_created.connect(_guard, dispatch_uid=__name__)
+        for connection in connections.all(initialized_only=True):
+            if connection.connection is not None:
+                _guard(connection)
+
+    def steps(self, request: HttpRequest) -> Steps[HttpResponseBase]:
+        if (check := request.path_info.rstrip("/")) in ("/litefs/serving", "/litefs/readiness"):
+            # Visitors can come here, but a machine whose own server runs should get their requests.
+            is_serving = check == "/litefs/serving"
+            answer = JsonResponse({"serving": True} if is_serving else {"reason": "This node waits for a migration."})
+            answer.status_code, answer._has_been_logged = 200 if is_serving else 503, True  # type: ignore[attr-defined]
+            add_never_cache_headers(answer)
+            return answer
+        # The other health checks must not hide that the site's server is missing.
+        if find_endpoint(request) or _is_write(request) or not (yield from _has_own_writes(request)):
+            return _must_wait(request)
+        try:
+            response, state = yield from run_view(
+                request, Wait(0, None), is_write=False, skips_cache_writes=True, may_have_run=False
+            )
+        except Abort as abort:
+            return abort.page.response(request)
+        if response is not None:
+            return response
+        # Only SQL that bypasses Django's cursors can have written.
+        return error_pages.PARTLY_SAVED.response(request) if state.has_written else _must_wait(request)
+
+
+def _is_write(request: HttpRequest) -> bool:
+    return (
+        keep_original(request).hop is not None
+        or read_or_write.is_write(request, conf.get_settings().writes)
+        or read_or_write.may_be_callback(request)
+        or read_or_write.saves_session(request)
+    )
+
+
+def _must_wait(request: HttpRequest) -> HttpResponseBase:
+    response = error_pages.NOT_AVAILABLE.response(request)
+    response[MUST_WAIT], response._has_been_logged = "yes", True  # type: ignore[attr-defined]
+    return response
+
+
+def _has_own_writes(request: HttpRequest) -> Steps[bool]:
+    """Return False if the client has written something that the databases here lack."""
+    settings, written = conf.get_settings(), read_your_writes.read_positions(request)
+    deadline = time.monotonic() + settings.read_your_writes_timeout
+    for alias in written.keys() & {database.alias for database in settings.databases}:
+        while (yield ReadMount(lambda: _txid(alias))) < written[alias]:  # noqa: B023
+            if time.monotonic() >= deadline:
+                return False
+            yield Sleep(10 * node.PAUSE)
+    return True
+
+
+def _txid(alias: str) -> int:
+    copy = conf.databases()[alias].get("LITEFS_COPY")
+    position = _position_of(copy) if copy else node.position(alias)
+    return position.txid if position else 0
+
+
+@cache
+def _position_of(copy: Path) -> Position:
+    return Position.parse(Path(f"{copy}-pos").read_text())
+
+
+def _guard(connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
+    if connection.settings_dict.get("LITEFS_COPY"):
+        # A write to the copy would be lost. With this PRAGMA, BEGIN IMMEDIATE fails, too.
+        connection.connection.execute("PRAGMA query_only = ON")
+        connection.transaction_mode = None  # type: ignore[attr-defined]
+    other_databases.find_writing_functions(connection)
+    if _refuse_write not in connection.execute_wrappers:
+        connection.execute_wrappers.insert(0, _refuse_write)
+
+
+def _refuse_write(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
+    connection, this = context["connection"], conf.get_settings().cluster.this_node
+    if not other_databases.may_write(connection, sql):
+        return execute(sql, params, many, context)
+    message = f"Database {connection.alias!r} cannot be written during a migration."
+    raise_for_request(NotPrimaryError(message, connection.alias, this, None), connection.alias, str(sql))
+    return None

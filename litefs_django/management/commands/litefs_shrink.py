@@ -1,0 +1,151 @@
+"""`manage.py litefs_shrink` (db/backends/sqlite3/DESIGN.md, "Shrinking")."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import sqlite3
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
+
+from django.core.management.base import CommandError, CommandParser
+
+from litefs_django._litefs.config.generate import ConfigGenerator
+from litefs_django._litefs.databases import free_pages
+from litefs_django._litefs.errors import LiteFSApiError
+from litefs_django._litefs.peers.litefs_api import LiteFSClient
+from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
+from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
+from litefs_django.db.backends.sqlite3.writing.large_transactions import page_count
+from litefs_django.exceptions import CommitOutcomeUnknown
+from litefs_django.management import copying, replacing
+from litefs_django.management.base import LiteFSCommand, add_noinput_argument, command_errors, confirm, format_size
+from litefs_django.management.copying import CopyError
+from litefs_django.management.progress import InterruptibleProgress
+from litefs_django.management.wal_buffer import WalBuffer
+
+# It needs this many times the database's size: for the compact copy, the WalBuffer or LiteFS's LTX file, and the WAL.
+_COPIES = 3
+_API_TIMEOUT = 25.0  # seconds; LiteFS waits 10 for its lock, which expires after 30
+_ATTEMPTS = 3
+_IS_READ = "A long read on this node blocks the database. Run the command again when it has ended."
+_UNCHANGED = "The database has all its data."
+
+
+class Command(LiteFSCommand):
+    help = "Makes a database as small as its data, on all nodes. Writes wait or fail meanwhile. Run it on the primary."
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        parser.add_argument(
+            "name",
+            nargs="?",
+            default="default",
+            metavar="NAME",
+            help='The database\'s alias in DATABASES, or its file name. Default: "default".',
+        )
+        add_noinput_argument(parser, "Begin without asking.")
+
+    def handle(self, *, name: str, interactive: bool, **options: object) -> None:
+        database = copying.find_database(name)
+        name = f"{database.alias!r} ({database.database_file.path.name})"
+        with command_errors(_UNCHANGED):
+            directory = replacing.make_directory(database, "litefs_shrink", "Run litefs_shrink there.")
+            if not (size := copying.database_size(database)):
+                raise CommandError(f"Database {name} has no tables.")
+            replacing.check_room(directory, _COPIES * size + replacing.wal_size(database), "litefs_shrink")
+            if interactive and not confirm(
+                f"Shrink database {name}, now {format_size(size)}, and block its writes meanwhile"
+            ):
+                raise CommandError("Nothing was changed. Use --noinput to begin without a question.")
+            with replacing.part(directory, database, "compact") as part, self.progress() as progress:
+                size, new_size = _shrink(database, part.path, progress)
+        if new_size < size:
+            self.log(f"Database {name} has shrunk from {format_size(size)} to {format_size(new_size)}.")
+        else:
+            self.log(f"Database {name} has {format_size(size)}, and cannot be smaller.")
+
+
+def _shrink(database: DatabaseWrapper, path: Path, progress: InterruptibleProgress) -> tuple[int, int]:
+    """Return the bytes before and after. No other write comes between the steps, and each leaves the data as it is."""
+    buffer = WalBuffer(database.connection, path.parent, progress)
+    (page_size,) = database.connection.execute("PRAGMA page_size").fetchone()
+
+    def steps() -> tuple[int, int]:
+        pages = page_count(database.connection)
+        _compact(reader, path, progress)
+        if (used := path.stat().st_size // page_size) < pages:
+            free_pages.append(path, page_size, pages)
+            replacing.write_pages(database, path, buffer, progress, "Writing")
+            _empty_wal(database, progress)
+            _cut_off(database, page_size, used, progress)
+        return pages * page_size, page_count(database.connection) * page_size
+
+    try:
+        with copying.open_reader(database) as reader:
+            sizes: tuple[int, int] = database.connection.run(StatementKind.WRITE, steps)
+    except CommitOutcomeUnknown as error:
+        raise CopyError("LiteFS has stopped, or this node is no longer the primary. Run the command again.") from error
+    return sizes
+
+
+def _compact(reader: DatabaseWrapper, path: Path, progress: InterruptibleProgress) -> None:
+    """Write a checked copy without free space. It keeps all rowids."""
+    copying.read_into_cache(reader, progress)
+    progress.step("Compacting")
+    with closing(sqlite3.Cursor(reader.connection)) as cursor:
+        replacing.vacuum_into(cursor, "main", path, "compact this database", "Use a Python with a newer SQLite.")
+        progress.step("Checking")
+        rows = copying.count_rows(cursor)
+    with copying.attach(reader, path) as (cursor, schema):
+        copying.check_integrity(cursor, "The database", schema)
+        if copying.count_rows(cursor, schema) != rows:
+            raise CopyError("The compact copy does not have as many rows as the database.")
+
+
+def _empty_wal(database: DatabaseWrapper, progress: InterruptibleProgress) -> None:
+    for _ in range(_ATTEMPTS):
+        progress.step("Emptying the WAL")
+        ((is_busy, _, _),) = sqlite3.Cursor(database.connection).execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+        if not is_busy:
+            return
+    raise CopyError(_IS_READ)
+
+
+def _cut_off(database: DatabaseWrapper, page_size: int, used: int, progress: InterruptibleProgress) -> None:
+    file, lock = database.database_file, 1 + secrets.randbits(62)
+    name, litefs = file.path.name, LiteFSClient(ConfigGenerator(file.settings).local_url, _API_TIMEOUT)
+    if (position := file.mount.position(name)) is None:
+        raise CopyError(f"{file.path} was removed.")
+    stored = file.settings.data_path / "dbs" / name / "database"
+    transaction = free_pages.cut_off(stored, page_size, used, position, partial(progress.step, "Shrinking"))
+    index, is_applying = f"{file.path}-shm", False
+    index_size = os.stat(index).st_size
+    try:
+        _lock(litefs, name, lock, progress)
+        database.connection.role.require_primary()
+        is_applying = True
+        litefs.apply_transaction(name, transaction)
+        is_applying = False
+    except LiteFSApiError as error:
+        is_applying &= error.status is None
+        raise
+    finally:
+        with suppress(LiteFSApiError, OSError):
+            if not is_applying:  # otherwise LiteFS may still be writing, and the lock has to expire
+                litefs.unlock_database(name, lock)
+            # LiteFS has cut this file, too. A process that has mapped all of it would end with SIGBUS.
+            os.truncate(index, index_size)
+
+
+def _lock(litefs: LiteFSClient, name: str, lock: int, progress: InterruptibleProgress) -> None:
+    for _ in range(_ATTEMPTS):
+        progress.step("Waiting for readers")
+        try:
+            litefs.lock_database(name, lock)
+        except LiteFSApiError as error:
+            if error.status is None:
+                raise
+        else:
+            return
+    raise CopyError(_IS_READ)

@@ -1,0 +1,58 @@
+"""The server that answers reads during a migration, on the mount and on a copy."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from litefs_django._litefs.peers.applications import MUST_WAIT
+from tests.support.cluster import Cluster
+from tests.support.commands import succeed
+from tests.support.fixtures import Serve
+from tests.support.pages import assert_not_saved, authors, cookie_ahead, ran_on, uvicorn_is_slow
+from tests.support.plain import select, write
+
+MIDDLEWARE = [
+    "litefs_django.forwarding.read_only.ReadOnlyMiddleware",
+    "django.contrib.sessions.middleware.SessionMiddleware",
+]
+WRITING = [
+    *(f"/write/{how}/?name=new" for how in ("plain", "swallowed", "swallowed_wholly", "on_commit")),
+    "/template/?name=new",
+    "/session/",
+    "/marked/?name=new",
+    "/ping/?code=0123456789abcdefgh&state=1",
+    "/litefs/liveness",
+]
+
+
+@uvicorn_is_slow
+@pytest.mark.parametrize("source", ["mount", "copy"])
+def test_reads_are_answered_and_writes_wait(
+    cluster: Cluster, serve: Serve, server: str, source: str, tmp_path: Path
+) -> None:
+    node, path = cluster.primary, cluster.primary.database()
+    write(node, "INSERT INTO cluster_author (name) VALUES ('old')")
+    database = {"ATOMIC_REQUESTS": True, "OPTIONS": {"transaction_mode": "IMMEDIATE"}}
+    if source == "copy":
+        succeed(node, "litefs_export", "default", path := tmp_path / "copy")
+        Path(f"{path}-pos").write_text(str(node.position()))
+        write(node, "UPDATE cluster_author SET name = 'migrated'")
+        database["LITEFS_COPY"] = str(path)
+    serve(server, node, django={"MIDDLEWARE": MIDDLEWARE, "DATABASE": database}, READ_YOUR_WRITES_TIMEOUT=0.1)
+
+    assert authors(node) == ["old"]
+    assert ran_on(node.fetch("POST", "/search/?name=", b"")) == node.name
+    assert [node.fetch("GET", "/cached/?key=read-only").json["found"] for _ in range(2)] == [None, None]
+    assert [node.fetch("GET", f"/litefs/{check}").status for check in ("serving", "readiness")] == [200, 503]
+    for reply in (
+        node.fetch("POST", "/post/", {"name": "new"}),
+        node.fetch("GET", "/authors/", None, [cookie_ahead()]),
+        *(node.fetch("GET", each) for each in WRITING),
+    ):
+        assert_not_saved(reply)
+        assert reply.get(MUST_WAIT)
+    if source == "copy":
+        assert node.fetch("GET", "/raw-write/").status == 500
+    assert select(path, "SELECT name FROM cluster_author") == ["old"]

@@ -1,0 +1,60 @@
+"""A site that has grown: its migrations and its shrinking, while visitors read and write."""
+
+from __future__ import annotations
+
+import os
+import re
+
+import pytest
+
+from tests.system.deploy.machines import Machines
+from tests.system.deploy.project import Project, Visits, visitors
+from tests.system.deploy.test_three_machines import FIRST, MODELS, URLS
+
+MEGABYTES = int(os.environ.get("LITEFS_TEST_MB", "300"))
+FILL = f"""
+from django.db import connection
+for _ in range({MEGABYTES // 10}):
+    connection.cursor().execute(
+        "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 20000) "
+        "INSERT INTO guestbook_entry (text, note, title, picture) SELECT '', hex(randomblob(240)), '', '' FROM n"
+    )
+"""
+DATABASE = "stat --format=%s /var/lib/litefs-site/litefs/dbs/db.sqlite3/database"
+
+
+def unexpected_failures(visits: Visits) -> list[tuple[int, int, str]]:
+    """Writes may be refused after a minute. A read that fails has waited, which the test checks."""
+    may_refuse = visits.longest_write >= 60
+    return [it for it in visits.failures if not (may_refuse and it[1] == 503 and "Nothing was saved" in it[2])]
+
+
+@pytest.mark.exhaustive
+def test_a_column_and_shrinking(project: Project, machines: Machines) -> None:
+    machines.boot(1, 2, 3)
+    project.replace(URLS, "Entry.objects.values_list", "Entry.objects.exclude(text='').values_list")
+    project.deploy(*FIRST, "--no-copy-data")
+    project.deploy("--manage", "shell", f"--command={FILL}")
+    project.append(MODELS, "    stars = models.IntegerField(default=3)")
+    project.manage("makemigrations")
+
+    df = r"printf '#!/bin/sh\necho 200000000\n' > /usr/local/bin/df; chmod +x /usr/local/bin/df"
+    machines.run(2, df)  # all machines share one file system
+    assert "of free disk space on each node, but web2 has 190.7" in project.deploy("--noinput", code=1)
+    machines.run(2, "rm /usr/local/bin/df")
+
+    with visitors(machines, 1, 2, 3) as visits:
+        found = re.search(r"Writes will wait for about (\d+) s", project.deploy("--noinput"))
+    assert found is not None
+    assert unexpected_failures(visits) == []
+    assert visits.longest_read < 10
+    assert visits.longest_write / 2 <= int(found[1]) <= visits.longest_write * 2
+
+    assert "are free. SQLite reuses them" in project.deploy("--status")
+    before = int(machines.run(1, DATABASE))
+    with visitors(machines, 1, 2, 3) as visits:
+        assert "has shrunk" in project.deploy("--shrink", answers="y\n")
+    assert unexpected_failures(visits) == []
+    assert visits.longest_read < 10
+    assert all(int(machines.run(number, DATABASE)) < 0.6 * before for number in (1, 2, 3))
+    assert project.deploy("--status").endswith("Healthy.\n")

@@ -1,0 +1,48 @@
+"""What a deploy says and asks after the rehearsal. tests/system/deploy/test_large.py measures the estimates."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from litefs_django.deploy import migrating
+from litefs_django.deploy.errors import DeployError
+
+FOUND = {"names": ["a.0002"], "aliases": ["default"], "obstacles": [], "flaws": {}, "are_additions": False}
+FIGURES = {"seconds": 1.0, "pause": 9.5, "lock": 1.0, "space": 1 << 30}
+
+
+def rehearse(*, free: int = 2 << 30, has_reader: bool = True, keeps_serving: bool = False, **found: Any) -> Any:
+    """Return whether writes are held, whether the user is asked, and the notes."""
+    facts = {"current": "a", "server": "serving a 1"} | ({"has_reader": "yes"} if has_reader else {})
+    machine, console = Mock(is_witness=False, facts=facts), Mock()
+    machine.name, machine.ask.return_value, machine.task.return_value = "web1", str(free), FOUND | FIGURES | found
+    console.step.return_value = Mock(__enter__=Mock(), __exit__=Mock(return_value=False))
+    cluster = Mock(running=[machine], each=lambda function, *more, **options: {machine: function(machine)})
+    migrations = migrating.rehearse(cluster, console, machine, Mock(), keeps_serving=keeps_serving)
+    assert migrations is not None
+    return migrations.needs_hold, console.confirm.called, "\n".join(it.args[0] for it in console.note.call_args_list)
+
+
+@pytest.mark.parametrize(
+    ("options", "holds", "asks", "text"),
+    [
+        ({}, True, False, "Writes will wait for about 10 s. Pages that only read are served"),
+        ({"pause": 31}, True, True, "some writes may fail"),
+        ({"pause": 61, "has_reader": False}, True, True, "some requests will fail"),
+        ({"are_additions": True}, False, False, "The running release serves"),
+        ({"are_additions": True, "lock": 8}, True, False, "Writes will wait"),
+        ({"keeps_serving": True, "lock": 8}, False, True, "locks the database for about 8 s"),
+    ],
+)
+def test_decisions(options: dict[str, Any], holds: bool, asks: bool, text: str) -> None:
+    *decisions, notes = rehearse(**options)
+    assert decisions == [holds, asks]
+    assert text in notes
+
+
+def test_lack_of_disk_space() -> None:
+    with pytest.raises(DeployError, match=r"need 1.1\sGB of free disk space on each node, but web1 has 1.0\sGB"):
+        rehearse(free=1 << 30)
