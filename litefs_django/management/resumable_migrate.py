@@ -12,7 +12,7 @@ from django.core.management.commands import migrate
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
-from django.db.migrations import DeleteModel, Migration, RemoveField, SeparateDatabaseAndState
+from django.db.migrations import DeleteModel, Migration, RemoveField, RunSQL, SeparateDatabaseAndState
 from django.db.migrations.operations.base import Operation, OperationCategory
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.migrations.state import ProjectState
@@ -55,7 +55,7 @@ class ResumableMigrate(migrate.Command):
             self._changes.callback(setattr, migration, "operations", migration.operations)  # for post_migrate
             if migration.atomic:
                 self._commit = _CommitWatch()
-                migration.operations = [self._commit, *migration.operations, _DeferredSql()]
+                migration.operations = [_Buffered(migration), self._commit, *migration.operations, _DeferredSql()]
             else:
                 self._steps = migration.operations = _as_steps(migration, self._connection)
         elif action == "apply_success":
@@ -85,6 +85,29 @@ def create_command() -> ResumableMigrate:
     found = load_command_class(get_commands()["migrate"], "migrate")
     command: ResumableMigrate = type("Command", (ResumableMigrate, type(found)), {})()
     return command
+
+
+class _Buffered(Operation):
+    """Collects the pages of a migration's transaction, which then reach LiteFS in few requests."""
+
+    def __init__(self, migration: Migration) -> None:
+        self._has_python = not all(_changes_only_schema(it) or type(it) is RunSQL for it in migration.operations)
+
+    def state_forwards(self, app_label: str, state: ProjectState) -> None:
+        pass
+
+    def database_forwards(self, app_label: str, schema_editor: BaseDatabaseSchemaEditor, *states: ProjectState) -> None:
+        database: Any = schema_editor.connection
+        connection = database.connection
+        # With a transaction_mode of DEFERRED, the transaction has no lock yet.
+        if getattr(database, "is_on_litefs", False) and connection.transaction.locks.has_writer_lock:
+            from litefs_django.management.wal_buffer import WalBuffer  # needs Linux
+
+            buffer = WalBuffer(connection, connection.database_file.settings.data_path, None)
+            with suppress(sqlite3.OperationalError):  # this user has no access to DATA_PATH
+                buffer.start(has_written=False)
+            if buffer.is_started:
+                connection.transaction.spill_guard.use_buffer(buffer, spills_early=not self._has_python)
 
 
 class _CommitWatch(Operation):

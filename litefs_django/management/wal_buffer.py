@@ -24,7 +24,7 @@ class WalBuffer:
     SQLite's descriptors look the same. `start` and `flush` raise the error that SQLite raises if it cannot write.
     """
 
-    def __init__(self, connection: GuardedConnection, directory: Path, progress: InterruptibleProgress) -> None:
+    def __init__(self, connection: GuardedConnection, directory: Path, progress: InterruptibleProgress | None) -> None:
         self._connection = connection
         self._directory = directory
         self._progress = progress
@@ -32,7 +32,11 @@ class WalBuffer:
         self._descriptor = found[0] if len(found) == 1 else None  # SQLite's
         self._mounted: int | None = None  # the real WAL, while SQLite's descriptor refers to the temporary file
 
-    def start(self) -> None:
+    @property
+    def is_started(self) -> bool:
+        return self._mounted is not None
+
+    def start(self, *, has_written: bool = True) -> None:
         """Redirect the following frames, unless that is done. The transaction must hold SQLite's write lock."""
         if self._descriptor is None or self._mounted is not None:
             return
@@ -42,7 +46,8 @@ class WalBuffer:
             tempfile.TemporaryFile(dir=self._directory) as buffer,
             (file.settings.data_path / "dbs" / file.path.name / "wal").open("rb") as current,
         ):
-            self._copy(current.fileno(), buffer.fileno(), 0, "Reading")  # SQLite also reads pages from the WAL
+            # SQLite also reads pages from the WAL. In a backup, it has written the first ones already.
+            self._copy(current.fileno(), buffer.fileno(), 0, "Reading", None if has_written else self._committed_end())
             self._mounted = os.dup(self._descriptor)
             os.dup2(buffer.fileno(), self._descriptor, inheritable=False)
 
@@ -55,10 +60,7 @@ class WalBuffer:
             if header != wal.read_header(self._mounted):  # SQLite has begun a new log
                 os.pwrite(self._mounted, header, 0)
                 os.fsync(self._mounted)  # as SQLite does: after a power loss, it would apply a part of the old log
-            index = self._connection.transaction.wal_index.find_index()
-            assert index is not None
-            start = wal.end_of_frames(self._descriptor, committed_frames(index))
-            self._copy(self._descriptor, self._mounted, start, "Writing")
+            self._copy(self._descriptor, self._mounted, self._committed_end(), "Writing")
             self.close()
 
     def close(self) -> None:
@@ -69,10 +71,17 @@ class WalBuffer:
             with suppress(OSError):  # LiteFS has stopped
                 os.close(mounted)
 
-    def _copy(self, source: int, target: int, offset: int, label: str) -> None:
-        size = os.fstat(source).st_size
-        while data := os.pread(source, _CHUNK, offset):
-            self._progress.step(label, offset, size)
+    def _committed_end(self) -> int:
+        index = self._connection.transaction.wal_index.find_index()
+        assert index is not None
+        assert self._descriptor is not None
+        return wal.end_of_frames(self._descriptor, committed_frames(index))
+
+    def _copy(self, source: int, target: int, offset: int, label: str, end: int | None = None) -> None:
+        end = os.fstat(source).st_size if end is None else end
+        while offset < end and (data := os.pread(source, min(_CHUNK, end - offset), offset)):
+            if self._progress is not None:
+                self._progress.step(label, offset, end)
             offset += os.pwrite(target, data, offset)
 
 

@@ -298,3 +298,38 @@ def test_an_error_after_the_commit(node: Node, tmp_path: Path) -> None:
     node.environment |= project(tmp_path, AFTER_COMMIT.replace("stop(apps, schema_editor))", "1 / 0)"))
     assert "It was applied, and the error came after its commit." in node.run_command("litefs_migrate").stdout
     assert "made" in tables(node)
+
+
+# Its first statement spills its pages.
+LARGE = """
+import os
+from django.db import migrations
+FILL = "CREATE TABLE %%s AS WITH n(i) AS (SELECT 1 UNION ALL SELECT 1 FROM n LIMIT 3000) SELECT randomblob(3000) FROM n"
+class Migration(migrations.Migration):
+    operations = [migrations.RunSQL(each) for each in [FILL %% "first", %s]]
+"""
+
+
+@pytest.mark.parametrize(
+    ("statements", "code", "saved"),
+    [
+        ("FILL % 'second'", 0, {"first", "second"}),
+        ("'COMMIT', 'BEGIN', FILL % 'second', 'NONSENSE'", 1, {"first"}),
+        ("'SAVEPOINT a', FILL % 'second', 'ROLLBACK TO a'", 0, {"first"}),
+        ("'NONSENSE'", 1, set()),
+        ("'SELECT die()'", -9, set()),
+    ],
+)
+def test_a_large_transaction(pair: Cluster, tmp_path: Path, statements: str, code: int, saved: set[str]) -> None:
+    """Its pages are in a temporary file until a commit."""
+    node = pair.primary
+    dying = "from django.db import connection\nconnection.ensure_connection()\n"
+    dying += "connection.connection.create_function('die', 0, lambda: os.kill(os.getpid(), 9))"
+    node.environment |= project(tmp_path, f"{LARGE % statements}{dying}")
+    assert node.run_command("litefs_migrate").returncode == code
+    node.environment.pop("DJANGO_SETTINGS_MODULE")
+    write(node, "CREATE TABLE later (x)")
+    pair.wait_equal()
+    for each in pair.nodes:
+        assert tables(each) & {"first", "second", "later"} == {*saved, "later"}
+        assert select(each.database(), "PRAGMA integrity_check") == ["ok"]

@@ -188,6 +188,7 @@ class GuardedConnection(sqlite3.Connection):
 
     def _close(self) -> None:
         self.reads.was_in_transaction = False
+        self.transaction.spill_guard.close_buffer()
         try:
             # The last connection on the machine deletes the WAL, with any commit that is not in the WAL index.
             if self.is_writable and not self.read_lock.is_open and not self.is_inherited:

@@ -23,7 +23,7 @@ from array import array
 from collections.abc import Callable
 from contextlib import suppress
 from time import thread_time
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 from litefs_django._litefs.databases import wal
 from litefs_django.db.backends.sqlite3.role_tracking import RoleTracker
@@ -33,6 +33,7 @@ T = TypeVar("T")
 
 # KiB of changed pages that SQLite keeps in memory. Few transactions change more, and only they can have side effects.
 _LIMIT = 65536
+_SMALL_LIMIT = 4096
 _NO_LIMIT = 2**31 - 1  # pages
 
 _HAS_WRONG_CHECKSUMS = sqlite3.sqlite_version_info < (3, 50, 2)
@@ -49,6 +50,14 @@ _FRAME_HEADER_SIZE = 24
 _MAX_ROW_SIZE = 1 << 20  # bytes
 
 
+class Buffer(Protocol):
+    """Keeps spilled pages away from the mount until `flush` (management/wal_buffer.py)."""
+
+    def flush(self) -> None: ...
+
+    def close(self) -> None: ...
+
+
 class SpillGuard:
     """Decides when a connection's transaction may spill, and prepares its COMMIT."""
 
@@ -59,6 +68,18 @@ class SpillGuard:
         self._is_forbidden = False
         self._has_rolled_back = False
         self._is_damaged = False
+        self._buffer: Buffer | None = None
+
+    def use_buffer(self, buffer: Buffer, *, spills_early: bool) -> None:
+        """Take over a buffer for the current transaction. Spill early only if it never continues after an error."""
+        self._buffer = buffer
+        if spills_early:
+            self._execute(f"PRAGMA main.cache_spill = -{_SMALL_LIMIT}")
+
+    def close_buffer(self) -> None:
+        if self._buffer is not None:
+            self._buffer.close()
+            self._buffer = None
 
     def limit(self) -> None:
         """Let SQLite spill when the changed pages need more than _LIMIT."""
@@ -81,11 +102,14 @@ class SpillGuard:
             self._has_rolled_back = True
             may_have_spilled = not self._is_forbidden and thread_time() - began >= _MIN_CPU_SECONDS
             if _HAS_WRONG_CHECKSUMS and may_have_spilled and self._connection.in_transaction:
-                self._is_damaged = self._is_damaged or self._has_spilled()
+                was_damaged, self._is_damaged = self._is_damaged, True  # until it is known
+                self._flush()
+                self._is_damaged = was_damaged or self._has_spilled()
             raise
 
     def prepare_commit(self) -> None:
         """Extend the database to the highest page that was spilled. Raise OperationalError if LiteFS cannot commit."""
+        self._flush()
         if not self._has_rolled_back:
             return
         self._role.check()  # the files of a LiteFS that has stopped cannot be read
@@ -104,10 +128,16 @@ class SpillGuard:
             raise sqlite3.OperationalError(f"Cannot commit: {error}") from error
 
     def end_transaction(self) -> None:
-        if self._is_forbidden:
+        must_reset = self._is_forbidden or self._buffer is not None
+        self.close_buffer()
+        if must_reset:
             with suppress(sqlite3.Error):  # an authorizer can refuse the PRAGMA; the transaction has ended anyway
                 self.limit()
         self._is_forbidden = self._has_rolled_back = self._is_damaged = False
+
+    def _flush(self) -> None:
+        if self._buffer is not None:
+            self._buffer.flush()
 
     def _forbid(self) -> None:
         """Let SQLite keep all changed pages in memory until the transaction ends."""
