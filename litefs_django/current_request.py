@@ -90,6 +90,7 @@ class RequestState:
 
 
 _current: ContextVar[RequestState | None] = ContextVar("litefs_django_request", default=None)
+_had_request: ContextVar[bool] = ContextVar("litefs_django_had_request", default=False)
 _handles_errors: ContextVar[bool] = ContextVar("litefs_django_handles_not_primary", default=False)
 
 
@@ -97,6 +98,11 @@ def get() -> RequestState | None:
     """Return the state of the current request; None outside of requests."""
     state = _current.get()
     return state if state is not None and state.is_open else None
+
+
+def is_in_response() -> bool:
+    """Return True in a view and, under ASGI, also while its response is sent."""
+    return _had_request.get()
 
 
 def get_forwardable() -> RequestState | None:
@@ -108,6 +114,7 @@ def get_forwardable() -> RequestState | None:
 def track_request(read_only_request: HttpRequest | None, *, skips_cache_writes: bool) -> Iterator[RequestState]:
     state = RequestState(read_only_request, skips_cache_writes=skips_cache_writes)
     token = _current.set(state)
+    _had_request.set(True)
     try:
         yield state
     finally:

@@ -361,7 +361,7 @@ hold_requests() {
     done
 }
 
-# start_reader mount|copy: prints "serving" or "failed". After "copy", no server of the site uses the mount.
+# start_reader mount|copy|none: prints "serving" or "failed". After the last two, no server of the site uses the mount.
 start_reader() {
     local source state
     write "$DEPLOY/hold-reader" <<< "$1"

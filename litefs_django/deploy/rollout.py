@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from litefs_django.deploy import health, installing, layout, new_cluster
+from litefs_django.deploy import health, installing, new_cluster
 from litefs_django.deploy.cluster import Cluster
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.dns_setup import DnsSetup
 from litefs_django.deploy.errors import DeployError, NotServing
 from litefs_django.deploy.finishing import finish
+from litefs_django.deploy.holding import wait_for_replication
 from litefs_django.deploy.installing import names, page_arguments
 from litefs_django.deploy.local_data import LocalData
 from litefs_django.deploy.machine import Machine
@@ -238,7 +238,7 @@ class Rollout:
         def unapply() -> None:
             directory = primary.task(source, "unapply", known=known)
             console.note(f"The databases as they were before are in {directory} on {primary.name}.")
-            self._wait_for_replication()
+            wait_for_replication(cluster, console)
 
         if plan["names"]:
             console.note(
@@ -255,19 +255,6 @@ class Rollout:
             switch.one_by_one(needs_health=asks)
         switch.complete(machines)
         return release
-
-    def _wait_for_replication(self) -> None:
-        deadline = time.monotonic() + layout.MAX_WAIT
-        while time.monotonic() < deadline:
-            self._cluster.read_status()
-            nodes = [node for node in self._cluster.status.get("nodes", ()) if node["positions"]]
-            if nodes and all(node["positions"] == nodes[0]["positions"] for node in nodes):
-                return
-        # An error would start the later release again, which applies its migrations to the emptied tables.
-        self._console.note(
-            f"Warning: after {layout.MAX_WAIT} s, some nodes may still lack the restored tables. Pages may fail on a "
-            f"node until it has them.\n{self._cluster.list_problems()}"
-        )
 
     def _install_stored(self, id: str) -> Release:
         """Install a release that a machine has on the others."""

@@ -8,8 +8,7 @@ from litefs_django.deploy import layout
 from litefs_django.deploy.cluster import Cluster
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
-from litefs_django.deploy.holding import can_serve_reads, holding
-from litefs_django.deploy.machine import Machine
+from litefs_django.deploy.holding import await_servers, can_serve_reads, holding, wait_for_replication
 from litefs_django.deploy.migrating import require_space
 
 _COPIES = 4  # litefs_shrink's, and the reader's
@@ -27,18 +26,12 @@ def shrink(cluster: Cluster, console: Console, alias: str) -> None:
         raise DeployError(f"--shrink {alias}: there is no such database. Choose from: {', '.join(sizes)}.")
     require_space(cluster, _COPIES * sizes[alias], "Shrinking needs")
     console.confirm(
-        f"Database {alias!r} has {filesizeformat(sizes[alias])}. While it shrinks, pages that only read are served, "
-        f"and writes wait. After {layout.MAX_WAIT} s, they get the status 503.\nContinue"
+        f"Database {alias!r} has a size of {filesizeformat(sizes[alias])}. While it shrinks, pages that only read "
+        f"are served, and writes wait. After {layout.MAX_WAIT} s, they get the status 503.\nContinue"
     )
     with console.step("Shrinking, while writes wait"):
         with holding(cluster, console, servers, [alias]):
             result = primary.change("run", release, "python", "manage.py", "litefs_shrink", "--noinput", "--", alias)
-        cluster.each(_await_server, servers)
+            wait_for_replication(cluster, console)
+        await_servers(cluster, servers)
     console.note(result)
-
-
-def _await_server(machine: Machine) -> None:
-    while not (state := machine.ask("await_server", str(machine.generation))):
-        pass
-    if state != "serving":
-        raise DeployError(f"The server of {machine.name} does not start again. See --logs.")

@@ -73,6 +73,12 @@ class StepMiddleware:
             response: HttpResponseBase = end.value
             return response
 
+    def process_exception(self, request: HttpRequest, exception: Exception) -> None:
+        """Forward the request after a NotPrimaryError that did not come from a Django cursor."""
+        if isinstance(exception, NotPrimaryError):
+            with suppress(NotPrimaryError):  # Django handles it
+                raise_for_request(exception, exception.alias)
+
     async def _aexecute(self, step: Step) -> Any:
         match step:
             case RunView(request):
@@ -118,12 +124,6 @@ class ForwardingMiddleware(StepMiddleware):
 
     def steps(self, request: HttpRequest) -> Steps[HttpResponseBase]:
         return handle(request, holds_thread=not self.is_async)
-
-    def process_exception(self, request: HttpRequest, exception: Exception) -> None:
-        """Forward the request after a NotPrimaryError that did not come from a Django cursor."""
-        if isinstance(exception, NotPrimaryError):
-            with suppress(NotPrimaryError):  # Django handles it
-                raise_for_request(exception, exception.alias)
 
 
 def run_steps(steps: Steps[T], get_response: Callable[[HttpRequest], Any]) -> T:

@@ -5,14 +5,14 @@ It stops a request before its first write, and responds with the header MUST_WAI
 
 from __future__ import annotations
 
+import sqlite3
 import time
 from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 from typing import Any
 
-from django.db import connections
-from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.signals import connection_created
 from django.http import HttpRequest, JsonResponse
 from django.http.response import HttpResponseBase
@@ -43,6 +43,11 @@ class ReadOnlyMiddleware(StepMiddleware):
         for connection in connections.all(initialized_only=True):
             if connection.connection is not None:
                 _guard(connection)
+
+    def process_exception(self, request: HttpRequest, exception: Exception) -> None:
+        if getattr(exception, "sqlite_errorcode", 0) == sqlite3.SQLITE_READONLY:  # on a copy, without Django's cursor
+            exception = _as_refusal(DEFAULT_DB_ALIAS)
+        super().process_exception(request, exception)
 
     def steps(self, request: HttpRequest) -> Steps[HttpResponseBase]:
         if (check := request.path_info.rstrip("/")) in ("/litefs/serving", "/litefs/readiness"):
@@ -105,20 +110,28 @@ def _position_of(copy: Path) -> Position:
     return Position.parse(Path(f"{copy}-pos").read_text())
 
 
-def _guard(connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
+def _guard(connection: Any, **kwargs: Any) -> None:
+    """Run after the site's own receivers of connection_created."""
     if connection.settings_dict.get("LITEFS_COPY"):
         # A write to the copy would be lost. With this PRAGMA, BEGIN IMMEDIATE fails, too.
         connection.connection.execute("PRAGMA query_only = ON")
-        connection.transaction_mode = None  # type: ignore[attr-defined]
+        connection.transaction_mode = None
+    connection.only_reads, connection.litefs_prepared = True, connection.connection
     other_databases.find_writing_functions(connection)
     if _refuse_write not in connection.execute_wrappers:
         connection.execute_wrappers.insert(0, _refuse_write)
 
 
 def _refuse_write(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
-    connection, this = context["connection"], conf.get_settings().cluster.this_node
-    if not other_databases.may_write(connection, sql):
+    connection = context["connection"]
+    setup = getattr(connection.connection, "setup", None)  # a connection on LiteFS is used again
+    is_prepared = setup.is_complete if setup else connection.connection is connection.litefs_prepared
+    if not is_prepared or not other_databases.may_write(connection, sql):
         return execute(sql, params, many, context)
-    message = f"Database {connection.alias!r} cannot be written during a migration."
-    raise_for_request(NotPrimaryError(message, connection.alias, this, None), connection.alias, str(sql))
+    raise_for_request(_as_refusal(connection.alias), connection.alias, str(sql))
     return None
+
+
+def _as_refusal(alias: str) -> NotPrimaryError:
+    message = f"Database {alias!r} cannot be written during a migration."
+    return NotPrimaryError(message, alias, conf.get_settings().cluster.this_node, None)

@@ -15,7 +15,7 @@ from __future__ import annotations
 import inspect
 import os
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -161,10 +161,12 @@ def backup(
     progress: InterruptibleProgress,
     label: str,
     buffer: WalBuffer | None = None,
+    check: Callable[[], None] = lambda: None,
 ) -> None:
     """Copy a database with SQLite's backup API. The last step commits and cannot be interrupted.
 
     `buffer` is used from the first step, which takes the write lock, until the last one. `source` must not change then.
+    `check` is called before each step, and can end the copy with an exception.
     """
 
     def step(status: int, left: int, total: int) -> None:
@@ -172,6 +174,8 @@ def backup(
             # SQLite has waited for the connection's timeout. Without an error the backup would wait again.
             raise CopyError("The database is locked.")
         progress.step(label, total - left, total)
+        if left:
+            check()
         if buffer is not None and left > _PAGES_PER_STEP:
             buffer.start()
         elif 0 < left <= _PAGES_PER_STEP:
@@ -179,6 +183,7 @@ def backup(
                 buffer.flush()
             progress.step("Committing")  # on the mount, this takes minutes for some GB
 
+    check()
     source.backup(target, pages=_PAGES_PER_STEP, progress=step)
 
 
@@ -214,7 +219,7 @@ def open_like_site(database: DatabaseWrapper, path: Path) -> Iterator[tuple[sqli
 
 @contextmanager
 def attach(reader: DatabaseWrapper, path: Path) -> Iterator[tuple[sqlite3.Cursor, str]]:
-    """Do the same with a connection of `open_reader`."""
+    """Attach a copy to a connection from `open_reader`. Yield a cursor and the name of the copy's schema."""
     with ExitStack() as stack:
         connection = reader.connection
         connection.setup.is_custom = True  # prevents reuse

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import sqlite3
+from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -67,11 +68,16 @@ def vacuum_into(cursor: sqlite3.Cursor, schema: str, path: Path, task: str, advi
 
 
 def write_pages(
-    database: DatabaseWrapper, path: Path, buffer: WalBuffer, progress: InterruptibleProgress, label: str
+    database: DatabaseWrapper,
+    path: Path,
+    buffer: WalBuffer,
+    progress: InterruptibleProgress,
+    label: str,
+    check: Callable[[], None] = lambda: None,
 ) -> None:
     with closing(copying.open_plain_file(path, "mode=ro")) as source, closing(buffer):
         try:
-            copying.backup(source, database.connection, progress, label, buffer)
+            copying.backup(source, database.connection, progress, label, buffer, check)
         except CopyError:
             # SQLite reports any error of a lock in WAL mode as "locked", also when LiteFS has ended.
             if database.connection.role.refresh() is Role.GONE:

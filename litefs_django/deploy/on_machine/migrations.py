@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator
 from typing import Any
 
-from django.db import connections
+from django.db import connections, router
 from django.db.migrations import Migration, operations
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.loader import MigrationLoader
@@ -87,9 +87,22 @@ def are_additions(migrations: Iterable[Migration]) -> bool:
     )
 
 
+def may_change_rows(alias: str, migrations: Iterable[Migration]) -> bool:
+    """Return True if the routers let these migrations run their own code on this database."""
+    return any(
+        isinstance(each, operations.RunPython | operations.RunSQL)
+        and router.allow_migrate(alias, migration.app_label, **each.hints)
+        for migration in migrations
+        for each in _database_operations(migration.operations)
+    )
+
+
 def _is_addition(operation: Operation, migration: Migration) -> bool:
     if isinstance(operation, operations.AlterField):
-        state = MigrationLoader(None).project_state((migration.app_label, migration.name), at_end=False)
+        try:
+            state = MigrationLoader(None).project_state((migration.app_label, migration.name), at_end=False)
+        except LookupError:  # a squashed migration replaces it
+            return False
         model = state.models.get((migration.app_label, operation.model_name_lower))
         before = model.fields.get(operation.name) if model else None
         return before is not None and _column(before) == _column(operation.field)

@@ -10,7 +10,7 @@ import sys
 import time
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.template.defaultfilters import filesizeformat
 
@@ -30,6 +30,9 @@ _VARIABLES = {
 # The cost on LiteFS, as a number of requests to the mount (../DESIGN.md, "The estimate").
 _PAGE_COST, _COMMIT_COST = 6, 60
 _SAMPLES = 2000
+_STARTS = 6  # of the site: for the copy, its reader, the migrations and the new server; a server takes as long as two
+_FEW_PAGES = 100
+_SCHEMA = "SELECT sql FROM sqlite_master"
 
 
 def rehearse(release: str, domain: str, path: str) -> dict[str, Any]:
@@ -48,48 +51,63 @@ def rehearse(release: str, domain: str, path: str) -> dict[str, Any]:
     try:
         began = time.monotonic()
         copies.export(_DIRECTORY, is_checked=False)
-        sizes = {alias: _size(_DIRECTORY / name) for alias, name in copies.names().items()}
-        copying = (time.monotonic() - began) * sum(map(sizes.__getitem__, pending)) / max(1, sum(sizes.values()))
-        seconds, commits, page_size = _migrate()
-        growth = sum(_size(_DIRECTORY / name) for name in copies.names().values()) - sum(sizes.values())
+        copying, before = time.monotonic() - began, _sizes()
+        seconds, changes = _migrate()
+        growth = sum(_sizes().values()) - sum(before.values())
         flaws = try_server(Path(release), domain, path, _VARIABLES)
     finally:
         shutil.rmtree(_DIRECTORY, ignore_errors=True)
+    # Each database records all migrations, also those that a router skips.
+    aliases = [it for it in pending if changes[it].matters or migrations.may_change_rows(it, pending[it])]
+    copied = sum(before[alias] for alias in aliases)
+    commits = [pages for each in changes.values() for pages in each.commits]
     pages, largest = sum(commits), max(commits, default=0)
     work = max(0.0, seconds - start) + (_PAGE_COST * pages + _COMMIT_COST * len(commits)) * _request_time()
     return {
         "names": sorted(set(map(str, every))),
-        "aliases": list(pending),
+        "aliases": aliases,
         "obstacles": migrations.obstacles(every),
         "are_additions": migrations.are_additions(every),
         "flaws": flaws,
         "seconds": seconds,
-        # Four processes start one after the other: for the copy, its reader, the migrations and the new server.
-        "pause": 6 * start + copying + work,
+        "pause": _STARTS * start + copying * copied / max(1, sum(before.values())) + work,
         "lock": work * largest / max(1, pages),
         # The copy, the transaction files, the WAL, and the database itself.
-        "space": sum(map(sizes.__getitem__, pending)) + (pages + largest) * page_size + max(0, growth),
+        "space": copied + (pages + largest) * max(each.page_size for each in changes.values()) + max(0, growth),
     }
 
 
-def _migrate() -> tuple[float, list[int], int]:
-    """Return the seconds, the number of pages in each commit, and the size of a page."""
-    paths, page_size = [_DIRECTORY / name for name in copies.names().values()], 0
+class _Changes(NamedTuple):
+    """`commits` has the number of pages in each."""
+
+    commits: list[int]
+    page_size: int
+    has_new_schema: bool
+
+    @property
+    def matters(self) -> bool:
+        return self.has_new_schema or max(self.commits, default=0) > _FEW_PAGES
+
+
+def _migrate() -> tuple[float, dict[str, _Changes]]:
+    """Return the seconds, and the changes of each alias."""
+    paths, readers, changes = {alias: _DIRECTORY / name for alias, name in copies.names().items()}, {}, {}
     with ExitStack() as stack:
-        for path in paths:
-            reader = stack.enter_context(closing(sqlite3.connect(path, isolation_level=None)))
+        for alias, path in paths.items():
+            readers[alias] = reader = stack.enter_context(closing(sqlite3.connect(path, isolation_level=None)))
             reader.execute("PRAGMA journal_mode = WAL")
-            page_size = max(page_size, *reader.execute("PRAGMA page_size").fetchone())
             reader.execute("BEGIN")  # so that all commits stay in the WAL
-            reader.execute("SELECT count(*) FROM sqlite_master").fetchone()
+        schemas = {alias: reader.execute(_SCHEMA).fetchall() for alias, reader in readers.items()}
         began = time.monotonic()
         _run([sys.executable, "manage.py", "litefs_migrate", "--verbosity=0"])
         seconds = time.monotonic() - began
-        commits: list[int] = []
-        for path in paths:
-            with open(f"{path}-wal", "rb", buffering=0) as log:
-                commits += commit_sizes(log.fileno())
-    return seconds, commits, page_size
+        for alias, reader in readers.items():
+            with open(f"{paths[alias]}-wal", "rb", buffering=0) as log:
+                commits = list(commit_sizes(log.fileno()))
+            reader.execute("COMMIT")
+            (page_size,) = reader.execute("PRAGMA page_size").fetchone()
+            changes[alias] = _Changes(commits, page_size, reader.execute(_SCHEMA).fetchall() != schemas[alias])
+    return seconds, changes
 
 
 def _run(command: list[str]) -> None:
@@ -104,6 +122,10 @@ def _run(command: list[str]) -> None:
                 process.wait(0.05)
     if process.returncode:
         raise DeployError("The migrations fail on a copy of the database.")
+
+
+def _sizes() -> dict[str, int]:
+    return {alias: _size(_DIRECTORY / name) for alias, name in copies.names().items()}
 
 
 def _size(path: Path) -> int:

@@ -100,6 +100,8 @@ class ServerRunner:
                     return
                 if order.reader == "copy":
                     self._replace_reader()
+                elif order.reader == "none":
+                    write_atomically(layout.READER_STATUS, "none failed")
                 self._write_state(order.state)
                 self._wait_until(lambda: False)
 
@@ -170,6 +172,8 @@ class ServerRunner:
         source = self._order.reader
         if source != self._reader_source and self._release is not None:
             variables = {"LISTEN_FDS": "1", "LITEFS_COPY_PATH": str(layout.READER_COPY) * (source == "copy")}
+            if source == "mount":  # writes wait for its last requests, and a stream never ends
+                variables["GUNICORN_CMD_ARGS"] = "--graceful-timeout=5"
             with _listen(path := layout.RUN / f"{source}.socket") as listener:
                 process = self._start_gunicorn(self._release, listener, "3<&0", variables, layout.READER_SETTINGS)
             self._room.reader = path if process else None

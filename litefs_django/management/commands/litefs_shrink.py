@@ -30,7 +30,7 @@ _COPIES = 3
 _API_TIMEOUT = 25.0  # seconds; LiteFS waits 10 for its lock, which expires after 30
 _ATTEMPTS = 3
 _IS_READ = "A long read on this node blocks the database. Run the command again when it has ended."
-_UNCHANGED = "The database has all its data."
+_UNCHANGED = "No data was lost."
 
 
 class Command(LiteFSCommand):
@@ -70,13 +70,20 @@ def _shrink(database: DatabaseWrapper, path: Path, progress: InterruptibleProgre
     """Return the bytes before and after. No other write comes between the steps, and each leaves the data as it is."""
     buffer = WalBuffer(database.connection, path.parent, progress)
     (page_size,) = database.connection.execute("PRAGMA page_size").fetchone()
+    position = partial(database.database_file.mount.position, database.database_file.path.name)
+    if database.connection.execute("PRAGMA auto_vacuum").fetchall() != [(0,)]:
+        raise CopyError("This database has auto_vacuum. Export it and import it again, which turns that off.")
+
+    def check_unchanged(first: object) -> None:
+        if position() != first:
+            raise CopyError("A program such as dbshell has written meanwhile. Run the command again.")
 
     def steps() -> tuple[int, int]:
-        pages = page_count(database.connection)
+        check, pages = partial(check_unchanged, position()), page_count(database.connection)
         _compact(reader, path, progress)
         if (used := path.stat().st_size // page_size) < pages:
             free_pages.append(path, page_size, pages)
-            replacing.write_pages(database, path, buffer, progress, "Writing")
+            replacing.write_pages(database, path, buffer, progress, "Writing", check)
             _empty_wal(database, progress)
             _cut_off(database, page_size, used, progress)
         return pages * page_size, page_count(database.connection) * page_size

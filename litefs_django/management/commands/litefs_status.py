@@ -144,8 +144,11 @@ def _backup_row(backup: BackupReport) -> tuple[str, str]:
 def _space_rows(status: ClusterStatus) -> Iterator[tuple[str, str]]:
     for name, space in status.spaces.items():
         if space.unused >= max(_MUCH_SPACE, space.size / 10):
-            free = f"{format_size(space.unused)} of {format_size(space.size)} are free"
-            yield "SPACE", f"{name}: {free}. SQLite reuses them, and litefs_shrink returns them to the disks."
+            free = f"{format_size(space.unused)} of {format_size(space.size)} are unused"
+            yield (
+                "SPACE",
+                f"{name}: {free}. SQLite reuses this space. `litefs_deploy --shrink` or litefs_shrink frees it.",
+            )
 
 
 def _expiry(seconds: float | None) -> str:

@@ -49,10 +49,8 @@ def test_reads_are_answered_and_writes_wait(
     for reply in (
         node.fetch("POST", "/post/", {"name": "new"}),
         node.fetch("GET", "/authors/", None, [cookie_ahead()]),
-        *(node.fetch("GET", each) for each in WRITING),
+        *(node.fetch("GET", each) for each in [*WRITING, *["/raw-write/"] * (source == "copy")]),
     ):
         assert_not_saved(reply)
         assert reply.get(MUST_WAIT)
-    if source == "copy":
-        assert node.fetch("GET", "/raw-write/").status == 500
     assert select(path, "SELECT name FROM cluster_author") == ["old"]

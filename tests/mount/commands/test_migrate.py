@@ -316,6 +316,7 @@ class Migration(migrations.Migration):
         ("FILL % 'second'", 0, {"first", "second"}),
         ("'COMMIT', 'BEGIN', FILL % 'second', 'NONSENSE'", 1, {"first"}),
         ("'SAVEPOINT a', FILL % 'second', 'ROLLBACK TO a'", 0, {"first"}),
+        ("'ROLLBACK', FILL % 'second', 'NONSENSE'", 1, {"second"}),
         ("'NONSENSE'", 1, set()),
         ("'SELECT die()'", -9, set()),
     ],

@@ -32,6 +32,23 @@ def die(*arguments):
 {step} = die
 call_command("litefs_shrink", interactive=False)
 """
+OTHER_PROGRAM = """
+import subprocess, sys
+from django.core.management import CommandError, call_command
+from django.db import connection
+from litefs_django.management.commands.litefs_shrink import free_pages
+
+def append(*arguments, original=free_pages.append):
+    code = "import sqlite3, sys; sqlite3.connect(sys.argv[1]).executescript(sys.argv[2])"
+    subprocess.run([sys.executable, "-c", code, connection.database_file.path, "INSERT INTO t (name) VALUES ('c')"])
+    original(*arguments)
+
+free_pages.append = append
+try:
+    call_command("litefs_shrink", interactive=False)
+except CommandError as error:
+    print(error)
+"""
 # It has mapped more than the first block of the -shm file.
 LARGE_WRITES = """
 from django.core.management import call_command
@@ -60,7 +77,7 @@ def sizes(cluster: Cluster) -> list[int]:
 def test_all_nodes_shrink_and_go_on(hollow: Cluster) -> None:
     node = hollow.primary
     rows = select(node.database(), "SELECT id || hex(filler) FROM t")
-    assert "SPACE  db.sqlite3: 20.0 MB of 20.0 MB are free." in run(hollow.replica, "litefs_status")[1]
+    assert "SPACE  db.sqlite3: 20.0 MB of 20.0 MB are unused." in run(hollow.replica, "litefs_status")[1]
     assert "Nothing was changed." in fail(node, "litefs_shrink", answer="n\n")
     assert "The primary is 'node1'" in fail(hollow.replica, "litefs_shrink")
     assert succeed(node, "litefs_shrink", answer="y\n").endswith("has shrunk from 20.0 MB to 16,384 bytes.\n")
@@ -117,6 +134,11 @@ def test_something_dies(hollow: Cluster, start_python: StartPython, step: str, k
     assert names_everywhere(hollow) == ["a", "b", "c"]
     assert sizes(hollow) == [16384] * 2
     assert list(node.data.glob("replaced/*")) == []
+
+
+def test_a_write_of_another_program_is_kept(hollow: Cluster) -> None:
+    assert "dbshell has written meanwhile" in run_python(hollow.primary, OTHER_PROGRAM)
+    assert names_everywhere(hollow) == ["a", "b", "c"]
 
 
 def test_an_import_says_that_the_size_stays(hollow: Cluster, tmp_path: Path) -> None:

@@ -50,7 +50,7 @@ def test_a_column_and_shrinking(project: Project, machines: Machines) -> None:
     assert visits.longest_read < 10
     assert visits.longest_write / 2 <= int(found[1]) <= visits.longest_write * 2
 
-    assert "are free. SQLite reuses them" in project.deploy("--status")
+    assert "are unused. SQLite reuses this space" in project.deploy("--status")
     before = int(machines.run(1, DATABASE))
     with visitors(machines, 1, 2, 3) as visits:
         assert "has shrunk" in project.deploy("--shrink", answers="y\n")

@@ -48,6 +48,10 @@ def test_changed_field(field: models.CharField[str, str], is_addition: bool) -> 
     assert are_additions([changing]) == is_addition
 
 
+def test_changed_field_in_a_replaced_migration() -> None:
+    assert not are_additions([migration(migrations.AlterField("a", "b", models.TextField()))])
+
+
 def test_squashed_migration_of_both_releases() -> None:
     squashed = migration(migrations.RenameField("a", "b", "c"))
     squashed.replaces = [("shop", "0001"), ("shop", "0002")]

@@ -63,6 +63,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
     _is_guarded = False  # True if the connection was opened on LiteFS: Django's test runner changes NAME later
     _checks_foreign_keys = True  # on the next connection
     _pool_entry: Entry | None = None
+    only_reads = False  # set by forwarding/read_only.py
 
     client_class = DatabaseClient
     creation_class = DatabaseCreation
@@ -244,7 +245,8 @@ class DatabaseWrapper(base.DatabaseWrapper):
         super().run_and_clear_commit_hooks()
 
     def _is_on_replica(self) -> bool:
-        return self.is_on_litefs and self.connection is not None and not self.connection.is_writable
+        is_read_only = self.is_on_litefs and self.connection is not None and not self.connection.is_writable
+        return is_read_only or self.only_reads
 
     def get_autocommit(self) -> bool:
         # atomic() calls this before it begins, which is the last moment to open a new connection.

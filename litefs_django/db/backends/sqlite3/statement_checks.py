@@ -108,7 +108,7 @@ def _as_shrinking_error(statement: str) -> sqlite3.NotSupportedError:
     SQLite ignores that, and acknowledges them.
     """
     return sqlite3.NotSupportedError(
-        f"{statement} is not supported: LiteFS stops replicating a database that shrinks. Use litefs_shrink."
+        f"{statement} is not supported: it can stop LiteFS's replication. To make the file smaller, use litefs_shrink."
     )
 
 

@@ -38,8 +38,9 @@ def wait_until_applied(file: DatabaseFile) -> None:
 
 
 def _is_consumer() -> bool:
-    """True in sync_to_async(), outside of a view. A plain thread could wait for the read of the one that started it."""
-    return current_request.get() is None and getattr(SyncToAsync.threadlocal, "main_event_loop_pid", 0) == os.getpid()
+    """True in sync_to_async(), outside of HTTP. A plain thread could wait for the read of the one that started it."""
+    is_async = getattr(SyncToAsync.threadlocal, "main_event_loop_pid", 0) == os.getpid()
+    return is_async and not current_request.is_in_response()
 
 
 def _is_reading() -> bool:

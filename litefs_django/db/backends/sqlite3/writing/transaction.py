@@ -95,6 +95,7 @@ class Transaction:
 
     def _run_on_primary(self, kind: StatementKind, statement: Callable[[], T], requests: Requests) -> T:
         if not self.connection.in_transaction:
+            self.spill_guard.close_buffer()  # SQLite may have ended the transaction after an error in a read
             self._began_with_savepoint = kind is StatementKind.SAVEPOINT
         if kind is StatementKind.COMMIT or (kind is StatementKind.RELEASE and self._began_with_savepoint):
             return self._commit(statement, requests)
