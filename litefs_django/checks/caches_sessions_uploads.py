@@ -43,8 +43,9 @@ def cache_warnings() -> Iterator[CheckMessage]:
         yield Warning(
             f'CACHES["{alias}"]["BACKEND"]: {backend!r} is local to each node: the others do not see what it stores, '
             "counts or deletes.",
-            hint="For shared data (throttling, locks), use Redis, Memcached or the database cache. If each node may "
-            'have its own cache, because its keys change with the data, silence "litefs_django.W004".',
+            hint="For shared data (throttling, locks), use Redis, Memcached or litefs_django.cache.DatabaseCache. "
+            "If each node may have its own cache, because its keys change with the data, silence "
+            '"litefs_django.W004".',
             id="litefs_django.W004",
         )
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -23,6 +23,7 @@ from litefs_django.deploy.review.loading import LoadedSettings
 from litefs_django.deploy.review.project import Project
 from litefs_django.deploy.review.release_review import ReleaseReview
 from litefs_django.deploy.settings_file import SettingsFile
+from litefs_django.deploy.site import Site
 
 
 class Clearance:
@@ -101,8 +102,20 @@ class Clearance:
         if review.secret_key == "":
             self.refusals.add(f"SECRET_KEY is empty. In {project.deploy.env_file}, give it a value or remove its line.")
         self.warnings += review.warnings
-        self._sort_findings(review.findings, is_first_deploy=is_first_deploy)
+        findings = [*review.findings, *self._check_key(review.site, environment)]
+        self._sort_findings(findings, is_first_deploy=is_first_deploy)
         return ReleaseBuilder(review.site, requirements, review.files) if review.site and requirements else None
+
+    def _check_key(self, site: Site | None, environment: Mapping[str, str]) -> Iterator[Finding]:
+        is_silenced = "litefs_django.W116" in self._loaded.values.get("SILENCED_SYSTEM_CHECKS", ())
+        if site and "backup" in site.extras and self._secret_key not in environment.values() and not is_silenced:
+            yield Finding(
+                "W116",
+                "Only the machines have the site's SECRET_KEY. After their loss, the backup returns the data, but all "
+                "users are logged out, and signed or encrypted data is unreadable.",
+                f'After the deploy, get the key with "manage.py litefs_deploy --secret-key". Set it as SECRET_KEY in '
+                f"{self._cluster.deploy.env_file}, and keep a copy of that file.",
+            )
 
     def _sort_findings(self, findings: Sequence[Finding], *, is_first_deploy: bool) -> None:
         stopping = [each for each in findings if each.stops(is_first_deploy=is_first_deploy)]

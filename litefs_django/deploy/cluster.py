@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any, TypeVar
 
+from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.health.rules import Problem
 from litefs_django._litefs.system.json_fields import known_fields
 from litefs_django._litefs.system.threads import run_in_thread
@@ -27,24 +28,29 @@ _HEALTH_TIMEOUT = 60.0  # seconds
 
 
 class Cluster:
-    """`machines` are those that answer, `absent` the others. `status` is the last JSON of litefs_status, or empty."""
+    """`machines` are those that answer, `absent` the others. `status` is the last JSON of litefs_status, or empty.
+
+    `is_recovering` is True if the owner has given up the data that only lost machines have.
+    """
 
     def __init__(self, deploy: DeploySettings, console: Console) -> None:
         self.deploy = deploy
         self.machines = [Machine(name, to, is_witness=name in deploy.witnesses) for name, to in deploy.machines.items()]
         self.absent: dict[Machine, Unreachable] = {}
         self.status: Mapping[str, Any] = {}
+        self.is_recovering = False
         self._console = console
+        self._lock: Callable[[Machine], None] | None = None
 
     def connect(self, stack: ExitStack | None = None) -> None:
         """Read the facts of the machines. With a `stack`, lock them until it closes."""
-        token, owner = secrets.token_hex(8), _owner()
+        if stack is not None:
+            self._lock = partial(Machine.lock, token=secrets.token_hex(8), owner=_owner(), stack=stack)
 
         def connect(machine: Machine) -> None:
             try:
                 machine.address  # noqa: B018
-                if stack is not None:
-                    machine.lock(token, owner, stack)
+                self.lock(machine)
                 machine.read_facts()
             except Unreachable as error:
                 self.absent[machine] = error
@@ -55,6 +61,52 @@ class Cluster:
             connect(rest.pop(0))
         self.each(connect, rest)
         self.machines = [machine for machine in self.machines if machine not in self.absent]
+
+    def lock(self, machine: Machine) -> None:
+        if self._lock is not None:
+            self._lock(machine)
+
+    def find(self, name: str) -> Machine:
+        """Return the machine of this name. Raise DeployError if there is none, or if it does not answer."""
+        for machine in (*self.machines, *self.absent):
+            if machine.name == name:
+                if machine in self.absent:
+                    raise DeployError(str(self.absent[machine]))
+                return machine
+        raise DeployError(f"There is no node {name!r}. Choose from: {', '.join(self.deploy.machines)}.")
+
+    def require_primary(self, option: str) -> Machine:
+        self.wait_until_healthy([])
+        assert self.primary is not None
+        self.require_this_version(self.primary, option)
+        return self.primary
+
+    def require_all(self, option: str) -> None:
+        """Raise DeployError unless all nodes run this version of litefs_django, and are in sync."""
+        if down := [*self.absent, *(each for each in self.machines if each not in self.running)]:
+            raise DeployError(f"{option} needs all nodes, but {down[0]} is down. Start it, or replace it.")
+        for machine in self.machines:
+            self.require_this_version(machine, option)
+        self.wait_until_healthy(self.machines)
+
+    def require_this_version(self, machine: Machine, option: str) -> None:
+        if not machine.is_up_to_date:
+            raise DeployError(f"{option} needs this version of litefs_django on {machine.name}. Deploy first.")
+
+    def has_majority(self, machines: Iterable[Machine]) -> bool:
+        return 2 * sum(machine.name in self.members for machine in machines) > len(self.members)
+
+    def successor(self, machines: Iterable[Machine]) -> Machine:
+        """Return the best primary among these: the present one, a standby, or the one with the most transactions."""
+
+        def rank(machine: Machine) -> tuple[bool, bool, int]:
+            txids = (Position.parse(each).txid for each in self._node(machine.name)["positions"].values())
+            return machine is self.primary, machine.name in self.status.get("standbys", ()), sum(txids)
+
+        candidates = [each for each in machines if self._node(each.name).get("candidate") and each.name in self.members]
+        if not candidates:
+            raise DeployError("No remaining node that runs can be the primary.")
+        return max(candidates, key=rank)
 
     def each(
         self, function: Callable[[Machine], T], machines: Iterable[Machine] | None = None, *, may_die: bool = False
@@ -121,7 +173,7 @@ class Cluster:
             if self._is_healthy([machine.name for machine in machines if machine not in self.absent]):
                 return
             if time.monotonic() > deadline:
-                raise DeployError(f"The cluster is not healthy, so the deploy has stopped:\n{self.list_problems()}")
+                raise DeployError(f"The cluster is not healthy, so the command has stopped:\n{self.list_problems()}")
             time.sleep(0.3)
 
     def _is_healthy(self, names: Sequence[str]) -> bool:

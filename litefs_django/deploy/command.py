@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from datetime import UTC, datetime
 from pathlib import Path
 
 from litefs_django._litefs.config.validators import redacted
-from litefs_django.deploy import daily, installing, layout, preflight, shrinking
+from litefs_django.deploy import daily, installing, layout, preflight
 from litefs_django.deploy.clearance import Clearance
 from litefs_django.deploy.cluster import Cluster
 from litefs_django.deploy.console import Console
-from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.first_settings import FirstArguments, settings_module
 from litefs_django.deploy.local_data import LocalData
+from litefs_django.deploy.operations import nodes
+from litefs_django.deploy.operations.machine_list import without_machines
 from litefs_django.deploy.packing.release import ReleaseBuilder
 from litefs_django.deploy.review.loading import Loader
 from litefs_django.deploy.rollout import Rollout
@@ -46,6 +50,7 @@ class Deployment:
                 f"{f' --deployment {file.name}' * (file.name != PRODUCTION)}{others}"
             )
         self._file = file
+        self._checkout = checkout
         self._settings, self._loaded = file.load(checkout)
         check_same_site(file, self._settings)
         if first is None:
@@ -65,7 +70,9 @@ class Deployment:
         clearance.dns.announce()
         self._console.note("Nothing was changed.")
 
-    def deploy(self, *, copies_data: bool | None, keeps_serving: bool, replaces_secrets: bool) -> None:
+    def deploy(
+        self, *, copies_data: bool | None, keeps_serving: bool, replaces_secrets: bool, updates_requirements: bool
+    ) -> None:
         cluster, console = self.cluster, self._console
         with ExitStack() as stack:
             clearance = self._check(stack, replaces_secrets=replaces_secrets)
@@ -90,7 +97,9 @@ class Deployment:
             )
             with console.step("Packing the release"):
                 replaced = deployed.replaced_after(site.environment) if deployed else []
-                release = builder.write(archive, secrets["LITEFS_SECRET"], replaced)
+                time = deployed.requirements_time if deployed else ""
+                time = datetime.now(UTC).isoformat() if updates_requirements else time
+                release = builder.write(archive, secrets["LITEFS_SECRET"], replaced, time)
             installing.claim_machines(cluster, secrets)
             Rollout(cluster, console, self._temporary).deploy(
                 release,
@@ -113,12 +122,78 @@ class Deployment:
                 installing.claim_machines(self.cluster, installing.cluster_secrets(self.cluster))
             Rollout(self.cluster, self._console, self._temporary).roll_back()
 
-    def shrink(self, alias: str) -> None:
+    @contextmanager
+    def locked(self) -> Iterator[Cluster]:
+        """Lock the machines for an operation. One that does not run this site counts as absent."""
+        cluster = self.cluster
         with ExitStack() as stack:
             with self._console.step("Checking the machines"):
-                daily.deployed(self.cluster, stack)
-                self.cluster.read_status()
-            shrinking.shrink(self.cluster, self._console, alias)
+                own = daily.deployed(cluster, stack)
+                for machine in [each for each in cluster.machines if each not in own]:
+                    cluster.absent[machine] = Unreachable(f"{machine} does not run this site yet. Deploy first.")
+                    cluster.machines.remove(machine)
+                cluster.read_status()
+            yield cluster
+
+    def remove(self, names: Sequence[str]) -> None:
+        """Take these machines out of the cluster and out of the settings. A deploy has to follow."""
+        if unknown := [name for name in names if name not in self._settings.machines]:
+            raise DeployError(
+                f"There is no node {unknown[0]!r}. Choose from: {', '.join(self._settings.machines)}. To finish a "
+                "removal that was interrupted, deploy."
+            )
+        file = self._without(names)
+        with self.locked() as cluster:
+            dns = "" if self._settings.dns else " Then take them out of DNS or the balancer, and turn them off."
+            self._console.confirm(
+                f"This removes {', '.join(names)} from the cluster and from {file.path.name}, and deploys the "
+                f"project. The machines keep their data and the secrets.{dns}\nContinue"
+            )
+            nodes.remove(cluster, self._console, names)
+            self._replace_settings(file)
+
+    def recover(self) -> None:
+        """Give up the machines that do not answer, if they are a majority. A deploy has to follow."""
+        with self.locked() as cluster:
+            lost = [machine for machine in cluster.absent if not machine.facts]
+            if running := [machine.name for machine in lost if cluster.answers(machine.name)]:
+                raise DeployError(f"{running[0]} is not lost: its node runs. Repair its SSH access.")
+            if cluster.primary is not None and lost:
+                raise DeployError("The site has a primary. Replace a lost machine, or use --remove.")
+            if not cluster.data_nodes:
+                raise DeployError("No machine with data answers. Change their addresses in MACHINES, and deploy.")
+            is_majority = 2 * len(lost) >= len(self._settings.machines) or not cluster.has_majority(
+                machine for machine in (*cluster.machines, *cluster.absent) if machine not in lost
+            )
+            names = [machine.name for machine in lost if is_majority]
+            file = self._without(names)
+            removal = f" {', '.join(names)} leave {file.path.name}." * bool(names)
+            if cluster.primary is None:
+                self._console.confirm(
+                    f"The site continues with the data of {installing.names(cluster.data_nodes)}. Writes that only "
+                    f"other machines have are lost.{removal} Make sure that the lost machines stay off: they could "
+                    "become a second site.\nContinue"
+                )
+            self._replace_settings(file)
+        self.cluster.is_recovering = True
+
+    def _without(self, names: Sequence[str]) -> SettingsFile:
+        file = replace(self._file, text=without_machines(self._file.text, names))
+        if set(file.load(self._checkout)[0].machines) != set(self._settings.machines) - set(names):
+            raise DeployError(
+                f'{file.path.name} computes its machines, so this command cannot remove one. Write "MACHINES" in '
+                "LITEFS_DEPLOY as a plain dictionary."
+            )
+        return file
+
+    def _replace_settings(self, file: SettingsFile) -> None:
+        if file.text != self._file.text:
+            newline = "\r\n" if b"\r\n" in file.path.read_bytes() else "\n"
+            file.path.write_text(file.text, "utf-8", newline=newline)
+            self._console.note(f"Changed {file.path}. Commit it.")
+        self._file = file
+        self._settings, self._loaded = file.load(self._checkout)
+        self.cluster = Cluster(self._settings, self._console)
 
     def _check(self, stack: ExitStack | None, *, replaces_secrets: bool) -> Clearance:
         """Without a `stack` for the locks, this is a dry run."""

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from collections.abc import Sequence
 from contextlib import ExitStack
 from datetime import UTC, datetime
+
+from django.template.defaultfilters import filesizeformat
 
 from litefs_django._litefs.health.rules import Rule
 from litefs_django._litefs.system.json_fields import known_fields
@@ -34,18 +37,36 @@ def deployed(cluster: Cluster, stack: ExitStack | None = None) -> list[Machine]:
     return sorted(found, key=lambda machine: (-machine.generation, machine.is_witness))
 
 
-def manage(cluster: Cluster, arguments: Sequence[str]) -> int:
-    """Run a management command on the primary; without one, on another node. Return its exit code."""
+def _chosen(cluster: Cluster, machines: Sequence[Machine], node: str) -> Machine:
+    if (machine := cluster.find(node)) not in machines:
+        raise DeployError(f"{machine} does not run this site yet. Deploy first.")
+    return machine
+
+
+def manage(cluster: Cluster, arguments: Sequence[str], node: str | None = None) -> int:
+    """Run a management command on `node`, or on the primary; without one, on another node. Return its exit code."""
     machines = deployed(cluster)
-    cluster.read_status()
-    machine = cluster.primary or next((each for each in machines if each in cluster.running), machines[0])
-    if machine is not cluster.primary:
-        sys.stderr.write(f"No primary answers, so the command runs on {machine.name}.\n")
+    if node is not None:
+        machine = _chosen(cluster, machines, node)
+    else:
+        cluster.read_status()
+        machine = cluster.primary or next((each for each in machines if each in cluster.running), machines[0])
+        if machine is not cluster.primary:
+            sys.stderr.write(f"No primary answers, so the command runs on {machine.name}.\n")
+    if arguments[:1] == ["dbshell"]:
+        machine.ask("install_packages", "sqlite3")
     options = ("-t", "-oLogLevel=ERROR") if sys.stdin.isatty() and sys.stdout.isatty() else ("-T",)
     return subprocess.call(machine.command(*_MANAGE, *arguments, options=options))
 
 
-def show_status(cluster: Cluster, console: Console) -> int:
+def secret_key(cluster: Cluster) -> str:
+    """Return the SECRET_KEY that the site uses."""
+    machine = deployed(cluster)[0]
+    code = "from django.conf import settings; print('', settings.SECRET_KEY, sep='\\n')"
+    return machine.ask("run", machine.facts["current"], "python", "-c", code).rpartition("\n")[2]
+
+
+def show_status(cluster: Cluster, console: Console, *, is_brief: bool = False) -> int:
     """Print the release of each machine, litefs_status, and what fails for visitors. Return 1 if something is wrong."""
     machines = deployed(cluster)
     manifest = machines[0].ask("release_file", machines[0].facts["current"], "release.json")
@@ -60,13 +81,17 @@ def show_status(cluster: Cluster, console: Console) -> int:
         console.note(f"{machine}: release {machine.facts['current'] or 'none'}, {state or 'not running'}")
     for error in cluster.absent.values():
         console.note(str(error))
+    for machine, lines in cluster.each(lambda each: each.ask("kept_copies"), machines, may_die=True).items():
+        for size, path in re.findall(r"(?m)^(\d+)\s+([\w/-]+)$", lines):
+            console.note(f"{machine.name} keeps {filesizeformat(int(size))} of old data in {path} until you delete it.")
     console.note("")
     node = next((each for each in machines if each.facts["service"] == "active"), machines[0])
     status = run_in_thread(node.read_status)
-    text = subprocess.run(node.command(*_MANAGE, "litefs_status"), input=b"", stdout=subprocess.PIPE).stdout
-    # The last paragraph is its verdict, which covers only the nodes.
-    tables = text.decode(errors="replace").strip().rpartition("\n\n")[0]
-    console.note(f"{tables}\n\n")
+    if not is_brief:
+        text = subprocess.run(node.command(*_MANAGE, "litefs_status"), input=b"", stdout=subprocess.PIPE).stdout
+        # The last paragraph is its verdict, which covers only the nodes.
+        tables = text.decode(errors="replace").strip().rpartition("\n\n")[0]
+        console.note(f"{tables}\n\n")
     cluster.status = status.result() or {"reasons": [f"litefs_status fails on {node.name}."]}
     flaws, warnings = visit.result()
     for warning in warnings:
@@ -78,10 +103,12 @@ def show_status(cluster: Cluster, console: Console) -> int:
     return int(bool(problems))
 
 
-def show_logs(cluster: Cluster, console: Console, *, follows: bool) -> None:
+def show_logs(cluster: Cluster, console: Console, node: str | None = None, *, follows: bool) -> None:
     """Print the last lines of all machines in the order of their times. If it `follows`, continue until Ctrl-C."""
     machines = deployed(cluster)
-    for error in cluster.absent.values():
+    if node is not None:
+        machines = [_chosen(cluster, machines, node)]
+    for error in () if node else cluster.absent.values():
         console.note(str(error))
     journal = ("journalctl", "--unit=litefs-site*", "--output=json", "--output-fields=MESSAGE", "--all")
     found = cluster.each(lambda machine: machine.ask(*journal, f"--lines={_LOG_LINES}"), machines)

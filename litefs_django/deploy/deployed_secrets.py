@@ -19,13 +19,15 @@ class DeployedSecrets:
     replaced: Sequence[str]
     generated_key: str
     salt: str
+    requirements_time: str = ""
 
     @classmethod
     def read(cls, machine: Machine) -> DeployedSecrets:
         facts = machine.facts
         script, manifest = (machine.ask("release_file", facts["current"], it) for it in ("environment", "release.json"))
-        replaced = json.loads(manifest.rpartition("\n")[2]).get("replaced_secrets", [])
-        return cls(from_shell(script), replaced, facts["SECRET_KEY"], facts["LITEFS_SECRET"])
+        fields = json.loads(manifest.rpartition("\n")[2])
+        replaced, time = fields.get("replaced_secrets", []), fields.get("requirements_time", "")
+        return cls(from_shell(script), replaced, facts["SECRET_KEY"], facts["LITEFS_SECRET"], time)
 
     def changed(self, new: Mapping[str, str]) -> list[str]:
         """Return the names of the variables that are added, changed or removed."""

@@ -8,12 +8,15 @@ from collections.abc import Collection
 from litefs_django._litefs.health.rules import Rule
 from litefs_django.deploy import layout
 from litefs_django.deploy.cluster import Cluster
-from litefs_django.deploy.records.files import State
+from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.machine import Machine
+from litefs_django.deploy.records.files import Config, State
 from litefs_django.deploy.records.plan import Record
 from litefs_django.deploy.records.probes import RETURN_DELAY
 from litefs_django.deploy.visit import Findings
 
 _START_TIMEOUT = 15.0  # seconds
+_LISTING_TIMEOUT = 300.0
 
 
 def wait_for_records(cluster: Cluster, changed: Collection[str]) -> None:
@@ -27,6 +30,22 @@ def wait_for_records(cluster: Cluster, changed: Collection[str]) -> None:
         if keeper and set(changed).isdisjoint(keeper.unsettled) and set(keeper.addresses) - set(keeper.unsettled):
             return
         time.sleep(1)
+
+
+def wait_until_listed(cluster: Cluster, machine: Machine, *, is_listed: bool) -> None:
+    """Wait until the records have an address of the machine, or none. Raise DeployError if that takes too long."""
+    config = Config.parse(machine.ask("content", str(layout.DNS_CONFIG)).rpartition("\n")[2])
+    own, deadline = set(config.machines[machine.name] if config else ()), time.monotonic() + _LISTING_TIMEOUT
+    while time.monotonic() < deadline:
+        if keeper := _find_keeper(cluster, states := read_states(cluster)):
+            listed = {Record(**each).address for records in keeper.records.values() for each in records}
+            if own.isdisjoint(listed) != is_listed:
+                return
+        time.sleep(1)
+    raise DeployError(
+        f"{machine.name} has not {'entered' if is_listed else 'left'} the DNS records. {_failure(states)} Check "
+        "--status, and run the command again."
+    )
 
 
 def check_records(cluster: Cluster, states: Collection[State]) -> Findings:

@@ -44,7 +44,7 @@ def finish(cluster: Cluster, console: Console, release: Release, dns: DnsSetup |
         uploads = installing.clean(cluster, console, release)
         is_new = dns is not None and dns.has_new_domains
         visit = run_in_thread(lambda: health.visit_site(cluster, release, _PAGE_PATIENCE, has_new_records=is_new))
-        _settle(cluster)
+        settle(cluster)
         workers = health.worker_problems(cluster, release)
         flaws, warnings = visit.result()
     for warning in warnings:
@@ -59,7 +59,7 @@ def finish(cluster: Cluster, console: Console, release: Release, dns: DnsSetup |
     console.note("Healthy.")
 
 
-def _settle(cluster: Cluster) -> None:
+def settle(cluster: Cluster) -> None:
     deadline = time.monotonic() + _SETTLE_TIME
     with suppress(DeployError):
         cluster.wait_until_healthy(cluster.machines, _SETTLE_TIME)

@@ -18,7 +18,8 @@ _START_TIMEOUT = 3600.0  # seconds; a node may first have to copy a large databa
 
 def can_serve_reads(machine: Machine) -> bool:
     """False if no server runs, or one of an earlier version of litefs_django."""
-    return "has_reader" in machine.facts and machine.facts["server"].startswith(f"serving {machine.facts['current']} ")
+    is_serving = machine.facts["server"].startswith(f"serving {machine.facts['current']} ")
+    return is_serving and machine.is_up_to_date and bool(machine.facts["started_format"])
 
 
 @contextmanager
@@ -80,7 +81,8 @@ def await_servers(cluster: Cluster, machines: Sequence[Machine]) -> None:
     def wait(machine: Machine) -> None:
         deadline = time.monotonic() + _START_TIMEOUT
         while not (state := machine.ask("await_server", str(machine.generation))) and time.monotonic() < deadline:
-            pass
+            if machine.ask("from_site", str(layout.SERVER_STATUS)).startswith("outdated"):
+                raise DeployError(f"{machine.name} runs, but has missed a deploy. Deploy again.")
         if state != "serving":
             log = machine.ask("recent_log", "litefs-site", "20")
             raise DeployError(f"Log of {machine.name}:\n{log}\n\nThe server of {machine.name} does not start.")

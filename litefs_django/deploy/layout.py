@@ -27,6 +27,8 @@ PUBLIC_CADDYFILE = Path("/etc/caddy/public.Caddyfile")
 STATE = Path("/var/lib/litefs-site")
 NEWEST_GENERATION = STATE / "newest_generation"  # the highest one that another machine has reported
 SCHEDULED = STATE / "scheduled"  # the last result of each scheduled command
+DOWNLOAD = STATE / "download"
+RESTORED = STATE / "restored"
 READER_COPY = STATE / "reader_copy"
 
 RUN = Path("/run/litefs-site")
@@ -46,3 +48,5 @@ DNS_BRIEFING = RUN / "dns_briefing.json"
 HOLD_WORKERS = Path("/run/litefs-deploy/hold-workers")
 HOLD_REQUESTS = Path("/run/litefs-deploy/hold-requests")
 HOLD_READER = Path("/run/litefs-deploy/hold-reader")  # what the reader is to use: "mount" or "copy"
+HOLD_VISITORS = Path("/run/litefs-deploy/hold-visitors")  # /litefs/serving fails
+BOOTSTRAP = Path("/run/litefs-deploy/hold-bootstrap")

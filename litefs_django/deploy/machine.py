@@ -17,6 +17,7 @@ from typing import IO, Any
 from litefs_django._litefs.system.threads import Loop
 from litefs_django.deploy import keeper
 from litefs_django.deploy.errors import DeployError, Unreachable
+from litefs_django.deploy.layout import FORMAT
 from litefs_django.deploy.site import read_result
 
 RELEASES = "/srv/litefs-site/releases"
@@ -67,6 +68,11 @@ class Machine:
     def generation(self) -> int:
         """Number of the last deploy in which this machine was switched; 0 before the first one."""
         return int(self.facts.get("generation") or 0)
+
+    @property
+    def is_up_to_date(self) -> bool:
+        """True if the machine's release has all tasks that this version of litefs_django calls."""
+        return int(self.facts.get("format") or 0) >= FORMAT
 
     def command(self, *remote: str, options: tuple[str, ...] = ("-T",)) -> list[str]:
         """Return the command line of ssh that runs a program as root."""
@@ -128,6 +134,10 @@ class Machine:
         call = ("locked", self._token, "with_keeper", keeper.program(), function, *arguments)
         return self.call(*call, data=data, output=output).decode(errors="replace").strip()
 
+    def manage(self, *arguments: str) -> str:
+        """Run a management command of the machine's release while this deploy has the lock."""
+        return self.change("run", self.facts["current"], "python", "manage.py", *arguments)
+
     def task(self, release: str, name: str, /, **arguments: object) -> Any:
         """Return the result of a function of on_machine/tasks.py in this release."""
         command = ("python", "manage.py", "litefs_deploy", f"--task={name}")
@@ -168,7 +178,7 @@ class Machine:
             )
         if code == _SSH_FAILED:
             return Unreachable(f"{self} is unreachable: {text or 'the connection was closed'}")
-        if text.startswith("sudo:") or "sudo: not found" in text:
+        if text.startswith(("sudo:", "sudo-rs:")) or "sudo: not found" in text:
             return DeployError(f"{self}: {text}. Use root, or a user who may run sudo without a password.")
         return DeployError(f"On {self.name}:\n{text.replace('CommandError: ', '') or f'exit code {code}'}")
 

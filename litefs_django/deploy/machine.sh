@@ -23,6 +23,12 @@ quietly() { local output; output=$("$@" 2>&1 < /dev/null) || fail "$(tail -n 60 
 # write FILE [OPTIONS OF INSTALL]: replaces the file by stdin.
 write() { install -D -m 644 "${@:2}" /dev/null "$1.new"; cat > "$1.new"; sync "$1.new"; mv -T "$1.new" "$1"; }
 set_link() { if [ -n "$2" ]; then ln -sfn "releases/$2" "$SITE/$1.new"; mv -T "$SITE/$1.new" "$SITE/$1"; else rm -f "$SITE/$1"; fi; }
+# Fails if the distribution has replaced the Python of a virtual environment.
+has_python() {
+    local name
+    name=$(basename "$(readlink -f "$1/bin/python")")
+    [ -x "$1/bin/python" ] && [[ $name != python3.* || -d $1/lib/$name ]]
+}
 node_name() { (. "$CONFIG/secrets"; echo "$NODE"); }
 
 # Locks
@@ -53,6 +59,7 @@ locked() {
 # Questions
 
 facts() {
+    local path
     (. /etc/os-release; echo "os=${ID:-} ${VERSION_ID:-}"; echo "os_family=${ID:-} ${ID_LIKE:-}")
     echo "architecture=$(uname -m)"
     [ ! -d /run/systemd/system ] || echo "systemd=yes"
@@ -66,36 +73,66 @@ facts() {
     echo "domains=$(content "$CONFIG/domains")"
     echo "hosts=$(content "$CONFIG/hosts" | xargs)"
     echo "litefs=$(cd "$SITE" 2> /dev/null && echo litefs-*/litefs)"
-    echo "releases=$(cd "$SITE/releases" 2> /dev/null && echo */installed | sed 's|/installed||g')"
+    echo "stored=$(cd "$SITE/releases" 2> /dev/null && echo */installed | sed 's|/installed||g')"
+    echo "releases=$(for path in "$SITE"/releases/*; do [ ! -e "$path/installed" ] || ! has_python "$path/venv" || basename "$path"; done | xargs)"
+    echo "next_secret=$(content "$CONFIG/next_secret")"
+    echo "boot=$(content /proc/sys/kernel/random/boot_id)"
     echo "current=$(link_name "$SITE/current")"
     [ ! -e "$SITE/current/files.json" ] || echo "keeps_files=yes"
-    ! has_format 6 || echo "has_reader=yes"
+    echo "format=$(format_of "$SITE/current")"
+    echo "started_format=$(format_of "$RUN/started")"
     echo "previous=$(link_name "$SITE/previous")"
     echo "generation=$(content "$SITE/generation")"
-    echo "fingerprint=$(content "$SITE/releases/$(link_name "$RUN/started")/fingerprint")"
+    path=$SITE/releases/$(link_name "$RUN/started")
+    echo "fingerprint=$(! has_python "$path/venv" || content "$path/fingerprint")"
     echo "service=$(systemctl is-active litefs-site 2> /dev/null)"
     echo "server=$(from_site "$RUN/server")"
 }
 
-# Succeeds if the release of the server and that of litefs_run have at least this format.
-has_format() {
-    local link
-    for link in "$SITE/current" "$RUN/started"; do
-        [ "$(content "$SITE/releases/$(link_name "$link")/format")" -ge "$1" ] 2> /dev/null || return 1
-    done
+format_of() {
+    local release
+    release=$SITE/releases/$(link_name "$1")
+    ! has_python "$release/venv" || content "$release/format"
 }
 
 free_space() { df --output=avail --block-size=1 "$STATE" | tail -n 1; }
+size_of_databases() { { du --total --bytes "$STATE"/litefs/dbs/*/database 2> /dev/null || true; } | tail -n 1 | cut -f 1; }
+# Prints the size and the path of each directory with copies that only the owner removes.
+kept_copies() {
+    find "$STATE"/{before_rollback,before_resync,litefs/replaced,litefs/damaged} -maxdepth 0 -type d -not -empty \
+        -exec du --summarize --bytes {} + 2> /dev/null || true
+}
+has_crashed() { [ "$(systemctl show --property=NRestarts --value litefs-site)" = 0 ] || echo yes; }
 
 # Reads a file of the site's user with that user's rights: it may be a link.
 from_site() { setpriv --reuid=litefs-site --regid=litefs-site --clear-groups head -c 100 "$1" 2> /dev/null | tr -cd 'a-z0-9 ' || true; }
 
-# Prints those of the arguments, ADDRESS/PORT, that drop connections. A free port refuses them at once.
-blocked_ports() {
+# failing_ports ADDRESS/PORT...: prints each one that accepts no connection, with "refused" or "blocked".
+failing_ports() {
     for target; do
-        (timeout 4 bash -c ': < "/dev/tcp/$0"' "$target" 2> /dev/null || [ $? != 124 ] || echo "$target") &
+        (error=$(timeout 4 bash -c ': < "/dev/tcp/$0"' "$target" 2>&1) ||
+            if [[ $error = *refused* ]]; then echo "$target refused"; else echo "$target blocked"; fi) &
     done
     wait
+}
+
+# listen PORT...: accepts connections for 30 seconds at most. Prints the id of its process, unless that fails.
+listen() {
+    local port process
+    timeout 30 systemd-socket-activate --accept "${@/#/--listen=}" true &> /dev/null < /dev/null &
+    process=$!
+    for port; do
+        until [ -n "$(ss -Hltn "sport = $port")" ]; do
+            kill -0 "$process" 2> /dev/null && ((SECONDS < 5)) || return 0
+            sleep 0.02
+        done
+    done
+    echo "$process"
+}
+
+end_listening() {
+    grep -qs socket-activate "/proc/$1/cmdline" && kill "$1" || return 0
+    while grep -qs socket-activate "/proc/$1/cmdline"; do sleep 0.02; done
 }
 
 release_file() { cat "$SITE/releases/$1/$2"; }
@@ -139,38 +176,52 @@ without_certificate() {
 claim() {
     id litefs-site &> /dev/null || useradd --system --user-group --home-dir "$STATE" --shell /usr/sbin/nologin litefs-site
     write "$CONFIG/domains" <<< "$1"
-    write "$CONFIG/secrets" -m 640 -g litefs-site
+    write_secrets
     write "$CONFIG/hosts" <<< "$2"
     install -d -m 700 -o litefs-site -g litefs-site "$STATE"
     mkdir -p "$SITE"/{releases,venvs,published/litefs}
     [ ! -e "$SITE/current" ] || "$SITE/current/add-hosts"
 }
 
+write_secrets() { write "$CONFIG/secrets" -m 640 -g litefs-site; }
+write_next_secret() { write "$CONFIG/next_secret" -m 600; }
+remove_next_secret() { rm -f "$CONFIG/next_secret"; }
+
+update_package_lists() {
+    dpkg --configure --pending &> /dev/null < /dev/null || true
+    # On a new machine, automatic updates hold the lock of the package lists.
+    for _ in {1..20}; do apt-get update 2>&1 < /dev/null | grep 'Could not get lock' > /dev/null || break; sleep 5; done
+}
+
 install_packages() {
     local states
     if ! states=$(dpkg-query --show --showformat='${db:Status-Status}\n' "$@" 2> /dev/null) || grep -qvx installed <<< "$states"; then
-        dpkg --configure --pending &> /dev/null < /dev/null || true
-        # On a new machine, automatic updates hold the lock of the package lists.
-        for _ in {1..20}; do apt-get update 2>&1 < /dev/null | grep 'Could not get lock' > /dev/null || break; sleep 5; done
+        update_package_lists
         quietly apt-get install --yes --no-upgrade --no-install-recommends --option DPkg::Lock::Timeout=600 "$@"
     fi
 }
 
 # install_litefs VERSION < PROGRAM. A program that has arrived only in part does not run.
 install_litefs() {
-    install -D /dev/stdin "$SITE/litefs-$1/part"
+    write "$SITE/litefs-$1/part" -m 755
     "$SITE/litefs-$1/part" version > /dev/null
-    sync "$SITE/litefs-$1/part"
     mv "$SITE/litefs-$1/part" "$SITE/litefs-$1/litefs"
 }
 
 # install_release ID VENV < ARCHIVE
 install_release() {
-    local release=$SITE/releases/$1 venv=$SITE/venvs/$2 files
+    local release=$SITE/releases/$1 venv files
+    venv=$SITE/venvs/$2-$(basename "$(readlink -f /usr/bin/python3)")
+    if [ -e "$release/installed" ]; then # with a Python that is gone
+        install_venv "$release" "$venv"
+        ln -sfn "$venv" "$release/venv"
+        [ "$1" != "$(link_name "$RUN/started")" ] || rm "$RUN/started" # so that the deploy restarts the node
+        return
+    fi
     [ ! -e "$release" ] || remove_release "$1"
     install -d -m 750 -g litefs-site "$release"
     [ "$1" = "$(link_name "$SITE/current")" ] || touch "$release/unused"
-    install -m 600 /dev/stdin "$release/archive.tar.gz"
+    write "$release/archive.tar.gz" -m 600
     tar --extract --touch --no-same-owner --file "$release/archive.tar.gz" --directory "$release"
     mkdir "$release/static"
     chgrp litefs-site "$release/environment"
@@ -178,13 +229,7 @@ install_release() {
     chown -R litefs-site: "$release/site" "$release/static"
     chmod 755 "$release"
     ln -s "$venv" "$release/venv"
-    if [ ! -e "$venv.installed" ]; then
-        rm -rf "$venv"
-        install -d -o litefs-site -g litefs-site "$venv"
-        quietly "$release/run" "$release/install" "$venv"
-        sync --file-system "$venv"
-        touch "$venv.installed"
-    fi
+    install_venv "$release" "$venv"
     keeper link "$1"
     [ ! -e "$release/$(node_name)/Caddyfile" ] || quietly "$release/run" "$release/build"
     files=$(keeper list "$1")
@@ -192,6 +237,16 @@ install_release() {
     rm -f "$release/unused"
     sync --file-system "$release"
     touch "$release/installed"
+}
+
+# install_venv RELEASE VENV
+install_venv() {
+    [ ! -e "$2.installed" ] || ! has_python "$2" || return 0
+    rm -rf "$2.installed" "$2"
+    install -d -o litefs-site -g litefs-site "$2"
+    quietly "$1/run" "$1/install" "$2"
+    sync --file-system "$2"
+    touch "$2.installed"
 }
 
 has_certificates() { [ ! -e /etc/caddy/litefs-authority.pem ] || echo yes; }
@@ -221,6 +276,7 @@ configure() {
     local files file
     files=$SITE/releases/$1/$(node_name)
     "$SITE/releases/$1/add-hosts"
+    configure_system
     for file in "$UNITS"/litefs-site-scheduled-*.{timer,service}; do
         if [[ -e $file && ! -e $files/${file##*/} ]]; then
             [[ $file != *.timer ]] || systemctl --quiet disable --now "${file##*/}"
@@ -242,6 +298,19 @@ configure() {
         rm "$CONFIG/units_changed"
     fi
     [ ! -e "$files/Caddyfile" ] || reload_caddy
+}
+
+configure_system() {
+    local profile=/etc/apparmor.d/fusermount3 own=/etc/apparmor.d/local/fusermount3 rules
+    # After an automatic update, needrestart would restart all nodes at about the same time.
+    [ -e /etc/needrestart/conf.d/litefs-site.conf ] ||
+        write /etc/needrestart/conf.d/litefs-site.conf <<< '$nrconf{override_rc}{qr(^(litefs-site|caddy))} = 0;'
+    # Since 25.04, Ubuntu lets fusermount3 mount only in a few directories.
+    rules="mount fstype={fuse,fuse.*} -> $STATE/**/, umount $STATE/**/,"
+    if [ -e "$profile" ]; then
+        grep -qsF "$rules" "$own" || { content "$own"; echo "$rules"; } | write "$own"
+        ! aa-enabled --quiet 2> /dev/null || quietly apparmor_parser --replace "$profile"
+    fi
 }
 
 # Opens the site to visitors. Caddy then asks for certificates, which the other machines must be ready for.
@@ -288,9 +357,10 @@ delaying_visitors() {
 # install_dns ID PACKAGE...
 install_dns() {
     local venv=$DNS/$1 as_user=(setpriv --reuid=litefs-dns --regid=litefs-dns --clear-groups --reset-env)
-    [ ! -e "$venv.installed" ] || return 0
+    [ ! -e "$venv.installed" ] || ! has_python "$venv" || return 0
+    touch "$CONFIG/dns_changed"
     id litefs-dns &> /dev/null || useradd --system --user-group --home-dir "$DNS" --shell /usr/sbin/nologin litefs-dns
-    rm -rf "$venv"
+    rm -rf "$venv.installed" "$venv"
     install -d -o litefs-dns -g litefs-dns "$venv"
     quietly "${as_user[@]}" /usr/bin/python3 -m venv "$venv"
     quietly "${as_user[@]}" "$venv/bin/pip" install --no-cache-dir --disable-pip-version-check --progress-bar off "${@:2}"
@@ -341,10 +411,74 @@ publish() { write "$SITE/published/litefs/generation" <<< "$1"; }
 
 switch_and_publish() { switch "$@"; publish "$3"; }
 
+switch_and_end_hold() { switch "$@"; end_hold; }
+
 restart() {
+    local file
     date +%s > "$DEPLOY/since"
     systemctl --quiet enable litefs-site
     quietly systemctl restart litefs-site
+    for file in "$UNITS"/litefs-site-scheduled-*.timer; do [ ! -e "$file" ] || systemctl --quiet enable --now "${file##*/}"; done
+}
+
+# Caddy's restart also ends the connections that were made with old certificates.
+restart_with_caddy() {
+    [ ! -e "$UNITS/litefs-site.socket" ] || delaying_visitors quietly systemctl restart caddy
+    restart
+}
+
+# A request to the socket would start the node again.
+end_node() { if [ -e "$UNITS/litefs-site.socket" ]; then systemctl stop litefs-site.socket litefs-site; else systemctl stop litefs-site; fi; }
+
+stop() {
+    local file
+    for file in "$UNITS"/litefs-site-scheduled-*.timer; do [ ! -e "$file" ] || systemctl --quiet disable --now "${file##*/}"; done
+    systemctl --quiet disable litefs-site
+    end_node
+}
+
+# start_instead ID: starts the node with this release. Its server waits until the deploy has switched.
+start_instead() {
+    touch "$DEPLOY"/hold-{workers,requests}
+    [ "$1" = "$(link_name "$SITE/current")" ] || switch "$1" "$(link_name "$SITE/current")" ""
+    restart
+}
+
+# bootstrap ID: does the same, without the members that the release lacks. The deploy later restarts the node normally.
+bootstrap() {
+    touch "$DEPLOY/hold-bootstrap"
+    start_instead "$1"
+}
+
+# move_data TARGET
+move_data() {
+    [ ! -e "$STATE/litefs" ] || "$SITE/current/run" sh -c 'mkdir -p "${1%/*}" && mv -T "$0" "$1"' "$STATE/litefs" "$1"
+    sync --file-system "$STATE"
+}
+
+# Updates
+
+# Prints "yes" if there are updates, or if packages have changed since the boot.
+needs_update() {
+    update_package_lists
+    quietly apt-get update --error-on=any
+    if [[ $(apt-get --simulate --with-new-pkgs upgrade) = *$'\nInst '* || /var/lib/dpkg/status -nt /run/systemd/journal/socket ]]; then
+        echo yes
+    fi
+}
+
+turn_visitors_away() { touch "$DEPLOY/hold-visitors"; }
+
+upgrade() {
+    quietly apt-get --yes --with-new-pkgs --option DPkg::Lock::Timeout=600 --option Dpkg::Options::=--force-confdef \
+        --option Dpkg::Options::=--force-confold upgrade
+}
+
+# The node stops first: it needs Caddy to hand its role over.
+restart_machine() {
+    trap '' HUP PIPE
+    end_node
+    systemctl reboot
 }
 
 hold_workers() {
@@ -415,6 +549,17 @@ clean() {
         grep -qxF "${path%/}" <<< "$used" || rm -rf "${path%/}.installed" "$path"
     done
     survey
+}
+
+# send_copies ID: prints a tar of what the task copy_all has made, and of DIRECTORIES.
+send_copies() {
+    local status=0 more=()
+    [ ! -d "$STATE/directories" ] || more=(--directory "$STATE" directories)
+    echo archive:
+    # The status is 1 if the site has changed a file meanwhile.
+    run "$1" tar --create --hard-dereference --directory "$STATE/download" . "${more[@]}" || status=$?
+    run "$1" rm -rf "$STATE/download"
+    ((status <= 1))
 }
 
 # unpack ID < TAR

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -55,13 +56,13 @@ def rehearse(
     return Migrations(found["aliases"], needs_hold)
 
 
-def require_space(cluster: Cluster, size: int, subject: str) -> None:
+def require_space(cluster: Cluster, size: int, subject: str, machines: Sequence[Machine] | None = None) -> None:
     """Raise DeployError unless each node has this many bytes free, and some to spare."""
     needed = size + layout.SPARE_SPACE
-    free = cluster.each(lambda machine: int(machine.ask("free_space")), cluster.data_nodes, may_die=True)
+    free = cluster.each(lambda machine: int(machine.ask("free_space")), machines or cluster.data_nodes, may_die=True)
     if lacking := [f"{it.name} has {filesizeformat(bytes)}" for it, bytes in free.items() if bytes < needed]:
         raise DeployError(
-            f"{subject} {filesizeformat(needed)} of free disk space on each node, but {' and '.join(lacking)}. The "
+            f"{subject} {filesizeformat(needed)} of free disk space, but {' and '.join(lacking)}. The "
             "database is unchanged. Free space or enlarge the disk, and run the command again."
         )
 

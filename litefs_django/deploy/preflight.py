@@ -11,17 +11,12 @@ from litefs_django._litefs.install.build import ARCHITECTURES
 from litefs_django.deploy import layout
 from litefs_django.deploy.cluster import Cluster
 from litefs_django.deploy.errors import DeployError, Refusals
+from litefs_django.deploy.firewalls import check_firewalls, ports_of
 from litefs_django.deploy.machine import Machine
 from litefs_django.deploy.packing.requirements import Requirements
 
 # Minimal installations of Debian have no Python yet.
 _DEBIAN_PYTHONS = {"debian 10": "3.7", "debian 11": "3.9", "debian 12": "3.11", "debian 13": "3.13"}
-
-
-def ports_of(machine: Machine) -> dict[int, str]:
-    """Return the ports on which a machine listens, each with the beginning of its program's name."""
-    proxy = {} if machine.is_witness else dict.fromkeys((80, 443, layout.PROXY_PORT), "caddy")
-    return proxy | {layout.RELAY_PORT: "python"}
 
 
 def check_all(cluster: Cluster, requirements: Requirements | None, warn: Callable[[str], None]) -> None:
@@ -54,24 +49,25 @@ def check_machines(cluster: Cluster) -> None:
             else "A deploy needs a majority of the machines"
         )
         reasons = "\n".join(map(str, cluster.absent.values()))
-        raise DeployError(f"{reasons}\n{needed}. Start them, or correct their addresses.")
+        way_on = " If they are lost for good, use --recover." * bool(cluster.newest)
+        raise DeployError(f"{reasons}\n{needed}. Start them, or correct their addresses.{way_on}")
     by_address: dict[str, Machine] = {}
     for machine in cluster.machines:
         if (other := by_address.setdefault(machine.address, machine)) is not machine:
             raise DeployError(f"{other} and {machine} have the same address. Each node needs its own machine.")
     checks = (_check_system, partial(_check_owner, cluster), _check_ports)
     _run_all(
-        *(partial(check, each) for each in cluster.machines for check in checks), partial(_check_firewalls, cluster)
+        *(partial(check, each) for each in cluster.machines for check in checks), partial(check_firewalls, cluster)
     )
     cluster.read_status()
     _check_absent(cluster)
     for machine in cluster.running:
         if not machine.facts["current"] or machine.facts["service"] == "inactive":
             raise DeployError(f"{machine} replaces a machine whose node still runs. Turn the old machine off first.")
-    if removed := sorted(set(cluster.members) - set(cluster.deploy.machines)):
+    if (removed := sorted(set(cluster.members) - set(cluster.deploy.machines))) and not cluster.is_recovering:
         raise DeployError(
-            f'{removed[0]} is a member of the cluster, but not in LITEFS_DEPLOY["MACHINES"]. To remove it, first run '
-            f'"manage.py litefs_deploy --manage litefs_members --remove {removed[0]}", and turn its machine off.'
+            f'{removed[0]} is a member of the cluster, but not in LITEFS_DEPLOY["MACHINES"]. Put it back, and run '
+            f'"manage.py litefs_deploy --remove {removed[0]}". If a majority is lost, use --recover.'
         )
 
 
@@ -96,6 +92,8 @@ def _check_owner(cluster: Cluster, machine: Machine) -> None:
         cluster.newest or next((it for it in cluster.machines if "NODE" in it.facts), None),
     )
     fix = "Correct its address, or reinstall the machine if you no longer need its data."
+    if facts.get("next_secret"):
+        raise DeployError("The change of the cluster's secret is not complete. Run --change-secret again.")
     if "NODE" not in facts:
         if "data" in facts:
             raise DeployError(f"{machine} has data of another cluster in {layout.STATE}. {fix}")
@@ -119,26 +117,6 @@ def _check_ports(machine: Machine) -> None:
                     f"On {machine}, {program or 'another program'} listens on port {port}, which the site needs. "
                     "Stop and disable that program, or use another machine."
                 )
-
-
-def _check_firewalls(cluster: Cluster) -> None:
-    """Check the connections of the new machines."""
-
-    def check(machine: Machine) -> None:
-        targets = {
-            f"{other.address}/{port}": f"port {port} of {other.name}"
-            for other in cluster.machines
-            if other is not machine and not (other.generation and machine.generation)
-            for port in ports_of(other)
-            if port == layout.RELAY_PORT or (port == layout.PROXY_PORT and not machine.is_witness)
-        }
-        if targets and (blocked := machine.ask("blocked_ports", *targets).split()):
-            raise DeployError(
-                f"{machine} cannot reach {', '.join(targets[each] for each in sorted(blocked))}. Open the TCP ports "
-                f"{layout.RELAY_PORT} and {layout.PROXY_PORT} between the machines in your firewall."
-            )
-
-    cluster.each(check)
 
 
 def known_addresses(cluster: Cluster) -> dict[str, str]:
@@ -193,6 +171,7 @@ def _check_domains(cluster: Cluster, warn: Callable[[str], None]) -> None:
         if cluster.newest is None or len(others) == len(found):
             raise DeployError(
                 f"{problem} Its DNS records must be {records}. If this is a load balancer in front of the machines, "
-                'use --balancer, or later LITEFS_DEPLOY["BALANCER"].'
+                'use --balancer, or later LITEFS_DEPLOY["BALANCER"]. If it is the public address of a machine behind '
+                "NAT, use that address for ssh."
             )
         warn(f"{problem} Visitors wait for that address until you remove its DNS record.")

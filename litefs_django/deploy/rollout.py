@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -18,9 +18,8 @@ from litefs_django.deploy.local_data import LocalData
 from litefs_django.deploy.machine import Machine
 from litefs_django.deploy.migrating import Migrations, rehearse
 from litefs_django.deploy.packing.release import Release
+from litefs_django.deploy.starting import start_nodes
 from litefs_django.deploy.switching import Switch, can_forward_page
-
-_FIRST_ELECTION_TIMEOUT = 120.0  # seconds
 
 
 class Rollout:
@@ -156,38 +155,8 @@ class Rollout:
         self._cluster.each(lambda machine: machine.change("configure", release.id))
 
     def _ensure_primary(self, release: Release) -> None:
-        """Start the nodes of a new cluster, or of one without a primary."""
-        cluster = self._cluster
-
-        def start(machine: Machine) -> None:
-            if not machine.generation:  # its server waits for the switch
-                machine.change("switch", release.id, "", "")
-            machine.change("restart")
-            machine.read_facts()
-
-        if cluster.primary is None or not self._current:
-            stopped = [each for each in cluster.machines if each not in cluster.running or not each.generation]
-            with self._console.step("Starting the nodes, which elect a primary"):
-                self._configure(release)
-                cluster.each(start, [machine for machine in stopped if machine.name in cluster.members])
-                try:
-                    cluster.wait_until_healthy([] if self._current else cluster.machines, _FIRST_ELECTION_TIMEOUT)
-                    self._wait_for_restore()
-                except DeployError as error:
-                    log = cluster.machines[0].ask("recent_log", "litefs-site", "20")
-                    raise DeployError(f"Log of {cluster.machines[0].name}:\n{log}\n\n{error}") from error
-
-    def _wait_for_restore(self) -> None:
-        """Wait until litefs_run has restored the backup, if there is one, and has started its application."""
-
-        def wait(machine: Machine) -> None:
-            while not (state := machine.ask("await_server", "")):
-                self._console.note(f"  {machine.name}: {machine.ask('recent_log', 'litefs-site', '1')}")
-            if state == "crashing":
-                raise DeployError(f"litefs_run does not start on {machine.name}.")
-
-        self._cluster.each(wait, [machine for machine in self._cluster.running if not machine.is_witness])
-        self._cluster.wait_until_healthy([])
+        if self._cluster.primary is None or not self._current:
+            start_nodes(self._cluster, self._console, release, is_new_cluster=not self._current)
 
     def _primary(self) -> Machine:
         if self._cluster.primary is None:
@@ -222,6 +191,15 @@ class Rollout:
                 "There is no release to roll back to: the machines keep only the one before the last deploy."
             )
         finish(self._cluster, self._console, self._go_back(source, target, "", self._cluster.machines, asks=True))
+
+    def roll_back_with(self, title: str, replace_data: Callable[[], None]) -> None:
+        """Return to the previous release, with data that it knows."""
+        release = self._install_stored(self._previous)
+        self._configure(release)
+        switch = Switch(self._cluster, self._console, release, "")
+        switch.together(title, replace_data)
+        switch.complete(self._cluster.running)
+        self._cluster.each(lambda machine: machine.change("configure_public", release.id), self._cluster.data_nodes)
 
     def _go_back(self, source: str, target: str, previous: str, machines: Sequence[Machine], *, asks: bool) -> Release:
         cluster, console = self._cluster, self._console
@@ -259,7 +237,7 @@ class Rollout:
     def _install_stored(self, id: str) -> Release:
         """Install a release that a machine has on the others."""
         cluster, archive = self._cluster, self._directory / f"{id}.tar.gz"
-        source = next((machine for machine in cluster.machines if id in machine.facts["releases"].split()), None)
+        source = next((machine for machine in cluster.machines if id in machine.facts["stored"].split()), None)
         if source is None:
             raise DeployError(f"No machine that answers has release {id}.")
         archive.write_bytes(source.call("release_file", id, "archive.tar.gz"))

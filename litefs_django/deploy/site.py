@@ -41,6 +41,7 @@ class Site:
     stores_uploads: bool
     media_root: str
     not_uploads: Sequence[str]
+    readers: Sequence[str] = ()
 
 
 def read_result(output: str) -> Any:

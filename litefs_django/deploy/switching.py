@@ -71,7 +71,7 @@ class Switch:
             with self._console.step(f"Switching {machine.name}"):
                 if needs_health:
                     self._cluster.wait_until_healthy(self._running)
-                self._cluster.each(self._switch, [machine], may_die=True)
+                self._cluster.each(partial(self._switch, function="switch_and_end_hold"), [machine], may_die=True)
                 self._await([machine])
 
     def together(
@@ -98,7 +98,7 @@ class Switch:
         self._restart_changed()
         new = [machine for machine in machines if machine.name not in cluster.members]
         self._start([machine for machine in new if machine in stopped])
-        for machine in new:
+        for machine in (each for each in new if each.name not in self._release.readers):
             with self._console.step(f"Adding {machine.name} to the members"):
                 self._add_member(machine)
                 self._await_joining([machine])
@@ -153,7 +153,8 @@ class Switch:
             lambda it: self._await_vote(it) if it.is_witness else self._await_server(it), machines, may_die=True
         )
         # Only now: a page that writes needs the primary's server, too.
-        servers = [each for each in machines if not each.is_witness and each.name in self._cluster.members]
+        ready = (*self._cluster.members, *self._release.readers)
+        servers = [each for each in machines if not each.is_witness and each.name in ready]
         # The primary first: the first request may write for longer than a replica waits, as for Wagtail's thumbnails.
         primary = [each for each in servers if each is self._cluster.primary]
         for group in (primary, [each for each in servers if each not in primary]):

@@ -9,7 +9,7 @@ from contextlib import nullcontext, suppress
 from datetime import datetime
 from math import inf
 from pathlib import PurePosixPath
-from typing import Any, Self
+from typing import Any, NoReturn, Self
 from urllib.parse import quote
 
 from django.core.exceptions import ImproperlyConfigured
@@ -28,13 +28,37 @@ CHUNK_SIZE = 1 << 20  # bytes
 _SMALL = 1 << 18  # bytes; for less, a direct read saves less time than it takes
 _READ_AHEAD = 4  # chunks in one query
 _PLACEHOLDER = "litefs-name"
+_NOT_ON_DISK = (
+    "DatabaseStorage keeps files in the database, not on the disk. Read them with open(). If a program needs a real "
+    "file, copy the content into a tempfile.NamedTemporaryFile."
+)
 
 
 @deconstructible
 class DatabaseStorage(Storage):
     """Store each file in chunks. `litefs_django.files.views.serve` serves them."""
 
+    def __init__(self, **options: object) -> None:
+        if options:
+            raise ImproperlyConfigured(
+                f"DatabaseStorage has no options, but got {', '.join(options)}. It stores all files in the database, "
+                'and the URL pattern "media-file" serves them. Remove the OPTIONS from STORAGES.'
+            )
+
+    @property
+    def location(self) -> NoReturn:
+        raise AttributeError(f"There is no location. {_NOT_ON_DISK}")
+
+    base_location = location
+
+    def path(self, name: str) -> str:
+        raise NotImplementedError(f"{name!r} has no path. {_NOT_ON_DISK}")
+
+    def get_accessed_time(self, name: str) -> datetime:
+        raise NotImplementedError("DatabaseStorage does not record reads. Use get_modified_time().")
+
     def _open(self, name: str, mode: str) -> File[Any]:
+        _check_mode(name, mode)
         return StoredFile(self._find(name), mode)
 
     def _save(self, name: str, content: File[Any]) -> str:
@@ -99,6 +123,14 @@ class DatabaseStorage(Storage):
             raise FileNotFoundError(name) from None
 
 
+def _check_mode(name: str | None, mode: str) -> None:
+    if mode not in ("rb", "r", "rt"):
+        raise ValueError(
+            f"{name!r} cannot be opened as {mode!r}, only for reading ('rb' or 'r'). To write a file in "
+            "DatabaseStorage, use save(). To change one, delete() it first."
+        )
+
+
 def _split(content: File[Any]) -> Iterator[bytes]:
     for part in content.chunks(CHUNK_SIZE):
         # A file that Django has received in memory is a single part.
@@ -123,8 +155,7 @@ class StoredFile(File):  # type: ignore[type-arg]
     def open(self, mode: str | None = None, **kwargs: Any) -> Self:  # type: ignore[override]
         """Read from the beginning. In text mode, the options are those of `io.TextIOWrapper`; UTF-8 is the default."""
         mode = mode or self.mode
-        if mode not in ("rb", "r", "rt"):
-            raise ValueError(f"{self.name!r} cannot be opened as {mode!r}, only for reading ('rb' or 'r').")
+        _check_mode(self.name, mode)
         if not self.closed and mode == self.mode and not kwargs:
             self.seek(0)
             return self
@@ -141,6 +172,9 @@ class _RawReader(io.RawIOBase):
 
     def readable(self) -> bool:
         return True
+
+    def fileno(self) -> int:
+        raise io.UnsupportedOperation(f"{self._file} has no file descriptor. {_NOT_ON_DISK}")
 
     def seekable(self) -> bool:
         return True

@@ -11,15 +11,16 @@ from urllib.parse import parse_qsl
 from django.http import HttpRequest
 
 # OAuth 1, OpenID 2, OpenID Connect, SAML, and CAS's proxy callback.
-_OWN_NAMES = frozenset(
-    {"oauth_token", "oauth_verifier", "openid.sig", "id_token", "SAMLart", "SAMLRequest", "SAMLResponse", "pgtIou"}
-)
+_OWN_NAMES = frozenset({"oauth_verifier", "openid.sig", "id_token", "SAMLart", "SAMLRequest", "SAMLResponse", "pgtIou"})
 # OAuth 2 sends one of these with "code", except to clients that rely on PKCE alone.
 _BESIDE_CODE = frozenset({"state", "session_state", "iss", "scope"})
 # Much faster than parsing, which most requests do not need.
-_CANDIDATE = re.compile(rf"(?:^|&)(?:{'|'.join(map(re.escape, [*_OWN_NAMES, 'code', 'ticket']))})=")
+_CANDIDATE = re.compile(rf"(?:^|&)(?:{'|'.join(map(re.escape, [*_OWN_NAMES, 'code', 'ticket', 'oauth_token']))})=")
 # Characters. Providers make longer random values; "?code=10115&state=NY" is an address.
 _RANDOM_LENGTH = 16
+# Random values often change between digits and letters, or into upper case. "SUMMER-SALE-2026-EU" does not.
+_CHANGE = re.compile(r"(?<=\d)[A-Za-z]|(?<=[A-Za-z])\d|(?<=[a-z])[A-Z]")
+_MIN_CHANGES = 4
 
 
 def is_callback(request: HttpRequest) -> bool:
@@ -27,7 +28,7 @@ def is_callback(request: HttpRequest) -> bool:
     parameters = _parameters(request)
     if not parameters:
         return False
-    if parameters.keys() & _OWN_NAMES or parameters.get("ticket", "").startswith(("ST-", "PT-")):
+    if parameters.keys() & _OWN_NAMES or (_has_ticket(parameters) and _is_random(parameters["ticket"])):
         return True
     return _has_code_and_more(request, parameters) and any(
         _is_random(parameters.get(name)) for name in ("code", "state")
@@ -35,11 +36,15 @@ def is_callback(request: HttpRequest) -> bool:
 
 
 def may_be_callback(request: HttpRequest) -> bool:
-    """Return True if the parameter "code" may come from a login provider. The page may also just read."""
+    """Return True if the parameters may come from a login provider. The page may also just read."""
     parameters = _parameters(request)
-    if "code" not in parameters:
-        return False
-    return _has_code_and_more(request, parameters) or _is_random(parameters["code"])
+    if _has_ticket(parameters) or "oauth_token" in parameters:
+        return True
+    return _has_code_and_more(request, parameters) or len(parameters.get("code", "")) >= _RANDOM_LENGTH
+
+
+def _has_ticket(parameters: dict[str, str]) -> bool:
+    return parameters.get("ticket", "").startswith(("ST-", "PT-"))
 
 
 def _parameters(request: HttpRequest) -> dict[str, str]:
@@ -52,4 +57,4 @@ def _has_code_and_more(request: HttpRequest, parameters: dict[str, str]) -> bool
 
 
 def _is_random(value: str | None) -> bool:
-    return len(value or "") >= _RANDOM_LENGTH
+    return value is not None and len(value) >= _RANDOM_LENGTH and len(_CHANGE.findall(value)) >= _MIN_CHANGES

@@ -9,12 +9,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import quote, urlsplit
 
+from django.conf import settings
 from django.core.management.base import CommandError, CommandParser
 
 from litefs_django import conf
 from litefs_django._litefs.backup.errors import IS_MOUNTED, NotInBackup
 from litefs_django._litefs.config.validators import backup_url, database_name_problem
 from litefs_django._litefs.peers.peers import missing_packages
+from litefs_django.checks.configuration import other_sqlite_files
+from litefs_django.management.base import deployed_hint
 from litefs_django.management.moments import format_exactly
 
 if TYPE_CHECKING:
@@ -27,6 +30,8 @@ def add_url_argument(parser: CommandParser) -> None:
 
 def find_url(url: str | None) -> str:
     """Return the URL of the site's backup. Raise CommandError without one, and without the packages to read it."""
+    if url is None and not hasattr(settings, "LITEFS"):
+        raise CommandError(f'These settings have no LITEFS["BACKUP"]. Add --url. {deployed_hint()}'.rstrip())
     try:
         found = conf.read().backup if url is None else backup_url(url)
     except ValueError as error:
@@ -39,8 +44,9 @@ def find_url(url: str | None) -> str:
 
 
 def database_names() -> dict[str, str]:
-    """Return the file name of each database on LiteFS by its alias."""
-    return {alias: Path(str(name)).name for alias, name in conf.database_files().items()}
+    """Return the file name of each database on LiteFS by its alias. The settings for development have plain ones."""
+    plain = {} if hasattr(settings, "LITEFS") else {it: each["NAME"] for it, each in other_sqlite_files().items()}
+    return {alias: Path(str(name)).name for alias, name in (plain | conf.database_files()).items()}
 
 
 def find_file(name: str) -> str:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import shlex
 import sqlite3
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 from django.conf import settings
@@ -57,10 +60,17 @@ def disabled_message() -> str:
     return f'LiteFS is disabled, because LITEFS["ENABLED"] is False. {where}'
 
 
+def deployed_hint() -> str:
+    """Return how to run this command on the machines; "" unless this is the computer of a deployed site's owner."""
+    if hasattr(settings, "LITEFS") or not any(Path(sys.argv[0]).absolute().parent.glob("litefs_settings*.py")):
+        return ""
+    return f"For the deployed site, run: manage.py litefs_deploy --manage {shlex.join(sys.argv[1:])}"
+
+
 def require_settings() -> LiteFSSettings:
     """Return the validated settings. Raise SettingsError if they are invalid, CommandError if LiteFS is disabled."""
     if not conf.is_enabled():
-        raise CommandError(f"{disabled_message()} {HINT}")
+        raise CommandError(f"{disabled_message()} {deployed_hint() or HINT}")
     return conf.read()
 
 

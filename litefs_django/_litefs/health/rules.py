@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from enum import Enum, unique
 from typing import Literal
 
+from litefs_django._litefs.health.deployed_fixes import with_deploy_command
+
 # The effects on visitors.
 _NOTHING = "Visitors notice nothing yet."
 _NO_WRITES = "Visitors may be unable to save anything."
@@ -98,4 +100,6 @@ class Rule(Enum):
 
     def problem(self, message: str, node: str = "", fix: str = "") -> Problem:
         """Return a problem of this kind. `fix` replaces the usual one."""
-        return Problem(message, fix or self.fix.format(node=node or "that node"), node, self.id)
+        return Problem(
+            message, with_deploy_command(fix or self.fix.format(node=node or "that node"), node), node, self.id
+        )

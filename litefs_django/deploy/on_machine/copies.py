@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import io
+import os
 import shutil
+import subprocess
+import sys
 from collections.abc import Collection
 from pathlib import Path
 
-from django.core.management import call_command
+from django.apps import apps
+from django.core.management import CommandError, call_command
 from django.db import connections
 from django.template.defaultfilters import filesizeformat
 
 from litefs_django import conf, node
 from litefs_django._litefs.peers.peers import peers_from_settings
+from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError
 
@@ -47,6 +53,57 @@ def copy_for_reading(aliases: list[str] | None) -> None:
     positions = {alias: node.position(alias) for alias in names()}
     for alias in export(layout.READER_COPY, aliases, is_checked=False):
         (layout.READER_COPY / f"{names()[alias]}-pos").write_text(str(positions[alias]))
+
+
+def copy_all() -> dict[str, str]:
+    """Copy all databases and the uploads in them, for a download. Return the file name of each alias."""
+    settings, directory = conf.read(), layout.DOWNLOAD
+    try:
+        aliases = export(directory)
+        for path in (settings.data_path / "dbs").iterdir():
+            if path.name not in names().values() and exists(settings.mount_path / path.name):
+                call_command("litefs_export", path.name, directory / path.name, interactive=False, verbosity=0)
+        if apps.is_installed("litefs_django.files"):
+            _export_uploads(directory)
+    except BaseException:
+        shutil.rmtree(directory, ignore_errors=True)
+        raise
+    return {alias: names()[alias] for alias in aliases}
+
+
+def _export_uploads(directory: Path) -> None:
+    """Read them from the copies, so that they match the rows."""
+    if shutil.disk_usage(directory).free < layout.SPARE_SPACE + sum(it.stat().st_size for it in directory.iterdir()):
+        raise DeployError("The disk has too little free space for a copy of the uploads.")
+    variables = {"DJANGO_SETTINGS_MODULE": layout.OFFLINE_SETTINGS, "LITEFS_OFFLINE_PATH": str(directory)}
+    command = [sys.executable, "manage.py", "litefs_files", "export", str(directory / "media")]
+    if subprocess.call(command, env=os.environ | variables, stdout=sys.stderr):
+        raise DeployError("The uploads cannot be copied.")
+
+
+def restore_copies(moment: str) -> dict[str, list[str]]:
+    """Restore all databases of the backup into files. Return their paths on the mount, and a line about each."""
+    settings, found = conf.read(), {}
+    if not settings.backup:
+        raise DeployError('The site has no backup. For the future, set LITEFS["BACKUP"], and deploy.')
+    from litefs_django._litefs.backup.discovery import find_added  # needs the extra "backup"
+
+    shutil.rmtree(layout.RESTORED, ignore_errors=True)
+    layout.RESTORED.mkdir(mode=0o700)
+    configured, lines = list(names().values()), []
+    for name in [*configured, *find_added(settings.backup, configured)]:
+        path, said = layout.RESTORED / name, io.StringIO()
+        try:
+            call_command("litefs_restore", name, at=moment, output=path, stdout=said)
+        except CommandError as error:
+            reason = str(error).replace("--at", "--restore").replace(f" {path} was not created.", "")
+            if name in configured:
+                raise DeployError(f"{reason} Nothing was changed.") from error
+            lines.append(f"Warning: {name} stays as it is. {reason}")
+        else:
+            found[name] = str(settings.mount_path / name)
+            lines.append(said.getvalue().splitlines()[0].removeprefix(f"{path}: "))
+    return {"files": list(found.values()), "lines": lines}
 
 
 def _catch_up() -> None:

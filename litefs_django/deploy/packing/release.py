@@ -35,6 +35,8 @@ class Release:
     Releases with the same `venv` share their virtual environment. Only a release with another `fingerprint` needs a
     restart of litefs_run. `directories` outlive the release. `uploads` is MEDIA_ROOT if uploads are stored in the
     database instead. Both are relative to the directory `site` of the release.
+
+    `readers` are the nodes with the PRIORITY 0. `requirements_time` is that of the last --update-requirements.
     """
 
     id: str
@@ -50,6 +52,8 @@ class Release:
     uploads: str = ""
     not_uploads: Sequence[str] = ()
     replaced_secrets: Sequence[str] = ()
+    readers: Sequence[str] = ()
+    requirements_time: str = ""
     schedule: Mapping[str, str] = field(default_factory=dict)  # the command of each unit
 
     @classmethod
@@ -119,7 +123,9 @@ class ReleaseBuilder:
                 text = render(self.site.project, f"scheduled.{kind}", values)
                 yield f"{_unit(command)}.{kind}", text
 
-    def write(self, archive: Path, secret: str, replaced_secrets: Sequence[str]) -> Release:
+    def write(
+        self, archive: Path, secret: str, replaced_secrets: Sequence[str], requirements_time: str = ""
+    ) -> Release:
         """Write the archive. The id depends on `secret`, so it reveals nothing."""
         site, wheel, environment = self.site, own_package.make_wheel(), as_shell(self.site.environment)
         contents = {name: text.encode() for name, text in self.rendered.items()}
@@ -129,12 +135,13 @@ class ReleaseBuilder:
             wheel,
             self.rendered["install"],
             self._requirements.lines,
+            requirements_time,
             code if self._requirements.uses_project_files else "",
         )
         units = [text for name, text in self.rendered.items() if name.endswith(("start", "/litefs-site.service"))]
         salt = hmac.digest(secret.encode(), b"release", "sha256")
         release = Release(
-            id=_digest(salt, code, contents, site.deploy),
+            id=_digest(salt, code, contents, site.deploy, requirements_time),
             venv=venv,
             fingerprint=_digest(salt, venv, units, site.node_settings, environment),
             nodes=sorted(site.deploy.machines),
@@ -147,6 +154,8 @@ class ReleaseBuilder:
             uploads=site.media_root if site.stores_uploads else "",
             not_uploads=site.not_uploads,
             replaced_secrets=replaced_secrets,
+            readers=site.readers,
+            requirements_time=requirements_time,
             schedule={_unit(command): command for command in site.deploy.schedule},
         )
         contents = {

@@ -21,6 +21,7 @@ from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django.checks.caches_sessions_uploads import cache_warnings, local_storages, session_warnings
 from litefs_django.checks.configuration import engine_warnings, other_sqlite_files
 from litefs_django.checks.forwarding import channels_warnings
+from litefs_django.checks.other_packages import dbbackup_warnings, scheduler_warnings
 from litefs_django.deploy.configuration import DeploySettings, parse_deploy_settings
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.review import app_checks, mail_checks
@@ -36,6 +37,7 @@ def describe(root: str, file: str, env_file: str, static_root: str | None) -> di
         raise DeployError('LITEFS must be enabled, with "LEADER_ELECTION": "raft", and a database must use its ENGINE.')
     errors = [message for message in run_checks() if message.is_serious()]
     warnings = [it for it in run_checks(include_deployment_checks=True) if it not in errors and it.id != "mail.E001"]
+    warnings += [*dbbackup_warnings(), *scheduler_warnings()]
     if len(litefs.cluster.data_nodes) > 1:
         warnings += [*engine_warnings(), *session_warnings(), *cache_warnings(), *channels_warnings()]
     deploy = parse_deploy_settings(json.loads(json.dumps({**own.LITEFS_DEPLOY, "ENV_FILE": env_file}, default=str)))
@@ -78,6 +80,7 @@ def _site_fields(litefs: LiteFSSettings, copy: Path) -> dict[str, Any]:
         "is_asgi": bool(asgi),
         # Caddy serves only a plain path: not another server's URL, and not the whole site.
         "static_prefix": url if re.fullmatch(r"(/[\w.~-]+)+/", url := settings.STATIC_URL or "", re.ASCII) else "",
+        "readers": [node.name for node in litefs.cluster.data_nodes if not node.priority],
         "stores_uploads": app_checks.stores_uploads(),
         "media_root": media.relative_to(copy).as_posix() if copy in media.parents else "",
     }

@@ -7,6 +7,7 @@ import json
 import re
 import sys
 import tempfile
+from collections.abc import Callable
 from dataclasses import fields
 from pathlib import Path
 from typing import Any
@@ -15,21 +16,48 @@ from django.conf import settings
 from django.core.management.base import CommandError, CommandParser
 
 from litefs_django.deploy import daily
+from litefs_django.deploy.cluster import Cluster
 from litefs_django.deploy.command import Deployment
 from litefs_django.deploy.console import Console
+from litefs_django.deploy.finishing import settle
 from litefs_django.deploy.first_settings import FirstArguments
 from litefs_django.deploy.layout import RESULT
 from litefs_django.deploy.on_machine.tasks import TASKS
+from litefs_django.deploy.operations import cluster_secret, download, nodes, restoring, shrinking, updating
 from litefs_django.deploy.settings_file import choose_deployment
 from litefs_django.management.base import LiteFSCommand, add_noinput_argument
 
-_FOR_DEPLOYED_SITES = ("rollback", "status", "logs", "manage", "shrink")
+# The options that act on a deployed site, each with its metavar, nargs and help.
+_OPERATIONS: dict[str, dict[str, tuple[str | None, str | int | None, str]]] = {
+    "every day": {
+        "--status": (None, 0, "Show the releases and the state of the nodes."),
+        "--logs": (None, 0, "Show the logs; in a terminal, until Ctrl-C."),
+        "--manage": (None, argparse.REMAINDER, "Run this management command on the primary. Write it last."),
+    },
+    "data": {
+        "--download": ("DIRECTORY", "?", "Get the databases and uploads: into a new directory, or for development."),
+        "--restore": ("TIME", None, "Return the site to a moment of its backup, like '2026-12-24 17:59:30'."),
+        "--shrink": ("ALIAS", "?", "Return a database's unused space to the disks."),
+        "--secret-key": (None, 0, "Print the site's SECRET_KEY."),
+    },
+    "machines": {
+        "--update": (None, 0, "Install the system's updates and reboot, one machine after the other."),
+        "--stop": ("NODE", None, "Stop a node."),
+        "--restart": ("NODE", None, "Start or restart a node."),
+        "--resync": ("NODE", None, "Let a node copy its data anew."),
+        "--remove": ("NODE", "+", "Remove machines for good, and deploy."),
+        "--change-secret": (None, 0, "Lock a lost machine out of the cluster."),
+        "--recover": (None, 0, "Go on after the loss of a majority of the machines, and deploy."),
+    },
+}
+_ACTIONS = ["--dry-run", "--rollback", *(name for options in _OPERATIONS.values() for name in options)]
 
 
 class Command(LiteFSCommand):
     help = "Deploys the site with ssh. The first time, name the domain and the machines."
 
     def add_arguments(self, parser: CommandParser) -> None:
+        parser.usage = "%(prog)s [DOMAIN MACHINE ...] [OPTION ...]"
         first = parser.add_argument_group("the first time")
         first.add_argument("domain", nargs="?", metavar="DOMAIN", help="Like www.example.com.")
         first.add_argument("machines", nargs="*", metavar="MACHINE", help="As for ssh, like root@203.0.113.1.")
@@ -59,27 +87,27 @@ class Command(LiteFSCommand):
             help="Let the environment file remove variables, return to earlier values, or change SECRET_KEY.",
         )
         add_noinput_argument(parser, "Continue without asking.")
-        action = parser.add_mutually_exclusive_group()
+        action = parser.add_argument_group("deploys")
         action.add_argument("--dry-run", action="store_true", help="Print the files, and check the machines.")
         action.add_argument(
             "--keep-serving",
             action="store_true",
             help="Let the old release serve during the migrations. It must work with the new tables.",
         )
+        action.add_argument(
+            "--update-requirements",
+            action="store_true",
+            help="Install the newest versions that the requirements allow.",
+        )
         action.add_argument("--rollback", action="store_true", help="Go back to the release before.")
-        action.add_argument("--status", action="store_true", help="Show the releases and the state of the nodes.")
-        action.add_argument(
-            "--logs", action="store_true", help="Show the logs of all nodes; in a terminal, until Ctrl-C."
-        )
-        action.add_argument(
-            "--manage",
-            nargs=argparse.REMAINDER,
-            help="Run this management command, with its arguments, on the primary.",
-        )
-        action.add_argument(
-            "--shrink", nargs="?", const="default", metavar="ALIAS", help="Return a database's free space to the disks."
-        )
         action.add_argument("--task", choices=TASKS, help=argparse.SUPPRESS)
+        for title, options in _OPERATIONS.items():
+            group = parser.add_argument_group(title)
+            for name, (metavar, nargs, text) in options.items():
+                kind: Any = {"metavar": metavar, "nargs": nargs} if nargs != 0 else {"action": "store_true"}
+                group.add_argument(name, help=text, **kind | ({"const": ""} if nargs == "?" else {}))
+            if "--logs" in options:
+                group.add_argument("--node", help="The node for --logs or --manage.")
 
     def handle(self, *, task: str | None, interactive: bool, **options: Any) -> None:
         if task is not None:
@@ -103,27 +131,84 @@ class Command(LiteFSCommand):
 def _run(console: Console, options: dict[str, Any], temporary: Path) -> int:
     """Return the exit code."""
     _check_choice_of_site(options)
+    action = _choose_action(options)
     file = choose_deployment(_find_manage_py().parent, options["deployment"])
-    deployment = Deployment(file, _first_arguments(options), console, temporary, is_named=bool(options["deployment"]))
-    if options["manage"] is not None:
-        return daily.manage(deployment.cluster, options["manage"])
-    if options["status"]:
-        return daily.show_status(deployment.cluster, console)
-    if options["logs"]:
-        daily.show_logs(deployment.cluster, console, follows=sys.stdout.isatty())
-    elif options["rollback"]:
-        deployment.roll_back()
-    elif options["shrink"] is not None:
-        deployment.shrink(options["shrink"])
-    elif options["dry_run"]:
-        deployment.dry_run()
-    else:
-        deployment.deploy(
-            copies_data=options["copy_data"],
-            keeps_serving=options["keep_serving"],
-            replaces_secrets=options["replace_secrets"],
-        )
+    first = _first_arguments(options, action)
+    deployment = Deployment(file, first, console, temporary, is_named=bool(options["deployment"]))
+    match action:
+        case "--manage":
+            return daily.manage(deployment.cluster, options["manage"], options["node"])
+        case "--status":
+            return daily.show_status(deployment.cluster, console)
+        case "--logs":
+            daily.show_logs(deployment.cluster, console, options["node"], follows=sys.stdout.isatty())
+        case "--secret-key":
+            console.note(daily.secret_key(deployment.cluster))
+        case "--rollback":
+            deployment.roll_back()
+        case "--dry-run":
+            deployment.dry_run()
+        case "" | "--remove" | "--recover":
+            _deploy(deployment, options)
+        case _:
+            with deployment.locked() as cluster:
+                return _operate(action, cluster, console, options, file.project, temporary)
     return 0
+
+
+def _deploy(deployment: Deployment, options: dict[str, Any]) -> None:
+    if options["remove"]:
+        deployment.remove(list(dict.fromkeys(options["remove"])))
+    elif options["recover"]:
+        deployment.recover()
+    deployment.deploy(
+        copies_data=options["copy_data"],
+        keeps_serving=options["keep_serving"],
+        replaces_secrets=options["replace_secrets"],
+        updates_requirements=options["update_requirements"],
+    )
+
+
+def _operate(
+    action: str, cluster: Cluster, console: Console, options: dict[str, Any], project: Path, temporary: Path
+) -> int:
+    """Return the exit code, which shows the health after an operation that should leave all nodes running."""
+    value = _value(options, action)
+    if action == "--download" and value:
+        download.download(cluster, console, Path(value))
+    elif action == "--download":
+        download.download_for_development(cluster, console, project)
+    elif action == "--stop":
+        nodes.stop(cluster, console, value)
+    else:
+        operations: dict[str, Callable[[], None]] = {
+            "--restore": lambda: restoring.restore(cluster, console, value, temporary),
+            "--shrink": lambda: shrinking.shrink(cluster, console, value or "default"),
+            "--update": lambda: updating.update(cluster, console),
+            "--restart": lambda: nodes.restart(cluster, console, value),
+            "--resync": lambda: nodes.resync(cluster, console, value),
+            "--change-secret": lambda: cluster_secret.change(cluster, console),
+        }
+        operations[action]()
+        settle(cluster)
+        return daily.show_status(cluster, console, is_brief=True)
+    return 0
+
+
+def _value(options: dict[str, Any], name: str) -> Any:
+    return options[name.removeprefix("--").replace("-", "_")]
+
+
+def _choose_action(options: dict[str, Any]) -> str:
+    """Return the option that says what to do; "" for a deploy."""
+    chosen = [name for name in _ACTIONS if _value(options, name) not in (None, False)]
+    if chosen and chosen[0] not in ("--remove", "--recover"):
+        chosen += [name for name in ("--keep-serving", "--update-requirements") if _value(options, name)]
+    if len(chosen) > 1:
+        raise CommandError(f"{chosen[0]} and {chosen[1]} cannot be combined. Use one after the other.")
+    if options["node"] is not None and chosen not in (["--logs"], ["--manage"]):
+        raise CommandError("--node is only for --logs and --manage.")
+    return "".join(chosen)
 
 
 def _check_choice_of_site(options: dict[str, Any]) -> None:
@@ -145,12 +230,12 @@ def _find_manage_py() -> Path:
     return path
 
 
-def _first_arguments(options: dict[str, Any]) -> FirstArguments | None:
+def _first_arguments(options: dict[str, Any], action: str) -> FirstArguments | None:
     values = {each.name: options[each.name] for each in fields(FirstArguments)}
     if not any(values.values()):
         return None
-    if later := [name for name in _FOR_DEPLOYED_SITES if options[name] not in (None, False)]:
-        raise CommandError(f"--{later[0].replace('_', '-')} takes the machines from litefs_settings.py.")
+    if action not in ("", "--dry-run"):
+        raise CommandError(f"{action} takes the machines from litefs_settings.py.")
     if not options["machines"]:
         example = f', like LITEFS_DEPLOY["DNS"] = {json.dumps(options["dns"])}' * bool(options["dns"])
         raise CommandError(

@@ -34,7 +34,11 @@ for cgroup in $0; do echo $$ > "$cgroup/cgroup.procs"; done
 rm -rf "$2"/work/*
 mount -t overlay -o "volatile,lowerdir=$1,upperdir=$2/changes,workdir=$2/work" none "$2/root"
 shift 2
-exec systemd-nspawn --quiet --boot --register=no --keep-unit --console=passive --resolv-conf=off --link-journal=no "$@"
+# 133 stands for a reboot.
+until systemd-nspawn --quiet --boot --register=no --keep-unit --console=passive --resolv-conf=off --link-journal=no "$@"
+do
+    [ $? = 133 ]
+done
 """
 
 
@@ -88,7 +92,7 @@ def address6(number: int) -> str:
 
 
 class Machines(CleanedUp):
-    """Machine N has the address 10.0.0.N. The user can log in as root, and as admin with sudo."""
+    """Machine N has the address 10.0.0.N. The user can log in as root, and as admin with sudo. All have /shared."""
 
     def __init__(self, directory: Path, debs: Path, system: Path | None = None) -> None:
         self.directory = directory
@@ -97,11 +101,14 @@ class Machines(CleanedUp):
         self._system = system
         self._stack = ExitStack()
         self.running: dict[int, ExitStack] = {}
+        self._networks: dict[int, int] = {}
         self.has_ipv6 = False  # for the machines that boot from now on
         self.is_preparing = False  # a deploy is in a step that does not touch the running site
 
     def start(self) -> None:
         self.wheels.mkdir(parents=True, exist_ok=True)
+        (self.directory / "shared").mkdir()
+        (self.directory / "shared").chmod(0o777)
         self.set_hosts({})
         self.computer = self._new_namespaces(self._stack)
         for command in (
@@ -143,6 +150,10 @@ class Machines(CleanedUp):
         path = f"PATH={self.directory}/bin:{os.environ['PATH']}"
         return ["nsenter", f"--target={pid}", "--net", "--mount", "env", f"--chdir={directory}", path]
 
+    def enter_network(self, number: int) -> list[str]:
+        """Return the beginning of a command of this computer that runs in the network of a machine."""
+        return self.enter(self._networks[number])
+
     def start_on_computer(self, command: Sequence[str | Path], log: str) -> subprocess.Popen[bytes]:
         """Run a server until the end."""
         with (self.directory / log).open("w") as output:
@@ -170,7 +181,7 @@ class Machines(CleanedUp):
         if not disk.exists():
             self._install(number, disk, system)
         stack = self.running[number] = ExitStack()
-        pid = self._new_namespaces(stack)
+        pid = self._networks[number] = self._new_namespaces(stack)
         link = f"ip link add port{number} master switch up type veth peer name eth0 netns {pid}"
         run(*self.enter(self.computer), *link.split())
         run(*self.enter(pid), *f"ip link set eth0 address 02:00:00:00:00:{number:02x} up".split())
@@ -184,7 +195,7 @@ class Machines(CleanedUp):
         stack.callback(shutil.rmtree, f"/run/systemd/nspawn/propagate/{name}", ignore_errors=True)
         options = [f"--machine={name}", f"--directory={disk}/root", f"--network-namespace-path=/proc/{pid}/ns/net"]
         options += [f"--bind={disk}/fuse:/dev/fuse", f"--bind-ro={self._debs}:/mirror/debs"]
-        options += [f"--bind-ro={self.wheels}:/mirror/wheels"]
+        options += [f"--bind-ro={self.wheels}:/mirror/wheels", f"--bind={self.directory}/shared:/shared"]
         # For Docker, which cannot store images on an overlay.
         options += [
             f"--bind={disk}/docker:/var/lib/docker",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import json
 import os
+import random
 import re
 import shutil
 import socket
@@ -26,6 +27,7 @@ from tests.support.network import enter_namespace
 from tests.system.deploy.machines import COMPUTER, Machines, address, run
 
 DOMAIN = "guestbook.test"
+BY_NAME = 0  # in place of a machine's number: any one that the domain points to
 
 _PREPARING = ("Checking the ", "Installing ", "Trying ", "Comparing ")
 _FILES = {
@@ -212,6 +214,9 @@ def _trusting(authority: Path) -> ssl.SSLContext:
 
 def request(machines: Machines, number: int, path: str = "/", text: str | None = None) -> tuple[int, str]:
     """Send a request to a machine with HTTPS, a POST if there is a text. Return the status, 0 after an error."""
+    if number == BY_NAME:
+        found = run(*machines.enter(machines.computer), "getent", "ahostsv4", DOMAIN)
+        number = int(random.choice(re.findall(r"10\.0\.0\.(\d+)", found)))
     with (
         Path(f"/proc/{machines.computer}/ns/net").open("rb") as computer,
         Path("/proc/thread-self/ns/net").open("rb") as own,

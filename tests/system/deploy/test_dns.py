@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from tests.support.machine import wait_until
@@ -37,12 +37,12 @@ def addresses(*numbers: int) -> set[str]:
     return {each(number) for number in numbers for each in (address, address6)}
 
 
-def wait_for_records(machines: Machines, *numbers: int) -> None:
+def wait_for_records(machines: Machines, *numbers: int, names: Sequence[str] = (DOMAIN, WWW)) -> None:
     def found() -> list[set[str]]:
         time.sleep(0.3)
-        return [records(machines), records(machines, WWW)]
+        return [records(machines, name) for name in names]
 
-    wanted = [addresses(*numbers)] * 2
+    wanted = [addresses(*numbers)] * len(names)
     wait_until(lambda: found() == wanted, f"the records name {numbers}", timeout=180, context=lambda: str(found()))
 
 

@@ -40,7 +40,7 @@ def test_a_column_and_shrinking(project: Project, machines: Machines) -> None:
 
     df = r"printf '#!/bin/sh\necho 200000000\n' > /usr/local/bin/df; chmod +x /usr/local/bin/df"
     machines.run(2, df)  # all machines share one file system
-    assert "of free disk space on each node, but web2 has 190.7" in project.deploy("--noinput", code=1)
+    assert "of free disk space, but web2 has 190.7" in project.deploy("--noinput", code=1)
     machines.run(2, "rm /usr/local/bin/df")
 
     with visitors(machines, 1, 2, 3) as visits:

@@ -9,6 +9,7 @@ import pytest
 from tests.support.machine import wait_until
 from tests.system.deploy.machines import Machines
 from tests.system.deploy.project import DOMAIN, Project, alert_variables, received, request, visitors
+from tests.system.deploy.test_first_year import passed_second, texts_in
 
 SETTINGS = "litefs_settings.py"
 WORKER = """
@@ -81,11 +82,21 @@ def lose_the_machine(machines: Machines, *new: int) -> None:
     machines.set_hosts({DOMAIN: new})
 
 
+def undo_a_mistake(project: Project, machines: Machines) -> None:
+    moment = passed_second()
+    assert request(machines, 1, text="mistake")[0] == 200
+    project.deploy("--download", str(machines.directory / "data"))
+    assert texts_in(machines.directory / "data/db.sqlite3") == ["mistake"]
+    assert project.deploy("--restore", moment, answers="y\n").endswith("Healthy.\n")
+    assert texts(machines, 1) == []
+
+
 def test_loss_of_all_machines(project: Project, machines: Machines) -> None:
     machines.boot(1, 2)
     machines.set_hosts({DOMAIN: [1]})
     machines.run(1, "install -d -m 777 /backup")
-    project.deploy(DOMAIN, "root@10.0.0.1", "--backup=file:///backup", "--no-copy-data")
+    assert "W116" in project.deploy(DOMAIN, "root@10.0.0.1", "--backup=file:///backup", "--no-copy-data")
+    undo_a_mistake(project, machines)
     lose_the_machine(machines, 2)
     project.replace(SETTINGS, "root@10.0.0.1", "root@10.0.0.2")
     assert project.deploy("--noinput").endswith("Healthy.\n")

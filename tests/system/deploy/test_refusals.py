@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.system.deploy.machines import Machines
+from tests.system.deploy.machines import Machines, run
 from tests.system.deploy.project import DOMAIN, Project
 
 FILES = "find /etc /srv /usr/local /var/lib -xdev -not -path '/var/lib/s*' -not -path '*/docker*' | sort"
@@ -42,6 +42,14 @@ def test_refusals(project: Project, machines: Machines) -> None:
     machines.run(1, "mkdir /etc/litefs-site; cd /etc/litefs-site; echo NODE=web1 > secrets; echo shop.test > domains")
     assert "belongs to the cluster of shop.test" in refusal()
     machines.run(1, "rm -r /etc/litefs-site")
+
+    chain = "add chain inet t c { type filter hook input priority 0; tcp dport { 443, 20204 } reject; }"
+    run(*machines.enter_network(1), "nft", f"add table inet t; {chain}")
+    assert "A firewall rejects port 443 of web1" in refusal()
+    machines.boot(2, 3)
+    output = refusal(DOMAIN, "root@10.0.0.1", "root@10.0.0.2", "root@10.0.0.3")
+    assert "web2 (root@10.0.0.2) cannot reach port 20204 of web1. Open" in output
+    run(*machines.enter_network(1), "nft", "delete table inet t")
 
     output = project.deploy(DOMAIN, "root@10.0.0.1", "--dry-run")
     assert all(f"==> {name} <==" in output for name in ("litefs_settings.py", "web1/Caddyfile", "start"))

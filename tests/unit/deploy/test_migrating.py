@@ -16,7 +16,7 @@ FIGURES = {"seconds": 1.0, "pause": 9.5, "lock": 1.0, "space": 1 << 30}
 
 def rehearse(*, free: int = 2 << 30, has_reader: bool = True, keeps_serving: bool = False, **found: Any) -> Any:
     """Return whether writes are held, whether the user is asked, and the notes."""
-    facts = {"current": "a", "server": "serving a 1"} | ({"has_reader": "yes"} if has_reader else {})
+    facts = {"current": "a", "server": "serving a 1", "started_format": "6" * has_reader}
     machine, console = Mock(is_witness=False, facts=facts), Mock()
     machine.name, machine.ask.return_value, machine.task.return_value = "web1", str(free), FOUND | FIGURES | found
     console.step.return_value = Mock(__enter__=Mock(), __exit__=Mock(return_value=False))
@@ -44,5 +44,5 @@ def test_decisions(options: dict[str, Any], holds: bool, asks: bool, text: str) 
 
 
 def test_lack_of_disk_space() -> None:
-    with pytest.raises(DeployError, match=r"need 1.1\sGB of free disk space on each node, but web1 has 1.0\sGB"):
+    with pytest.raises(DeployError, match=r"need 1.1\sGB of free disk space, but web1 has 1.0\sGB"):
         rehearse(free=1 << 30)

@@ -69,7 +69,7 @@ def test_problems_of_an_earlier_release() -> None:
 def test_a_lasting_problem_causes_no_wait() -> None:
     cluster = Mock(absent={}, problems=[Rule.SCHEDULE_FAILED.problem(""), Rule.NO_STANDBY.problem("")])
     cluster.read_status.side_effect = cluster.problems.pop
-    finishing._settle(cluster)
+    finishing.settle(cluster)
     cluster.read_status.assert_called_once()
 
 

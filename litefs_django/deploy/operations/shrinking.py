@@ -8,20 +8,16 @@ from litefs_django.deploy import layout
 from litefs_django.deploy.cluster import Cluster
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
-from litefs_django.deploy.holding import await_servers, can_serve_reads, holding, wait_for_replication
+from litefs_django.deploy.holding import await_servers, holding, wait_for_replication
 from litefs_django.deploy.migrating import require_space
 
 _COPIES = 4  # litefs_shrink's, and the reader's
 
 
 def shrink(cluster: Cluster, console: Console, alias: str) -> None:
-    cluster.wait_until_healthy(cluster.running)
-    primary, servers = cluster.primary, [machine for machine in cluster.running if not machine.is_witness]
-    assert primary is not None
-    if not all(map(can_serve_reads, servers)) or cluster.absent:
-        raise DeployError("--shrink needs all machines, with a release of this version of litefs_django. Deploy first.")
-    release = primary.facts["current"]
-    sizes = primary.task(release, "sizes")
+    cluster.require_all("--shrink")
+    primary, servers = cluster.require_primary("--shrink"), cluster.data_nodes
+    sizes = primary.task(primary.facts["current"], "sizes")
     if alias not in sizes:
         raise DeployError(f"--shrink {alias}: there is no such database. Choose from: {', '.join(sizes)}.")
     require_space(cluster, _COPIES * sizes[alias], "Shrinking needs")
@@ -31,7 +27,7 @@ def shrink(cluster: Cluster, console: Console, alias: str) -> None:
     )
     with console.step("Shrinking, while writes wait"):
         with holding(cluster, console, servers, [alias]):
-            result = primary.change("run", release, "python", "manage.py", "litefs_shrink", "--noinput", "--", alias)
+            result = primary.manage("litefs_shrink", "--noinput", "--", alias)
             wait_for_replication(cluster, console)
         await_servers(cluster, servers)
     console.note(result)

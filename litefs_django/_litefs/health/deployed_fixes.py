@@ -1,0 +1,29 @@
+"""Adds the command for the owner's computer to a fix, on a machine of litefs_deploy."""
+
+from __future__ import annotations
+
+import os
+import re
+
+# What a fix mentions, and the arguments of litefs_deploy that do it.
+_WAYS = (
+    (r"--bootstrap|--accept-data-loss", "--recover"),
+    (r"Keep the data of", "--resync {node}"),
+    (r"in the environment of litefs_run|the same value on all|each node that you change|changed the settings", ""),
+    (r"manage\.py migrate|litefs_run with --migrate|Upgrade litefs-django|litefs_members --add", ""),
+    (r"manage\.py (litefs_\w+(?: --[\w-]+)*)", "{option}--manage {0}"),
+    (r"[Rr]estart (litefs_run|it)|litefs_run (is running|runs)|^Start ", "--restart {node}"),
+    (r"\blogs?\b", "{option}--logs"),
+    (r"Stop (all|the foreign)", "--stop NODE"),
+)
+
+
+def with_deploy_command(fix: str, node: str = "") -> str:
+    if "LITEFS_DEPLOYED" not in os.environ or "litefs_deploy" in fix:
+        return fix
+    for pattern, arguments in _WAYS:
+        if found := re.search(pattern, fix):
+            option = f"--node {node} " if node else "--node NODE " * ("each node" in fix)
+            command = f"manage.py litefs_deploy {arguments.format(*found.groups(), node=node or 'NODE', option=option)}"
+            return f"{fix} On your computer: {command.rstrip()}"
+    return fix

@@ -1,0 +1,70 @@
+"""Checks for packages that seem to work on LiteFS, but do not."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from django.apps import apps
+from django.conf import settings
+from django.core.checks import CheckMessage, Warning
+
+from litefs_django._litefs.config.settings import LiteFSSettings
+from litefs_django.checks.base import check, valid_settings
+
+_SCHEDULER = re.compile(
+    rb"^[^#\n]*\b((Background|AsyncIO|Gevent|Tornado|Twisted)Scheduler\(|schedule\.run_pending\(|Rocketry\()", re.M
+)
+_NOT_IN_SERVER = re.compile(r"(^|/)(management|migrations|tests?|site-packages|node_modules|\.\w+)/|(^|/)tests?(_|\.)")
+
+
+@check("project", valid_settings)
+def check_dbbackup(configured: LiteFSSettings) -> Iterator[CheckMessage]:
+    return dbbackup_warnings()
+
+
+@check("project", valid_settings, deploy=True)
+def check_schedulers(configured: LiteFSSettings) -> Iterator[CheckMessage]:
+    return scheduler_warnings()
+
+
+def dbbackup_warnings() -> Iterator[CheckMessage]:
+    if apps.is_installed("dbbackup"):
+        yield Warning(
+            "django-dbbackup: on LiteFS, dbrestore reports success, but does not restore the database. It merges a "
+            "fixture into the present rows, or writes a file that the site does not use.",
+            hint='Use LITEFS["BACKUP"], or litefs_export and litefs_import. Remove "dbbackup" from INSTALLED_APPS.',
+            id="litefs_django.W015",
+        )
+
+
+def scheduler_warnings() -> Iterator[CheckMessage]:
+    if files := sorted({str(path) for path in _server_files() if _SCHEDULER.search(_read(path))}):
+        yield Warning(
+            f"{', '.join(files)}: a scheduler that starts with the site runs its jobs in each process of each node. "
+            "They run several times, and their writes fail on replicas.",
+            hint='Start it in a management command that runs only on the primary (LITEFS_DEPLOY["WORKERS"], or '
+            'litefs_run --on-primary). If you do, silence "litefs_django.W016".',
+            id="litefs_django.W016",
+        )
+
+
+def _server_files() -> Iterator[Path]:
+    """Yield the project's own modules that a server may import. Many start their scheduler only there."""
+    directories = {Path(app.path) for app in apps.get_app_configs() if not app.name.startswith(("django.", "litefs_"))}
+    for name in (settings.WSGI_APPLICATION, getattr(settings, "ROOT_URLCONF", None)):
+        package = sys.modules.get(str(name).partition(".")[0])
+        directories.update(map(Path, getattr(package, "__path__", ()) if name and "litefs_" not in name else ()))
+    for directory in directories:
+        if {"site-packages", "dist-packages"}.isdisjoint(directory.parts):
+            paths = directory.rglob("*.py")
+            yield from (path for path in paths if not _NOT_IN_SERVER.search(path.relative_to(directory).as_posix()))
+
+
+def _read(path: Path) -> bytes:
+    with suppress(OSError):
+        return path.read_bytes()
+    return b""

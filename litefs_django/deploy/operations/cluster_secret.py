@@ -1,0 +1,49 @@
+"""Gives the machines a new secret, and so locks all others out."""
+
+from __future__ import annotations
+
+import secrets
+
+from litefs_django.deploy.cluster import Cluster
+from litefs_django.deploy.console import Console
+from litefs_django.deploy.environment_file import as_shell
+from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.holding import await_servers
+from litefs_django.deploy.machine import Machine
+
+
+def change(cluster: Cluster, console: Console) -> None:
+    """Each machine stores the secret before any uses it, and until all do. So the command can continue."""
+    begun = next((each.facts["next_secret"] for each in cluster.machines if each.facts.get("next_secret")), None)
+    if begun is None:
+        _confirm(cluster, console)
+    secret = begun or secrets.token_hex(32)
+
+    def use(machine: Machine) -> None:
+        variables = {"NODE": machine.name, "SECRET_KEY": machine.facts["SECRET_KEY"], "LITEFS_SECRET": secret}
+        machine.change("write_secrets", data=as_shell(variables).encode())
+        if not machine.is_witness:
+            machine.change("install_certificates", *machine.task(machine.facts["current"], "certificates"))
+
+    with console.step("Storing the new secret"):
+        cluster.each(lambda machine: machine.change("write_next_secret", data=secret.encode()))
+        cluster.each(use)
+    with console.step("Restarting all nodes"):
+        cluster.each(lambda machine: machine.change("restart_with_caddy"))
+        await_servers(cluster, cluster.machines)
+        cluster.wait_until_healthy(cluster.machines)
+        cluster.each(lambda machine: machine.change("remove_next_secret"))
+    console.note(
+        "The cluster has a new secret. A lost machine still knows the site's data, its SECRET_KEY, and the values in "
+        f"{cluster.deploy.env_file}, such as the keys of the backup and of DNS. Change those, and deploy."
+    )
+
+
+def _confirm(cluster: Cluster, console: Console) -> None:
+    if not cluster.has_majority(cluster.machines):
+        raise DeployError("--change-secret needs a majority of the machines. Start them, or use --recover first.")
+    # A node that is locked out must not be the only one with the last writes.
+    cluster.wait_until_healthy(cluster.machines)
+    for machine in cluster.absent:
+        console.note(f"Warning: {machine.name} does not answer. It will be locked out, and has to be replaced.")
+    console.confirm("All nodes restart at once, so requests wait or fail for about 20 seconds. Continue")

@@ -1,0 +1,89 @@
+"""Stops, restarts, refills and removes single nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import UTC, datetime
+
+from litefs_django.deploy import layout
+from litefs_django.deploy.cluster import Cluster
+from litefs_django.deploy.console import Console
+from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.holding import await_servers
+from litefs_django.deploy.machine import Machine
+from litefs_django.deploy.migrating import require_space
+
+_TAKEOVER_TIMEOUT = 30.0  # seconds
+
+
+def stop(cluster: Cluster, console: Console, name: str) -> None:
+    machine = cluster.find(name)
+    _confirm_outage(cluster, console, machine)
+    with console.step(f"Stopping {name}"):
+        machine.change("stop")
+    console.note(f"{name} stays stopped, also after a reboot, until --restart {name} or the next deploy.")
+
+
+def restart(cluster: Cluster, console: Console, name: str) -> None:
+    machine = cluster.find(name)
+    _confirm_outage(cluster, console, machine)
+    _start(cluster, console, machine)
+
+
+def resync(cluster: Cluster, console: Console, name: str) -> None:
+    """Move the node's data aside, once another node is the primary, and so has every acknowledged write."""
+    machine = cluster.find(name)
+    others = [each for each in cluster.running if each is not machine]
+    sources = [each for each in others if not each.is_witness]
+    if not sources or not cluster.has_majority(others):
+        raise DeployError(f"{name} can copy the data only while a majority of the other nodes runs. Start them first.")
+    if not machine.is_witness:
+        require_space(cluster, 2 * int(sources[-1].ask("size_of_databases")), "A new copy needs", [machine])
+    kept = f"{layout.STATE}/before_resync/{datetime.now(UTC):%Y-%m-%dT%H%M%S}"
+    console.confirm(f"Replace the data of {name} by the primary's, and keep the old data in {kept}")
+    with console.step(f"Stopping {name}"):
+        machine.change("stop")
+        try:
+            cluster.wait_until_healthy([], _TAKEOVER_TIMEOUT)
+        except DeployError as error:
+            machine.change("restart")
+            raise DeployError(
+                f"No other node is the primary, so {name} may have the only copy of the last writes. It keeps its data."
+            ) from error
+        machine.change("move_data", kept)
+    _start(cluster, console, machine)
+
+
+def remove(cluster: Cluster, console: Console, names: Sequence[str]) -> None:
+    """End the nodes' membership, and stop them. Their Caddy passes visitors on until the machine is turned off."""
+    staying = [each for each in cluster.running if each.name not in names]
+    for name in names:
+        with console.step(f"Removing {name} from the cluster"):
+            cluster.wait_until_healthy(staying)
+            successor = cluster.successor(staying)
+            if cluster.primary not in staying:
+                successor.manage("litefs_promote")
+            successor.manage("litefs_members", f"--remove={name}")
+            for machine in (each for each in cluster.machines if each.name == name):
+                machine.change("stop")
+                machine.change("remove_dns")
+
+
+def _start(cluster: Cluster, console: Console, machine: Machine) -> None:
+    with console.step(f"Starting {machine.name}"):
+        machine.change("restart")
+        if not cluster.has_majority({*cluster.running, machine}):
+            console.note(f"{machine.name} waits until a majority of the nodes runs.")
+            return
+        machine.read_facts()
+        await_servers(cluster, [machine])
+        cluster.wait_until_healthy([machine])
+
+
+def _confirm_outage(cluster: Cluster, console: Console, machine: Machine) -> None:
+    others = [each for each in cluster.running if each is not machine]
+    if machine in cluster.running and cluster.primary is not None:
+        if not cluster.has_majority(others) or all(each.is_witness for each in others):
+            console.confirm(f"Without {machine.name}, the site cannot save anything. Continue")
+        else:
+            cluster.wait_until_healthy(others)

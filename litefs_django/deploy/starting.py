@@ -1,0 +1,82 @@
+"""Starts the nodes of a new cluster, or of one that has no primary."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+
+from litefs_django.deploy.cluster import Cluster
+from litefs_django.deploy.console import Console
+from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.machine import Machine
+from litefs_django.deploy.packing.release import Release
+
+_ELECTION_TIMEOUT = 120.0  # seconds
+_START_TIMEOUT = 30.0
+_USUAL_ELECTION = 15.0
+
+
+def start_nodes(cluster: Cluster, console: Console, release: Release, *, is_new_cluster: bool) -> None:
+    """A node starts with the release that it has. If it cannot, it takes this one, and its server waits."""
+    stopped = [each for each in cluster.machines if each not in cluster.running or not each.generation]
+    survivors = [each for each in cluster.machines if each.generation] if cluster.is_recovering else []
+    has_lost_members = bool(survivors) and (not cluster.status or not set(cluster.members) <= set(release.nodes))
+
+    def start(machine: Machine) -> None:
+        if not machine.generation:  # its server waits for the switch
+            machine.change("switch", release.id, "", "")
+            machine.change("restart")
+        elif machine in survivors and has_lost_members:
+            machine.change("bootstrap", release.id)
+        elif machine in survivors or not _starts(machine):
+            console.note(f"{machine.name} starts with release {release.id} instead of {machine.facts['current']}.")
+            machine.change("start_instead", release.id)
+        machine.read_facts()
+
+    with console.step("Starting the nodes, which elect a primary"):
+        cluster.each(lambda machine: machine.change("configure", release.id))
+        cluster.each(start, {each for each in stopped if each.name in cluster.members}.union(survivors))
+        try:
+            if survivors:
+                _accept_data_loss(cluster, survivors)
+            cluster.wait_until_healthy(cluster.machines if is_new_cluster else [], _ELECTION_TIMEOUT)
+            _wait_for_restore(cluster, console)
+        except DeployError as error:
+            log = cluster.machines[0].ask("recent_log", "litefs-site", "20")
+            raise DeployError(f"Log of {cluster.machines[0].name}:\n{log}\n\n{error}") from error
+
+
+def _starts(machine: Machine) -> bool:
+    """Restart the node. Return False if its release does not run."""
+    if machine.facts["current"] not in machine.facts["releases"].split():
+        return False
+    machine.change("restart")
+    deadline = time.monotonic() + _START_TIMEOUT
+    while not machine.read_status().get("lease") and time.monotonic() < deadline:
+        if machine.ask("has_crashed").endswith("yes"):
+            return False
+    return True
+
+
+def _accept_data_loss(cluster: Cluster, survivors: list[Machine]) -> None:
+    """If no node has all writes, choose the one with the most."""
+    deadline = time.monotonic() + _ELECTION_TIMEOUT
+    with suppress(DeployError):
+        cluster.wait_until_healthy([], _USUAL_ELECTION)
+    while cluster.primary is None and time.monotonic() < deadline:
+        with suppress(DeployError):  # the nodes do not vote yet
+            cluster.successor(survivors).manage("litefs_promote", "--accept-data-loss", "--noinput")
+        cluster.read_status()
+
+
+def _wait_for_restore(cluster: Cluster, console: Console) -> None:
+    """Wait until litefs_run has restored the backup, if there is one, and has started its application."""
+
+    def wait(machine: Machine) -> None:
+        while not (state := machine.ask("await_server", "")):
+            console.note(f"  {machine.name}: {machine.ask('recent_log', 'litefs-site', '1')}")
+        if state == "crashing":
+            raise DeployError(f"litefs_run does not start on {machine.name}.")
+
+    cluster.each(wait, [machine for machine in cluster.running if not machine.is_witness])
+    cluster.wait_until_healthy([])

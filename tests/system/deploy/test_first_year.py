@@ -1,0 +1,240 @@
+"""What happens to a site in its first year, each with one command, while visitors write."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import sqlite3
+import time
+from contextlib import closing
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from tests.support.machine import wait_until
+from tests.support.name_server import TOKEN
+from tests.system.deploy.machines import COMPUTER, Machines, debian_mirror
+from tests.system.deploy.project import BY_NAME, DOMAIN, Project, request, visitors
+from tests.system.deploy.test_dns import start_name_server, wait_for_records
+from tests.system.deploy.test_three_machines import FIRST, MANAGE, MODELS, node_process, page
+
+SETTINGS = "litefs_settings.py"
+UPLOAD = "from django.core.files.base import ContentFile; Entry().picture.save('a.txt', ContentFile('an upload'))"
+# Installs version 1 of a package, and offers version 2.
+OFFER_UPDATE = r"""
+mkdir -p /var/updates/p/DEBIAN; cd /var/updates
+for version in 1 2; do
+    printf 'Package: p\nVersion: %s\nArchitecture: all\nMaintainer: p\nDescription: p\n' $version > p/DEBIAN/control
+    dpkg-deb --build p p.deb
+    [ $version = 2 ] || dpkg --install p.deb
+done
+{ cat p/DEBIAN/control; echo "Filename: ./p.deb"; echo "Size: $(stat -c %s p.deb)"; } > Packages
+echo "SHA256: $(sha256sum < p.deb | cut -d ' ' -f 1)" >> Packages
+echo 'deb [trusted=yes] file:/var/updates ./' >> /etc/apt/sources.list
+"""
+
+
+def texts(machines: Machines, number: int = BY_NAME) -> list[str]:
+    return list(json.loads(request(machines, number, "/texts/")[1]))
+
+
+def texts_in(path: Path) -> list[str]:
+    with closing(sqlite3.connect(path)) as connection:
+        return [text for (text,) in connection.execute("SELECT text FROM guestbook_entry")]
+
+
+def primary(machines: Machines) -> str:
+    return str(json.loads(request(machines, BY_NAME, text="where")[1])["node"])
+
+
+def passed_second() -> str:
+    """Return a second that has just ended."""
+    second = int(time.time())
+    wait_until(lambda: time.time() > second + 1.1, "the second has ended")
+    return datetime.fromtimestamp(second, UTC).isoformat(" ")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("more_debs", [["sqlite3"]])
+def test_first_year(project: Project, machines: Machines) -> None:
+    deploy_first(project, machines)
+    with visitors(machines, BY_NAME) as visits:
+        for step in (get_the_data, use_one_node, copy_data_anew, update, add_and_remove_machines):
+            step(project, machines)
+    assert visits.failures == []
+    with visitors(machines, BY_NAME):
+        change_the_secret(project, machines)
+    undo_a_migration(project, machines)
+    lose_the_majority(project, machines)
+
+
+def deploy_first(project: Project, machines: Machines) -> None:
+    start_name_server(machines)
+    machines.boot(1, 2, 3)
+    project.write(".env.production", f"LITEFS_DNS_DDNS_SERVER={COMPUTER}\nLITEFS_DNS_AUTH_TOKEN={TOKEN}\n")
+    project.deploy(*FIRST, "--dns=ddns", "--backup=file:///shared", "--no-copy-data", "--noinput")
+    project.append(SETTINGS, 'LITEFS_DEPLOY["DNS_TTL"] = 2')
+    assert "(litefs_django.W116)" in project.deploy()
+    key = project.deploy("--secret-key").splitlines()[-1]
+    assert key in machines.run(2, "cat /etc/litefs-site/secrets")
+    project.append(".env.production", f"SECRET_KEY={key}")
+    assert "W116" not in project.deploy("--dry-run")
+    project.deploy("--manage", "shell", f"--command={UPLOAD}")
+
+
+def get_the_data(project: Project, machines: Machines) -> None:
+    saved, target = texts(machines), machines.directory / "downloaded"
+    project.deploy("--download", str(target))
+    assert set(saved) <= set(texts_in(target / "db.sqlite3"))
+    assert (target / "media/a.txt").read_text() == "an upload"
+    assert "that exists" in project.deploy("--download", str(target), code=1)
+
+    project.manage("migrate", "--verbosity=0")
+    project.manage("shell", "--command=Entry.objects.create(text='local')")
+    project.write("media/a.txt", "local")
+    project.deploy("--download", answers="n\n", code=1)
+    project.deploy("--download", answers="y\n")
+    assert set(saved) <= set(texts_in(project.path / "db.sqlite3"))
+    assert [texts_in(path) for path in project.path.glob("db.before-*.sqlite3")] == [["local"]]
+    assert sorted(path.read_text() for path in project.path.glob("media/*")) == ["an upload", "local"]
+
+
+def use_one_node(project: Project, machines: Machines) -> None:
+    for name in ("web2", "web3"):
+        assert f"{name} (here)" in project.deploy("--node", name, "--manage", "litefs_status")
+    assert "42" in project.deploy("--manage", "dbshell", answers="SELECT 6 * 7;")
+    assert set(re.findall(r"(?m)^\S+ \S+ (web\d) ", project.deploy("--logs", "--node=web2"))) == {"web2"}
+    name = primary(machines)
+    project.deploy("--stop", name)
+    assert request(machines, int(name[-1]), text="passed on")[0] == 200
+    assert machines.ssh(int(name[-1]), "systemctl is-active litefs-site").stdout == "inactive\n"
+    assert f"On your computer: manage.py litefs_deploy --restart {name}" in project.deploy("--status", code=1)
+    assert "cannot save anything" in project.deploy("--stop", primary(machines), answers="n\n", code=1)
+    assert project.deploy("--restart", name).endswith("Healthy.\n")
+
+
+def copy_data_anew(project: Project, machines: Machines) -> None:
+    name = primary(machines)
+    output = project.deploy("--resync", name, answers="y\n")
+    assert output.endswith("Healthy.\n")
+    assert re.search(f"{name} keeps .* of old data in /var/lib/litefs-site/before_resync", output)
+
+
+def update(project: Project, machines: Machines) -> None:
+    wait_for_records(machines, 1, 2, 3, names=[DOMAIN])
+    for number in (1, 2, 3):
+        machines.run(number, OFFER_UPDATE)
+    boots = [machines.run(number, "cat /proc/sys/kernel/random/boot_id") for number in (1, 2, 3)]
+    assert project.deploy("--update").endswith("Healthy.\n")
+    for number in (1, 2, 3):
+        assert machines.run(number, "cat /proc/sys/kernel/random/boot_id") not in boots
+        assert machines.run(number, "dpkg-query --show p").split() == ["p", "2"]
+    assert "The machines have all updates." in project.deploy("--update")
+
+
+def add_and_remove_machines(project: Project, machines: Machines) -> None:
+    machines.boot(4)
+    project.replace(SETTINGS, '"root@10.0.0.3",', '"root@10.0.0.3",\n        "web4": "root@10.0.0.4",')
+    project.append(SETTINGS, 'LITEFS["NODES"]["web4"]["PRIORITY"] = 0')
+    project.deploy()
+    project.next_release()
+    project.deploy()
+    assert page(machines, 4)["node"] == "web4"
+    assert project.deploy("--manage", "litefs_members").split()[-3:] == ["web1", "web2", "web3"]
+    project.deploy("--manage", "litefs_members", "--add=web4")
+
+    assert "Two machines tolerate no failure" in project.deploy("--remove", "web3", "web4", code=1)
+    assert project.deploy("--remove", "web4", answers="y\n").endswith("Healthy.\n")
+    assert "web4" not in (project.path / SETTINGS).read_text() + project.deploy("--manage", "litefs_members")
+    wait_for_records(machines, 1, 2, 3, names=[DOMAIN])
+
+
+def change_the_secret(project: Project, machines: Machines) -> None:
+    """The first attempt is killed between the machines' restarts."""
+    with project.start("litefs_deploy", "--change-secret", "--noinput") as process:
+        assert process.stdout is not None
+        next(line for line in process.stdout if line.startswith("Storing"))
+        process.kill()
+    assert "Run --change-secret again" in project.deploy(code=1)
+    assert project.deploy("--change-secret").endswith("Healthy.\n")
+    with_own_key = "curl --silent --insecure --cert /etc/caddy/litefs-node.pem https://web1.litefs.internal:20205/"
+    assert [machines.ssh(number, with_own_key).returncode == 0 for number in (2, 4)] == [True, False]
+
+
+def undo_a_migration(project: Project, machines: Machines) -> None:
+    saved, moment, release = texts(machines), passed_second(), project.release
+    project.replace(MODELS, '    note = models.TextField(default="")\n', "")
+    project.manage("makemigrations")
+    project.next_release()
+    project.deploy("--noinput")
+    assert request(machines, BY_NAME, text="later")[0] == 200
+    assert "--restore '2999-01-01 00:00' is in the future" in project.deploy("--restore=2999-01-01 00:00", code=1)
+    output = project.deploy("--restore", moment, answers="y\n")
+    assert output.endswith("Healthy.\n")
+    assert [(texts(machines, it), page(machines, it)["release"]) for it in (1, 2, 3)] == [(saved, release)] * 3
+    (kept,) = re.findall(r"The old content is kept in (\S+)\.\n", output)
+    assert machines.run(int(primary(machines)[-1]), f"grep --count --text later {kept}") != "0\n"
+
+
+def lose_the_majority(project: Project, machines: Machines) -> None:
+    first = int(primary(machines)[-1])
+    survivor, saved = first % 3 + 1, texts(machines, first)
+    wait_until(lambda: texts(machines, survivor) == saved, "it has all writes")
+    for number in {1, 2, 3} - {survivor}:
+        machines.cut_power(number)
+    assert "If they are lost for good, use --recover." in project.deploy(code=1)
+    assert project.deploy("--recover", answers="y\ny\n").endswith("Healthy.\n")
+    assert request(machines, survivor, text="alone")[0] == 200
+    assert texts(machines, survivor) == [*saved, "alone"]
+    assert "--bootstrap" not in machines.run(survivor, "ps -eww -o args")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("debian", [12])
+def test_new_python_and_new_packages(project: Project, machines: Machines) -> None:
+    machines.boot(1)
+    machines.set_hosts({DOMAIN: [1]})
+    project.deploy(DOMAIN, "admin@10.0.0.1", "--no-copy-data")
+    assert request(machines, 1, text="kept")[0] == 200
+    shutil.copytree(
+        debian_mirror("python", "python3-venv", "curl", "systemd", "caddy", debian=13), machines.wheels / "13"
+    )
+    machines.run(1, "echo 'deb [trusted=yes] file:/mirror/wheels/13 ./' > /etc/apt/sources.list; apt-get update")
+    machines.run(1, "DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends python3-venv")
+    machines.run(1, "systemctl restart litefs-site")
+    project.append(MODELS, "    stars = models.IntegerField(default=3)")
+    project.manage("makemigrations")
+    assert "starts with release" in project.deploy()
+    assert texts(machines, 1) == ["kept"]
+    assert "3.13" in machines.run(1, MANAGE.replace("manage.py", "--version"))
+    project.deploy("--rollback", "--noinput")
+
+    venv, process = machines.run(1, "readlink /srv/litefs-site/current/venv"), node_process(machines, 1)
+    project.deploy("--update-requirements")
+    assert machines.run(1, "readlink /srv/litefs-site/current/venv") != venv
+    assert node_process(machines, 1) != process
+    assert "Installing" not in project.deploy()
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("more_debs", [["rust-coreutils", "sudo-rs", "apparmor"]])
+def test_programs_of_newer_ubuntu_and_a_node_that_does_not_start(project: Project, machines: Machines) -> None:
+    machines.boot(1)
+    machines.set_hosts({DOMAIN: [1]})
+    machines.run(1, "apt-get update; apt-get install --yes --no-install-recommends rust-coreutils sudo-rs apparmor")
+    machines.run(1, "ln -s /usr/lib/cargo/bin/coreutils/* /usr/local/bin; ln -s /usr/bin/sudo-rs /usr/local/bin/sudo")
+    machines.run(1, "install --version | grep uutils; sudo --version | grep sudo-rs")
+    profile = "profile fusermount3 /usr/bin/fusermount3 {\n  include if exists <local/fusermount3>\n}\n"
+    machines.run(1, "cat > /etc/apparmor.d/fusermount3", input=profile)
+    project.append("mysite/settings.py", "import os; assert not os.path.exists('/var/tmp/broken')")
+    project.deploy(DOMAIN, "admin@10.0.0.1", "--no-copy-data")
+    parsed = machines.run(1, "apparmor_parser --skip-kernel-load --skip-cache --preprocess /etc/apparmor.d/fusermount3")
+    assert "/var/lib/litefs-site/" in parsed
+    machines.run(1, "apparmor_parser --skip-kernel-load --skip-cache /etc/apparmor.d/fusermount3")
+
+    machines.run(1, "touch /var/tmp/broken; systemctl restart litefs-site")
+    project.replace("mysite/settings.py", "assert not os.path", "os.path")
+    assert "starts with release" in project.deploy()
+    assert request(machines, 1, text="again")[0] == 200
