@@ -40,17 +40,18 @@ class Cluster:
         self.status: Mapping[str, Any] = {}
         self.is_recovering = False
         self._console = console
-        self._lock: Callable[[Machine], None] | None = None
+        self.lock: Callable[[Machine], None] = lambda machine: None  # takes a lock again, after a reboot
 
     def connect(self, stack: ExitStack | None = None) -> None:
         """Read the facts of the machines. With a `stack`, lock them until it closes."""
         if stack is not None:
-            self._lock = partial(Machine.lock, token=secrets.token_hex(8), owner=_owner(), stack=stack)
+            self.lock = partial(Machine.lock, token=secrets.token_hex(8), owner=_owner(), stack=stack)
 
         def connect(machine: Machine) -> None:
             try:
                 machine.address  # noqa: B018
-                self.lock(machine)
+                if stack is not None:
+                    self.lock(machine)
                 machine.read_facts()
             except Unreachable as error:
                 self.absent[machine] = error
@@ -61,10 +62,6 @@ class Cluster:
             connect(rest.pop(0))
         self.each(connect, rest)
         self.machines = [machine for machine in self.machines if machine not in self.absent]
-
-    def lock(self, machine: Machine) -> None:
-        if self._lock is not None:
-            self._lock(machine)
 
     def find(self, name: str) -> Machine:
         """Return the machine of this name. Raise DeployError if there is none, or if it does not answer."""

@@ -142,6 +142,8 @@ class Deployment:
                 f"There is no node {unknown[0]!r}. Choose from: {', '.join(self._settings.machines)}. To finish a "
                 "removal that was interrupted, deploy."
             )
+        if set(self._settings.data_nodes) <= set(names):
+            raise DeployError(f"{names[-1]} is the last machine with data. To end the site, --download its data.")
         file = self._without(names)
         with self.locked() as cluster:
             dns = "" if self._settings.dns else " Then take them out of DNS or the balancer, and turn them off."
@@ -166,6 +168,11 @@ class Deployment:
                 machine for machine in (*cluster.machines, *cluster.absent) if machine not in lost
             )
             names = [machine.name for machine in lost if is_majority]
+            if names and len(self._settings.machines) - len(names) == 2:
+                raise DeployError(
+                    f"Two machines would remain, which tolerate no failure. Give {names[0]} the address of a new "
+                    "machine in MACHINES, or turn one more off, and run --recover again."
+                )
             file = self._without(names)
             removal = f" {', '.join(names)} leave {file.path.name}." * bool(names)
             if cluster.primary is None:

@@ -33,7 +33,9 @@ def claim_machines(cluster: Cluster, variables: dict[str, str]) -> None:
 
     def claim(machine: Machine) -> None:
         own = addresses | {machine.name: "127.0.0.1"}
-        hosts = "\n".join(f"{own[name]} {name}{layout.HOST_SUFFIX}" for name in cluster.deploy.machines)
+        # Until a recovery is complete, it looks for the lost machines.
+        nodes = own if cluster.is_recovering else cluster.deploy.machines
+        hosts = "\n".join(f"{own[name]} {name}{layout.HOST_SUFFIX}" for name in nodes)
         data = as_shell({"NODE": machine.name, **variables}).encode()
         machine.change("claim", " ".join(cluster.deploy.domains), hosts, data=data)
 

@@ -22,6 +22,7 @@ SPARE_SPACE = 100 << 20  # bytes that a deploy leaves free for the running site
 
 CURRENT = Path("/srv/litefs-site/current")
 GENERATION = Path("/srv/litefs-site/generation")
+UNSWITCHED = Path("/srv/litefs-site/unswitched")  # no deploy has approved the migrations of CURRENT yet
 PUBLIC_CADDYFILE = Path("/etc/caddy/public.Caddyfile")
 
 STATE = Path("/var/lib/litefs-site")

@@ -85,6 +85,8 @@ facts() {
     echo "generation=$(content "$SITE/generation")"
     path=$SITE/releases/$(link_name "$RUN/started")
     echo "fingerprint=$(! has_python "$path/venv" || content "$path/fingerprint")"
+    [ ! -e "$path/lease_ttl" ] || [ ! -e "$SITE/current/lease_ttl" ] || cmp -s "$path/lease_ttl" "$SITE/current/lease_ttl" ||
+        echo "has_other_lease=yes"
     echo "service=$(systemctl is-active litefs-site 2> /dev/null)"
     echo "server=$(from_site "$RUN/server")"
 }
@@ -402,7 +404,7 @@ switch() {
     date +%s > "$DEPLOY/since"
     set_link previous "$2"
     set_link current "$1"
-    if [ -n "$3" ]; then write "$SITE/generation" <<< "$3"; fi
+    if [ -n "$3" ]; then write "$SITE/generation" <<< "$3"; rm -f "$SITE/unswitched"; fi
     sync "$SITE"
 }
 
@@ -437,9 +439,9 @@ stop() {
     end_node
 }
 
-# start_instead ID: starts the node with this release. Its server waits until the deploy has switched.
+# start_instead ID: starts the node with this release. Its server waits until a deploy has switched.
 start_instead() {
-    touch "$DEPLOY"/hold-{workers,requests}
+    touch "$DEPLOY"/hold-{workers,requests} "$SITE/unswitched" # the first two are for earlier releases
     [ "$1" = "$(link_name "$SITE/current")" ] || switch "$1" "$(link_name "$SITE/current")" ""
     restart
 }

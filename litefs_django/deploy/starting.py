@@ -5,11 +5,13 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 
+from litefs_django.deploy import layout
 from litefs_django.deploy.cluster import Cluster
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machine import Machine
 from litefs_django.deploy.packing.release import Release
+from litefs_django.deploy.preflight import known_addresses
 
 _ELECTION_TIMEOUT = 120.0  # seconds
 _START_TIMEOUT = 30.0
@@ -33,6 +35,8 @@ def start_nodes(cluster: Cluster, console: Console, release: Release, *, is_new_
             machine.change("start_instead", release.id)
         machine.read_facts()
 
+    if survivors:
+        _check_lost(cluster, survivors[0], release)
     with console.step("Starting the nodes, which elect a primary"):
         cluster.each(lambda machine: machine.change("configure", release.id))
         cluster.each(start, {each for each in stopped if each.name in cluster.members}.union(survivors))
@@ -44,6 +48,18 @@ def start_nodes(cluster: Cluster, console: Console, release: Release, *, is_new_
         except DeployError as error:
             log = cluster.machines[0].ask("recent_log", "litefs-site", "20")
             raise DeployError(f"Log of {cluster.machines[0].name}:\n{log}\n\n{error}") from error
+
+
+def _check_lost(cluster: Cluster, survivor: Machine, release: Release) -> None:
+    """Raise DeployError if the node of a machine that was given up runs. There could be two primaries."""
+    known = known_addresses(cluster).items()
+    lost = {f"{address}/{layout.RELAY_PORT}": name for name, address in known if name not in release.nodes}
+    failing = survivor.ask("failing_ports", *lost).split() if lost else []
+    if running := [name for target, name in lost.items() if target not in failing]:
+        raise DeployError(
+            f'{running[0]} is not lost: its node runs. Turn it off, or put it back into LITEFS_DEPLOY["MACHINES"] and '
+            "deploy."
+        )
 
 
 def _starts(machine: Machine) -> bool:
@@ -65,7 +81,8 @@ def _accept_data_loss(cluster: Cluster, survivors: list[Machine]) -> None:
         cluster.wait_until_healthy([], _USUAL_ELECTION)
     while cluster.primary is None and time.monotonic() < deadline:
         with suppress(DeployError):  # the nodes do not vote yet
-            cluster.successor(survivors).manage("litefs_promote", "--accept-data-loss", "--noinput")
+            if all(each in cluster.running for each in survivors):
+                cluster.successor(survivors).manage("litefs_promote", "--accept-data-loss", "--noinput")
         cluster.read_status()
 
 

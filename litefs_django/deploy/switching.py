@@ -118,6 +118,11 @@ class Switch:
         cluster = self._cluster
         cluster.each(Machine.read_facts, self._running, may_die=True)
         changed = [machine for machine in self._running if machine.facts["fingerprint"] != self._release.fingerprint]
+        if any("has_other_lease" in machine.facts for machine in changed):
+            with self._console.step("Restarting all nodes at once, because they must have the same LEASE_TTL"):
+                cluster.each(lambda each: each.change("restart"), changed, may_die=True)
+                self._await(changed)
+            return
         while changed := [machine for machine in changed if machine not in cluster.absent]:
             voters = [each for each in self._running if each.name in cluster.members and each not in cluster.absent]
             if len(cluster.members) > 1 and 2 * (len(voters) - 1) <= len(cluster.members):

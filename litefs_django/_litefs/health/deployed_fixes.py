@@ -7,12 +7,13 @@ import re
 
 # What a fix mentions, and the arguments of litefs_deploy that do it.
 _WAYS = (
+    (r"^Start .* If that data is lost", "--restart NODE, or for lost data: --recover"),
     (r"--bootstrap|--accept-data-loss", "--recover"),
     (r"Keep the data of", "--resync {node}"),
     (r"in the environment of litefs_run|the same value on all|each node that you change|changed the settings", ""),
     (r"manage\.py migrate|litefs_run with --migrate|Upgrade litefs-django|litefs_members --add", ""),
     (r"manage\.py (litefs_\w+(?: --[\w-]+)*)", "{option}--manage {0}"),
-    (r"[Rr]estart (litefs_run|it)|litefs_run (is running|runs)|^Start ", "--restart {node}"),
+    (r"[Rr]estart (litefs_run|it)|litefs_run (is running|runs)", "--restart {node}"),
     (r"\blogs?\b", "{option}--logs"),
     (r"Stop (all|the foreign)", "--stop NODE"),
 )

@@ -5,14 +5,17 @@ from __future__ import annotations
 import io
 import os
 import shutil
+import sqlite3
 import subprocess
 import sys
 from collections.abc import Collection
+from contextlib import closing, suppress
 from pathlib import Path
 
 from django.apps import apps
 from django.core.management import CommandError, call_command
 from django.db import connections
+from django.db.migrations.recorder import MigrationRecorder
 from django.template.defaultfilters import filesizeformat
 
 from litefs_django import conf, node
@@ -20,6 +23,7 @@ from litefs_django._litefs.peers.peers import peers_from_settings
 from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.on_machine.migrations import known_migrations
 
 _CATCH_UP_TIMEOUT = 35.0  # seconds; after 30, a read that blocks replication is canceled
 
@@ -101,9 +105,25 @@ def restore_copies(moment: str) -> dict[str, list[str]]:
                 raise DeployError(f"{reason} Nothing was changed.") from error
             lines.append(f"Warning: {name} stays as it is. {reason}")
         else:
+            _check_not_newer(name, path)
             found[name] = str(settings.mount_path / name)
             lines.append(said.getvalue().splitlines()[0].removeprefix(f"{path}: "))
     return {"files": list(found.values()), "lines": lines}
+
+
+def _check_not_newer(name: str, path: Path) -> None:
+    """Raise DeployError if a restored database has migrations that neither this release nor the present data has."""
+    alias = next((alias for alias, file in names().items() if file == name), None)
+    if alias is None:
+        return
+    with closing(sqlite3.connect(path)) as restored, suppress(sqlite3.OperationalError):  # it may have no migrations
+        applied = set(restored.execute("SELECT app || '.' || name FROM django_migrations WHERE app NOT LIKE '%.%'"))
+        present = {f"{app}.{name}" for app, name in MigrationRecorder(connections[alias]).applied_migrations()}
+        if later := sorted({each for (each,) in applied} - present - set(known_migrations())):
+            raise DeployError(
+                f"At that moment, {name} had migrations that this release lacks: {', '.join(later)}. Deploy a release "
+                "with them first. Nothing was changed."
+            )
 
 
 def _catch_up() -> None:

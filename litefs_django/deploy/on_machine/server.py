@@ -107,7 +107,7 @@ class ServerRunner:
 
     def _read_order(self) -> Order:
         # A deploy changes the link first, and holds requests until it has changed the generations of all machines.
-        newest, is_held = self._peers.newest, exists(layout.HOLD_REQUESTS)
+        newest, is_held = self._peers.newest, exists(layout.HOLD_REQUESTS) or exists(layout.UNSWITCHED)
         generation, release = read_number(layout.GENERATION), layout.CURRENT.resolve()
         is_outdated, reader = newest > generation, read_text(layout.HOLD_READER)
         if self._is_stopping:

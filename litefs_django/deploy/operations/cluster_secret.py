@@ -15,8 +15,14 @@ from litefs_django.deploy.machine import Machine
 def change(cluster: Cluster, console: Console) -> None:
     """Each machine stores the secret before any uses it, and until all do. So the command can continue."""
     begun = next((each.facts["next_secret"] for each in cluster.machines if each.facts.get("next_secret")), None)
-    if begun is None:
-        _confirm(cluster, console)
+    if not cluster.has_majority(cluster.machines):
+        raise DeployError("--change-secret needs a majority of the machines. Start them, or use --recover first.")
+    if begun is None:  # a node that is locked out must not be the only one with the last writes
+        cluster.wait_until_healthy(cluster.machines)
+    for machine in cluster.absent:
+        console.note(f"Warning: {machine.name} does not answer. It will be locked out, and has to be replaced.")
+    if begun is None or cluster.absent:
+        console.confirm("All nodes restart at once, so requests wait or fail for about 20 seconds. Continue")
     secret = begun or secrets.token_hex(32)
 
     def use(machine: Machine) -> None:
@@ -37,13 +43,3 @@ def change(cluster: Cluster, console: Console) -> None:
         "The cluster has a new secret. A lost machine still knows the site's data, its SECRET_KEY, and the values in "
         f"{cluster.deploy.env_file}, such as the keys of the backup and of DNS. Change those, and deploy."
     )
-
-
-def _confirm(cluster: Cluster, console: Console) -> None:
-    if not cluster.has_majority(cluster.machines):
-        raise DeployError("--change-secret needs a majority of the machines. Start them, or use --recover first.")
-    # A node that is locked out must not be the only one with the last writes.
-    cluster.wait_until_healthy(cluster.machines)
-    for machine in cluster.absent:
-        console.note(f"Warning: {machine.name} does not answer. It will be locked out, and has to be replaced.")
-    console.confirm("All nodes restart at once, so requests wait or fail for about 20 seconds. Continue")

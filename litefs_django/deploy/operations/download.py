@@ -12,6 +12,8 @@ from datetime import datetime
 from pathlib import Path, PurePosixPath
 from typing import IO
 
+from django.template.defaultfilters import pluralize
+
 from litefs_django.deploy.cluster import Cluster
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
@@ -46,12 +48,15 @@ def download_for_development(cluster: Cluster, console: Console, project: Path) 
         for alias in sorted(names.keys() & databases.keys()):
             kept = _put(files / names[alias], databases[alias], mark, SQLITE_SUFFIXES)
             console.note(f"Wrote {databases[alias]}.{f' The old one is {kept.name}.' if kept else ''}")
-        for source, target in ((files / "media", uploads), (files / "directories", root)):
+        # Only the directories that this computer names: the site's user can put anything beside them.
+        kept_directories = [project / each for each in cluster.deploy.directories]
+        places = {files / "directories" / os.path.relpath(each, root): each for each in kept_directories}
+        for source, target in {files / "media": uploads, **places}.items():
             paths = [path for path in source.rglob("*") if path.is_file()]
             if paths and target is not None:
                 differing = sum(bool(_put(path, target / path.relative_to(source), mark)) for path in paths)
                 others = f" {differing} had other content, which is kept with {mark} in their names." * bool(differing)
-                console.note(f"Wrote {len(paths)} files below {target}.{others}")
+                console.note(f"Wrote {len(paths)} file{pluralize(len(paths))} below {target}.{others}")
             elif paths:
                 console.note("Warning: the uploads were left out, because these settings have no MEDIA_ROOT.")
         if unknown := sorted(path.name for path in files.iterdir() if path.is_file()):
@@ -71,12 +76,14 @@ def _fetch(cluster: Cluster, console: Console, directory: Path) -> Mapping[str, 
     with console.step("Downloading"), tempfile.TemporaryFile(dir=directory.parent) as archive:
         machine.change_files("send_copies", machine.facts["current"], output=archive)
         directory.mkdir(mode=0o700)
-        _extract(archive, directory)
+        for path in _extract(archive, directory):
+            console.note(f"Warning: this computer ignores the case of names, so one file is now {path.name!r}.")
     return names
 
 
-def _extract(archive: IO[bytes], directory: Path) -> None:
-    """Write only plain files, and only below `directory`: the site's user has made the archive."""
+def _extract(archive: IO[bytes], directory: Path) -> list[Path]:
+    """Write only plain files below `directory`: the site's user has made the archive. Return the renamed ones."""
+    renamed: list[Path] = []
     archive.seek(0)
     while archive.readline() not in (b"archive:\n", b""):  # a login script may print lines
         pass
@@ -85,14 +92,16 @@ def _extract(archive: IO[bytes], directory: Path) -> None:
             for entry in tar:
                 path = PurePosixPath(entry.name)
                 if entry.isfile() and not path.is_absolute() and ".." not in path.parts:
-                    (directory / path).parent.mkdir(parents=True, exist_ok=True)
-                    content = tar.extractfile(entry)
+                    target, content = directory / path, tar.extractfile(entry)
                     assert content is not None
-                    # "x", because this file system may ignore the case of names.
-                    with (directory / path).open("xb") as file:
+                    target.parent.mkdir(parents=True, exist_ok=True)
+                    if os.path.lexists(target):
+                        renamed.append(target := target.with_stem(f"{target.stem}.duplicate-{len(renamed) + 1}"))
+                    with target.open("xb") as file:
                         shutil.copyfileobj(content, file)
     except tarfile.TarError as error:
         raise DeployError(f"The download is incomplete ({error}). Run the command again.") from error
+    return renamed
 
 
 def _put(source: Path, target: Path, mark: str, suffixes: tuple[str, ...] = ()) -> Path | None:

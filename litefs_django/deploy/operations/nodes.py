@@ -75,6 +75,7 @@ def _start(cluster: Cluster, console: Console, machine: Machine) -> None:
         if not cluster.has_majority({*cluster.running, machine}):
             console.note(f"{machine.name} waits until a majority of the nodes runs.")
             return
+        cluster.wait_until_healthy([])
         machine.read_facts()
         await_servers(cluster, [machine])
         cluster.wait_until_healthy([machine])

@@ -161,6 +161,7 @@ class ReleaseBuilder:
         contents = {
             _MANIFEST: json.dumps(asdict(release)).encode(),
             "fingerprint": release.fingerprint.encode(),
+            "lease_ttl": site.node_settings.get('LITEFS["LEASE_TTL"]', "").encode(),
             "format": str(layout.FORMAT).encode(),
         } | contents
         with tarfile.open(archive, "w:gz", compresslevel=3) as tar:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
+
 from tests.support.cluster import Cluster
 
 
@@ -18,6 +20,15 @@ def test_counters(site: Cluster) -> None:
     path = "/counted/?key=counted"
     for count, node in enumerate([*site.replicas, *site.nodes], 1):
         assert node.fetch("GET", path).json["count"] == count
+
+
+def test_concurrent_counts_are_all_different(site: Cluster) -> None:
+    path = "/counted/?key=concurrent&cache=counters"
+    with ThreadPoolExecutor(6) as threads:
+        counts = threads.map(lambda node: node.fetch("GET", path).json["count"], site.nodes * 10)
+    assert sorted(counts) == list(range(1, 31))
+    expiry = "SELECT expires > datetime('now', '+12 hours') FROM cache_table WHERE cache_key LIKE '%concurrent'"
+    assert site.primary.query(expiry) == [[1]]
 
 
 def test_throttling_in_rest_framework(site: Cluster) -> None:

@@ -24,5 +24,5 @@ def cached(request: HttpRequest) -> JsonResponse:
 
 def counted(request: HttpRequest) -> JsonResponse:
     """Count requests as django-ratelimit does."""
-    key = request.GET["key"]
-    return respond(count=1 if cache.add(key, 1) else cache.incr(key))
+    key, chosen = request.GET["key"], caches[request.GET.get("cache", "table")]
+    return respond(count=1 if chosen.add(key, 1, 86400) else chosen.incr(key))

@@ -95,6 +95,7 @@ if _pages == "all":
     CACHES = {
         "default": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"},
         "table": {"BACKEND": "django.core.cache.backends.db.DatabaseCache", "LOCATION": "cache_table"},
+        "counters": {"BACKEND": "litefs_django.cache.DatabaseCache", "LOCATION": "cache_table"},
     }
     MESSAGE_STORAGE = "django.contrib.messages.storage.session.SessionStorage"
     REST_FRAMEWORK = {"DEFAULT_RENDERER_CLASSES": ["rest_framework.renderers.JSONRenderer"]}

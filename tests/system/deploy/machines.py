@@ -23,11 +23,11 @@ from tests.support.machine import CleanedUp, built_once, wait_until
 
 COMPUTER = "10.0.0.100"
 PROGRAMS = ("apt-ftparchive", "ip", "mmdebstrap", "pebble", "ssh", "systemd-nspawn")
+SYSTEM = ("systemd", "systemd-sysv", "dbus", "openssh-server", "iproute2", "sudo")
 
 _SUITES = {12: "bookworm", 13: "trixie"}
 _PYTHONS = {12: "3.11", 13: "3.13"}
 _KEYRING = "--keyring=/usr/share/keyrings/debian-archive-keyring.gpg"
-_DEBIAN = "systemd,systemd-sysv,dbus,openssh-server,iproute2,sudo"
 # Without "volatile", each sync(1) of a machine would wait for the writes of all tests.
 _BOOT = """
 for cgroup in $0; do echo $$ > "$cgroup/cgroup.procs"; done
@@ -50,7 +50,7 @@ def run(*command: str | Path, **options: Any) -> str:
 
 def image(debian: int = 12) -> Path:
     def build(root: Path) -> None:
-        run("mmdebstrap", "--variant=important", f"--include={_DEBIAN}", _KEYRING, _SUITES[debian], root)
+        run("mmdebstrap", "--variant=important", f"--include={','.join(SYSTEM)}", _KEYRING, _SUITES[debian], root)
         (root / "etc/apt/sources.list").write_text("deb [trusted=yes] file:/mirror/debs ./\n")
         for path in (root / "etc/machine-id", root / "etc/resolv.conf"):
             path.write_text("")

@@ -15,7 +15,7 @@ import pytest
 
 from tests.support.machine import wait_until
 from tests.support.name_server import TOKEN
-from tests.system.deploy.machines import COMPUTER, Machines, debian_mirror
+from tests.system.deploy.machines import COMPUTER, SYSTEM, Machines, debian_mirror
 from tests.system.deploy.project import BY_NAME, DOMAIN, Project, request, visitors
 from tests.system.deploy.test_dns import start_name_server, wait_for_records
 from tests.system.deploy.test_three_machines import FIRST, MANAGE, MODELS, node_process, page
@@ -66,6 +66,7 @@ def test_first_year(project: Project, machines: Machines) -> None:
     assert visits.failures == []
     with visitors(machines, BY_NAME):
         change_the_secret(project, machines)
+        change_the_lease(project, machines)
     undo_a_migration(project, machines)
     lose_the_majority(project, machines)
 
@@ -163,6 +164,12 @@ def change_the_secret(project: Project, machines: Machines) -> None:
     assert [machines.ssh(number, with_own_key).returncode == 0 for number in (2, 4)] == [True, False]
 
 
+def change_the_lease(project: Project, machines: Machines) -> None:
+    project.append(SETTINGS, 'LITEFS["LEASE_TTL"] = 4')
+    assert "Restarting all nodes at once" in project.deploy()
+    assert request(machines, BY_NAME, text="longer lease")[0] == 200
+
+
 def undo_a_migration(project: Project, machines: Machines) -> None:
     saved, moment, release = texts(machines), passed_second(), project.release
     project.replace(MODELS, '    note = models.TextField(default="")\n', "")
@@ -198,9 +205,8 @@ def test_new_python_and_new_packages(project: Project, machines: Machines) -> No
     machines.set_hosts({DOMAIN: [1]})
     project.deploy(DOMAIN, "admin@10.0.0.1", "--no-copy-data")
     assert request(machines, 1, text="kept")[0] == 200
-    shutil.copytree(
-        debian_mirror("python", "python3-venv", "curl", "systemd", "caddy", debian=13), machines.wheels / "13"
-    )
+    packages = ("python3-venv", "curl", "caddy", "?priority(required)", "?priority(important)", *SYSTEM)
+    shutil.copytree(debian_mirror("python", *packages, debian=13), machines.wheels / "13")
     machines.run(1, "echo 'deb [trusted=yes] file:/mirror/wheels/13 ./' > /etc/apt/sources.list; apt-get update")
     machines.run(1, "DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends python3-venv")
     machines.run(1, "systemctl restart litefs-site")
@@ -225,7 +231,7 @@ def test_programs_of_newer_ubuntu_and_a_node_that_does_not_start(project: Projec
     machines.set_hosts({DOMAIN: [1]})
     machines.run(1, "apt-get update; apt-get install --yes --no-install-recommends rust-coreutils sudo-rs apparmor")
     machines.run(1, "ln -s /usr/lib/cargo/bin/coreutils/* /usr/local/bin; ln -s /usr/bin/sudo-rs /usr/local/bin/sudo")
-    machines.run(1, "install --version | grep uutils; sudo --version | grep sudo-rs")
+    machines.run(1, "readlink -f $(command -v install) | grep coreutils; sudo --version 2>&1 | grep sudo-rs")
     profile = "profile fusermount3 /usr/bin/fusermount3 {\n  include if exists <local/fusermount3>\n}\n"
     machines.run(1, "cat > /etc/apparmor.d/fusermount3", input=profile)
     project.append("mysite/settings.py", "import os; assert not os.path.exists('/var/tmp/broken')")

@@ -195,3 +195,17 @@ def test_each_chunk_is_fetched_once(django_assert_num_queries: Any) -> None:
     file = storage.open(storage.save("large", ContentFile(content)))
     with django_assert_num_queries(2):
         assert file.read() == content
+
+
+def test_errors_say_what_the_storage_cannot_do() -> None:
+    name = storage.save("a.txt", ContentFile(b"text"))
+    with storage.open(name) as file:
+        for use in (lambda: storage.path(name), lambda: storage.location, file.fileno):
+            with pytest.raises(
+                (NotImplementedError, AttributeError, OSError), match="in the database, not on the disk"
+            ):
+                use()
+    with pytest.raises(ValueError, match=r"To write a file in DatabaseStorage, use save\(\)"):
+        storage.open("new.txt", "w")
+    with pytest.raises(ImproperlyConfigured, match="has no options, but got location"):
+        DatabaseStorage(location="/srv")
