@@ -143,7 +143,10 @@ class Deployment:
                 "removal that was interrupted, deploy."
             )
         if set(self._settings.data_nodes) <= set(names):
-            raise DeployError(f"{names[-1]} is the last machine with data. To end the site, --download its data.")
+            raise DeployError(
+                f"{names[-1]} is the last machine with data. To shut the site down, get its data with --download, and "
+                "turn the machine off."
+            )
         file = self._without(names)
         with self.locked() as cluster:
             dns = "" if self._settings.dns else " Then take them out of DNS or the balancer, and turn them off."
@@ -174,7 +177,7 @@ class Deployment:
                     "machine in MACHINES, or turn one more off, and run --recover again."
                 )
             file = self._without(names)
-            removal = f" {', '.join(names)} leave {file.path.name}." * bool(names)
+            removal = f" This removes {', '.join(names)} from {file.path.name}." * bool(names)
             if cluster.primary is None:
                 self._console.confirm(
                     f"The site continues with the data of {installing.names(cluster.data_nodes)}. Writes that only "

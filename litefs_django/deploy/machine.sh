@@ -21,7 +21,10 @@ link_name() { basename "$(readlink "$1" || true)"; }
 # Prints the output only after an error. So a lost connection does not end the command.
 quietly() { local output; output=$("$@" 2>&1 < /dev/null) || fail "$(tail -n 60 <<< "$output")"; }
 # write FILE [OPTIONS OF INSTALL]: replaces the file by stdin.
-write() { install -D -m 644 "${@:2}" /dev/null "$1.new"; cat > "$1.new"; sync "$1.new"; mv -T "$1.new" "$1"; }
+write() {
+    [[ " ${*:2} " = *" -m "* ]] || set -- "$@" -m 644 # the install of uutils accepts only one mode
+    install -D "${@:2}" /dev/null "$1.new"; cat > "$1.new"; sync "$1.new"; mv -T "$1.new" "$1"
+}
 set_link() { if [ -n "$2" ]; then ln -sfn "releases/$2" "$SITE/$1.new"; mv -T "$SITE/$1.new" "$SITE/$1"; else rm -f "$SITE/$1"; fi; }
 # Fails if the distribution has replaced the Python of a virtual environment.
 has_python() {

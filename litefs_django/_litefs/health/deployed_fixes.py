@@ -13,8 +13,9 @@ _WAYS = (
     (r"in the environment of litefs_run|the same value on all|each node that you change|changed the settings", ""),
     (r"manage\.py migrate|litefs_run with --migrate|Upgrade litefs-django|litefs_members --add", ""),
     (r"manage\.py (litefs_\w+(?: --[\w-]+)*)", "{option}--manage {0}"),
+    (r"running on the other nodes", "--restart NODE"),
     (r"[Rr]estart (litefs_run|it)|litefs_run (is running|runs)", "--restart {node}"),
-    (r"\blogs?\b", "{option}--logs"),
+    (r"(?<!kernel's )\blogs?\b", "{option}--logs"),
     (r"Stop (all|the foreign)", "--stop NODE"),
 )
 

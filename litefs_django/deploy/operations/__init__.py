@@ -1,1 +1,1 @@
-"""What the owner does with a deployed site, apart from deploys. The machines are locked meanwhile."""
+"""Operations on a deployed site, other than deploys. The machines are locked meanwhile."""

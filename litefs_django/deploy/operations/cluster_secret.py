@@ -13,7 +13,7 @@ from litefs_django.deploy.machine import Machine
 
 
 def change(cluster: Cluster, console: Console) -> None:
-    """Each machine stores the secret before any uses it, and until all do. So the command can continue."""
+    """Store the secret on all machines before any uses it, so that an interrupted run can resume."""
     begun = next((each.facts["next_secret"] for each in cluster.machines if each.facts.get("next_secret")), None)
     if not cluster.has_majority(cluster.machines):
         raise DeployError("--change-secret needs a majority of the machines. Start them, or use --recover first.")

@@ -25,7 +25,7 @@ from litefs_django.deploy.site import local_databases, local_uploads
 def download(cluster: Cluster, console: Console, target: Path) -> None:
     """Create the directory `target`, once all has arrived."""
     if os.path.lexists(target):
-        raise DeployError(f"--download {target}: that exists. Name a new directory.")
+        raise DeployError(f"--download {target}: this path already exists. Name a new directory.")
     if not target.absolute().parent.is_dir():
         raise DeployError(f"--download {target}: the directory {target.parent} does not exist.")
     with tempfile.TemporaryDirectory(prefix=".download-", dir=target.absolute().parent) as name:
@@ -40,7 +40,7 @@ def download_for_development(cluster: Cluster, console: Console, project: Path) 
     if not databases:
         raise DeployError("These settings have no SQLite file to replace. Use --download DIRECTORY.")
     if present := [str(path) for path in databases.values() if os.path.lexists(path)]:
-        console.confirm(f"Replace {' and '.join(present)} by the site's data, and keep a copy")
+        console.confirm(f"Replace {' and '.join(present)} with the site's data, and keep a copy")
     mark = f"before-{datetime.now().astimezone():%Y%m%d-%H%M%S}"
     with tempfile.TemporaryDirectory(prefix=".download-", dir=project) as name:
         files = Path(name, "files")

@@ -36,11 +36,13 @@ def resync(cluster: Cluster, console: Console, name: str) -> None:
     others = [each for each in cluster.running if each is not machine]
     sources = [each for each in others if not each.is_witness]
     if not sources or not cluster.has_majority(others):
-        raise DeployError(f"{name} can copy the data only while a majority of the other nodes runs. Start them first.")
+        raise DeployError(
+            f"--resync needs a majority without {name}, including a node with data. Start the other nodes first."
+        )
     if not machine.is_witness:
         require_space(cluster, 2 * int(sources[-1].ask("size_of_databases")), "A new copy needs", [machine])
     kept = f"{layout.STATE}/before_resync/{datetime.now(UTC):%Y-%m-%dT%H%M%S}"
-    console.confirm(f"Replace the data of {name} by the primary's, and keep the old data in {kept}")
+    console.confirm(f"Replace the data of {name} with the primary's, and keep the old data in {kept}")
     with console.step(f"Stopping {name}"):
         machine.change("stop")
         try:

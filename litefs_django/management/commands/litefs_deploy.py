@@ -44,10 +44,10 @@ _OPERATIONS: dict[str, dict[str, tuple[str | None, str | int | None, str]]] = {
         "--update": (None, 0, "Install the system's updates and reboot, one machine after the other."),
         "--stop": ("NODE", None, "Stop a node."),
         "--restart": ("NODE", None, "Start or restart a node."),
-        "--resync": ("NODE", None, "Let a node copy its data anew."),
+        "--resync": ("NODE", None, "Replace a node's data with a copy of the primary's."),
         "--remove": ("NODE", "+", "Remove machines for good, and deploy."),
         "--change-secret": (None, 0, "Lock a lost machine out of the cluster."),
-        "--recover": (None, 0, "Go on after the loss of a majority of the machines, and deploy."),
+        "--recover": (None, 0, "Continue without a lost majority, and deploy. May lose the last writes."),
     },
 }
 _ACTIONS = ["--dry-run", "--rollback", *(name for options in _OPERATIONS.values() for name in options)]
@@ -80,7 +80,7 @@ class Command(LiteFSCommand):
             action=argparse.BooleanOptionalAction,
             help="Start with this computer's database and uploaded files. Default: ask.",
         )
-        parser.add_argument("--deployment", metavar="NAME", help="Another site than production, like staging.")
+        parser.add_argument("--deployment", metavar="NAME", help="Like staging. Default: production.")
         parser.add_argument(
             "--replace-secrets",
             action="store_true",
@@ -99,7 +99,7 @@ class Command(LiteFSCommand):
             action="store_true",
             help="Install the newest versions that the requirements allow.",
         )
-        action.add_argument("--rollback", action="store_true", help="Go back to the release before.")
+        action.add_argument("--rollback", action="store_true", help="Return to the previous release.")
         action.add_argument("--task", choices=TASKS, help=argparse.SUPPRESS)
         for title, options in _OPERATIONS.items():
             group = parser.add_argument_group(title)

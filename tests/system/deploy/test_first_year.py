@@ -90,7 +90,7 @@ def get_the_data(project: Project, machines: Machines) -> None:
     project.deploy("--download", str(target))
     assert set(saved) <= set(texts_in(target / "db.sqlite3"))
     assert (target / "media/a.txt").read_text() == "an upload"
-    assert "that exists" in project.deploy("--download", str(target), code=1)
+    assert "already exists" in project.deploy("--download", str(target), code=1)
 
     project.manage("migrate", "--verbosity=0")
     project.manage("shell", "--command=Entry.objects.create(text='local')")
@@ -208,7 +208,7 @@ def test_new_python_and_new_packages(project: Project, machines: Machines) -> No
     packages = ("python3-venv", "curl", "caddy", "?priority(required)", "?priority(important)", *SYSTEM)
     shutil.copytree(debian_mirror("python", *packages, debian=13), machines.wheels / "13")
     machines.run(1, "echo 'deb [trusted=yes] file:/mirror/wheels/13 ./' > /etc/apt/sources.list; apt-get update")
-    machines.run(1, "DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends python3-venv")
+    machines.run(1, "DEBIAN_FRONTEND=noninteractive apt-get full-upgrade --yes -o Dpkg::Options::=--force-confold")
     machines.run(1, "systemctl restart litefs-site")
     project.append(MODELS, "    stars = models.IntegerField(default=3)")
     project.manage("makemigrations")

@@ -51,7 +51,7 @@ def test_machines_leave_the_settings() -> None:
         (["--node=web9", "--logs"], "There is no node 'web9'. Choose from: web1."),
         (["--remove", "web9"], "There is no node 'web9'. Choose from: web1."),
         (["--remove", "web1"], "web1 is the last machine"),
-        (["--download=shop"], "--download shop: that exists."),
+        (["--download=shop"], "--download shop: this path already exists."),
         ([*FIRST, "--update"], "--update takes the machines from litefs_settings.py."),
     ],
 )
