@@ -41,7 +41,7 @@ class Refusals:
         return bool(self._texts)
 
     def __str__(self) -> str:
-        return "\n\n".join(filter(None, [*self._texts, self.footer]))
+        return "\n\n".join(filter(None, [*dict.fromkeys(self._texts), self.footer]))
 
     def add(self, *texts: str) -> None:
         self._texts += texts

@@ -21,7 +21,7 @@ from django.http import Http404
 from django.urls import get_resolver
 from django.utils.module_loading import import_string
 
-from litefs_django.deploy.layout import MAX_WAIT, NOT_SAVED, READER_SETTINGS, RETRY_AFTER
+from litefs_django.deploy.layout import MAX_WAIT, NOT_SAVED, RETRY_AFTER
 from litefs_django.deploy.on_machine.client_address import Proxies
 
 _FORWARDED_FOR = b"x-forwarded-for"
@@ -72,7 +72,9 @@ def asgi(path: str, trusted_proxies: Sequence[str] = ()) -> Callable[..., Any]:
 
 
 def _prepare(site: Callable[..., Any]) -> Callable[..., Any]:
-    if "LITEFS_COPY_PATH" in os.environ and settings.SETTINGS_MODULE != READER_SETTINGS:
+    if "LITEFS_COPY_PATH" in os.environ and not any(
+        name.endswith(".ReadOnlyMiddleware") for name in settings.MIDDLEWARE
+    ):
         raise ImproperlyConfigured("wsgi.py or asgi.py forces its settings. Use os.environ.setdefault() there.")
     get_resolver().url_patterns  # noqa: B018  # a release whose views cannot be imported does not start
     # By default, Django sends errors only to ADMINS.

@@ -8,9 +8,10 @@ from pathlib import Path
 from typing import Any
 
 from litefs_django._litefs.system.paths import exists
-from litefs_django.deploy.layout import SETTINGS_MODULE
+from litefs_django.deploy import layout
 
-_site: dict[str, Any] = {name: value for name, value in vars(import_module(SETTINGS_MODULE)).items() if name.isupper()}
+_module = import_module(layout.SETTINGS_MODULE)
+_site: dict[str, Any] = {name: value for name, value in vars(_module).items() if name.isupper()}
 globals().update(_site)
 
 MIDDLEWARE = [

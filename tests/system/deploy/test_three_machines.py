@@ -170,6 +170,7 @@ def deploy_migrations(project: Project, machines: Machines) -> None:
             machines.run(first, "touch /var/tmp/go")
     assert json.loads(waiting.result()[1])["release"] == release
     assert "Pages that only read are served meanwhile." in deploy.result()
+    assert "no read-only server" not in deploy.result()
     assert "a rollback" not in deploy.result()
     project.replace("guestbook/migrations/0002_stars.py", WAITING_OPERATION, "")
     assert "Migrations to unapply: guestbook.0002_stars" in project.deploy("--rollback", answers="y\n")
