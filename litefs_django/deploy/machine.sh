@@ -124,8 +124,10 @@ failing_ports() {
 # listen PORT...: accepts connections for 30 seconds at most. Prints the id of its process, unless that fails.
 listen() {
     local port process
-    timeout 30 systemd-socket-activate --accept "${@/#/--listen=}" true &> /dev/null < /dev/null &
+    systemd-socket-activate --accept "${@/#/--listen=}" true &> /dev/null < /dev/null &
     process=$!
+    # Not with timeout: that of uutils passes no SIGTERM on.
+    (exec &> /dev/null < /dev/null; sleep 30; end_listening "$process") &
     for port; do
         until [ -n "$(ss -Hltn "sport = $port")" ]; do
             kill -0 "$process" 2> /dev/null && ((SECONDS < 5)) || return 0

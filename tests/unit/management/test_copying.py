@@ -18,9 +18,9 @@ from django.test import override_settings
 from litefs_django.exceptions import CommitOutcomeUnknown
 from litefs_django.management import copying
 from litefs_django.management.base import command_errors, format_size
-from litefs_django.management.commands.litefs_import import _check_room
 from litefs_django.management.copying import CopyError, count_rows, find_database
 from litefs_django.management.progress import InterruptibleProgress
+from litefs_django.management.replacing import check_room
 from tests.unit.management.test_progress import Terminal
 
 
@@ -94,9 +94,9 @@ def test_rows_of_internal_tables_are_not_counted() -> None:
 
 
 def test_check_room(tmp_path: Path) -> None:
-    _check_room(tmp_path, 1)
+    check_room(tmp_path, 1, "the import")
     with pytest.raises(CopyError, match=r"The disk of .* has .* MB free; the import needs 1,000,000,000,000\.0 MB\."):
-        _check_room(tmp_path, 10**18)
+        check_room(tmp_path, 10**18, "the import")
 
 
 @pytest.mark.parametrize(("size", "words"), [(0, "0 bytes"), (99_999, "99,999 bytes"), (1_250_000_000, "1,250.0 MB")])
