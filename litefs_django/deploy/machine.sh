@@ -25,7 +25,9 @@ write() {
     [[ " ${*:2} " = *" -m "* ]] || set -- "$@" -m 644 # the install of uutils accepts only one mode
     install -D "${@:2}" /dev/null "$1.new"; cat > "$1.new"; sync "$1.new"; mv -T "$1.new" "$1"
 }
-set_link() { if [ -n "$2" ]; then ln -sfn "releases/$2" "$SITE/$1.new"; mv -T "$SITE/$1.new" "$SITE/$1"; else rm -f "$SITE/$1"; fi; }
+# The mv of uutils does not replace a link to a directory.
+replace_link() { ln -sfn "$1" "$2.new"; /usr/bin/python3 -ISc 'import os, sys; os.replace(*sys.argv[1:])' "$2.new" "$2"; }
+set_link() { if [ -n "$2" ]; then replace_link "releases/$2" "$SITE/$1"; else rm -f "$SITE/$1"; fi; }
 # Fails if the distribution has replaced the Python of a virtual environment.
 has_python() {
     local name
@@ -382,8 +384,7 @@ configure_dns() {
     update <(echo "$2") "$UNITS/litefs-site-dns.service" dns_changed
     if [ "$1" != "$(link_name "$DNS/current")" ]; then
         touch "$CONFIG/dns_changed"
-        ln -sfn "$1" "$DNS/next"
-        mv -T "$DNS/next" "$DNS/current"
+        replace_link "$1" "$DNS/current"
     fi
     if [ -e "$CONFIG/dns_changed" ] || ! systemctl --quiet is-active litefs-site-dns; then
         systemctl daemon-reload
