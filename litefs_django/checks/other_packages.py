@@ -18,7 +18,9 @@ from litefs_django.checks.base import check, valid_settings
 _SCHEDULER = re.compile(
     rb"^[^#\n]*\b((Background|AsyncIO|Gevent|Tornado|Twisted)Scheduler\(|schedule\.run_pending\(|Rocketry\()", re.M
 )
-_NOT_IN_SERVER = re.compile(r"(^|/)(management|migrations|tests?|site-packages|node_modules|\.\w+)/|(^|/)tests?(_|\.)")
+_NOT_IN_SERVER = re.compile(
+    r"(^|/)(management|migrations|tests?|benchmarks|site-packages|node_modules|\.\w+)/|(^|/)tests?(_|\.)"
+)
 
 
 @check("project", valid_settings)

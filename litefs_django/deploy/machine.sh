@@ -221,7 +221,7 @@ install_litefs() {
 install_release() {
     local release=$SITE/releases/$1 venv files
     venv=$SITE/venvs/$2-$(basename "$(readlink -f /usr/bin/python3)")
-    if [ -e "$release/installed" ]; then # with a Python that is gone
+    if [ -e "$release/installed" ] && ! has_python "$release/venv"; then
         install_venv "$release" "$venv"
         ln -sfn "$venv" "$release/venv"
         [ "$1" != "$(link_name "$RUN/started")" ] || rm "$RUN/started" # so that the deploy restarts the node

@@ -714,7 +714,7 @@ def test_a_pragma_that_writes_is_a_write(connection: DatabaseWrapper, node: Node
 @pytest.mark.parametrize("sql", ["VACUUM", "PRAGMA incremental_vacuum", "PRAGMA incremental_vacuum(9)"])
 def test_a_database_does_not_shrink(connection: DatabaseWrapper, sql: str) -> None:
     """LiteFS would no longer replicate it."""
-    with pytest.raises(NotSupportedError, match="stops replicating"), connection.cursor() as cursor:
+    with pytest.raises(NotSupportedError, match="use litefs_shrink"), connection.cursor() as cursor:
         cursor.execute(sql)
 
 

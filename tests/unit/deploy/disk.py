@@ -25,6 +25,7 @@ setpriv() { "$PYTHON" "${@:5}"; }
 install() { local words=("${@/#litefs-site/$(id -g)}"); command install "${words[@]}"; }
 chgrp() { :; }; chown() { :; }; sync() { :; }
 node_name() { echo web1; }
+install_venv() { :; }; has_python() { :; }
 """
 # Inserts $0 between the functions of machine.sh and the call.
 _READ_SCRIPT = r"""
@@ -50,8 +51,7 @@ class Disk(Machine):
         super().__init__(root.name, "nowhere", is_witness=False)
         self.root, self.state = root, state
         self.limit = ""  # a command of the shell
-        write(root, {"venvs/v.installed": ""})
-        (root / "venvs/v").mkdir()
+        (root / "venvs").mkdir(parents=True, exist_ok=True)
         state.mkdir(exist_ok=True)
 
     def command(self, *remote: str, options: tuple[str, ...] = ()) -> list[str]:

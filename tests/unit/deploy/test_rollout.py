@@ -45,7 +45,7 @@ def test_the_primary_gets_the_first_request() -> None:
     machines = [Mock(is_witness=False, ask=partial(ask, is_primary)) for is_primary in (False, True)]
     cluster = Mock(running=machines, primary=machines[1], newest=None, members=[each.name for each in machines])
     cluster.each = lambda function, group, may_die: [function(each) for each in group]
-    Switch(cluster, Mock(), Mock(domain="site.test", check_path="/"), "").verify()
+    Switch(cluster, Mock(), Mock(domain="site.test", check_path="/", readers=[]), "").verify()
     assert has_thumbnails == [True, True]
 
 
@@ -79,12 +79,13 @@ def test_rollback_keeps_the_uploads(checkout: Checkout) -> None:
         import io
         from django.core.files.storage import default_storage
         from django.core.management import call_command
-        from litefs_django.deploy.on_machine import migrations, tasks
+        from litefs_django.deploy.on_machine import migrations
         call_command("migrate", verbosity=0)
         default_storage.save("imported", io.BytesIO(b"text"))
         known = [it for it in migrations.known_migrations() if not it.startswith(("litefs_files", "auth.0012"))]
-        print(*(name[:9] for name in tasks.plan_way_back(known)["names"]))
-        migrations.unapply("default", migrations.later_migrations("default", known))
+        later = migrations.later_migrations("default", known)
+        print(*(str(each)[:9] for each in later))
+        migrations.unapply("default", later)
         call_command("migrate", verbosity=0)
         print(default_storage.exists("imported"))
     """

@@ -10,6 +10,7 @@ from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from socketserver import ThreadingUnixStreamServer
 from tempfile import TemporaryDirectory
+from unittest.mock import Mock
 
 import pytest
 
@@ -108,3 +109,11 @@ def test_reads_wait_if_the_reader_has_died(room: WaitingRoom, send: Send, direct
     wait_until(lambda: room.waiting, "it waits")
     room.release(has_server=True)
     assert reply.result()[2] == b"server text"
+
+
+def test_an_error_ends_only_its_visit(room: WaitingRoom, send: Send, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(waiting_room, "_read_request", Mock(side_effect=ZeroDivisionError))
+        with pytest.raises(ConnectionError):
+            send("/read").result()
+    assert send("/read").result() == (200, "", b"reader text")

@@ -32,6 +32,7 @@ STARTERS = {
     "_litefs/system/threads.py": "test_a_loop_continues_and_is_reported_while_it_fails",
     "db/backends/sqlite3/reading/read_lock.py": "test_the_thread_dies",
     "db/backends/sqlite3/writing/group_queue.py": "test_the_thread_fails",
+    "deploy/on_machine/waiting_room.py": "test_an_error_ends_only_its_visit",
     "forwarding/aiohttp_client.py": "",  # only waits until the event loop ends
     "monitoring/signal_sender.py": "test_the_thread_survives_an_error",
 }
