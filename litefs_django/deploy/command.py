@@ -109,6 +109,7 @@ class Deployment:
                 keeps_serving=keeps_serving,
                 is_new_site=self._is_new_site,
                 has_alert_urls="alerts" in site.extras,
+                has_database_cache=site.has_database_cache,
                 backup=redacted(self._loaded.values["LITEFS"].get("BACKUP") or "BACKUP") * ("backup" in site.extras),
             )
 

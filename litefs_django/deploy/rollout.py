@@ -42,6 +42,7 @@ class Rollout:
         keeps_serving: bool,
         is_new_site: bool,
         has_alert_urls: bool,
+        has_database_cache: bool,
         backup: str,
     ) -> None:
         """`is_new_site` is True if the user has named the domain and the machines. `backup` is its URL, or ""."""
@@ -55,6 +56,9 @@ class Rollout:
         if is_new_site and not self._current:
             new_cluster.mark_as_new_site(cluster)
         installing.install(cluster, self._console, release, archive)
+        is_up = bool(self._current and cluster.primary)
+        if has_database_cache and is_up:  # the trial's page may use the cache
+            self._create_cache_tables(release)
         is_migrated = self._try(release)
         if has_alert_urls:
             self._check_alerts(release)
@@ -65,6 +69,8 @@ class Rollout:
         if data is not None:
             with self._console.step(f"Copying {data}"):
                 data.copy_to(cluster, self._primary(), release, self._directory, self._console)
+        if has_database_cache and not is_up:
+            self._create_cache_tables(release)
         switch = Switch(cluster, self._console, release, previous)
         migrations = None
         if self._current and switch.is_needed and not is_migrated:
@@ -90,6 +96,9 @@ class Rollout:
             switch.one_by_one(primary_first=migrations is not None)
         else:
             switch.verify()
+
+    def _create_cache_tables(self, release: Release) -> None:
+        self._primary().change("run", release.id, "python", "manage.py", "createcachetable")
 
     def _check_alerts(self, release: Release) -> None:
         machine = self._cluster.machines[0]

@@ -42,6 +42,7 @@ class Site:
     media_root: str
     not_uploads: Sequence[str]
     readers: Sequence[str] = ()
+    has_database_cache: bool = False
 
 
 def read_result(output: str) -> Any:

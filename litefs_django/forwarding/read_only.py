@@ -1,6 +1,6 @@
 """Replaces LiteFSMiddleware in the server that answers reads during a migration (../deploy/DESIGN.md, "A hold").
 
-It stops a request before its first write, and responds with the header MUST_WAIT. The request can then run again.
+A request stops before its first write, and gets a response with the header MUST_WAIT. It can then run again.
 """
 
 from __future__ import annotations

@@ -8,6 +8,7 @@ import re
 # What a fix mentions, and the arguments of litefs_deploy that do it.
 _WAYS = (
     (r"^Start .* If that data is lost", "--restart NODE, or for lost data: --recover"),
+    (r"^A majority of nodes", "--restart NODE, or if the machines are lost for good: --recover"),
     (r"--bootstrap|--accept-data-loss", "--recover"),
     (r"Keep the data of", "--resync {node}"),
     (r"in the environment of litefs_run|the same value on all|each node that you change|changed the settings", ""),

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from django.template.defaultfilters import filesizeformat
-
 from litefs_django.deploy import layout
 from litefs_django.deploy.cluster import Cluster
 from litefs_django.deploy.console import Console
@@ -22,7 +20,7 @@ def shrink(cluster: Cluster, console: Console, alias: str) -> None:
         raise DeployError(f"--shrink {alias}: there is no such database. Choose from: {', '.join(sizes)}.")
     require_space(cluster, _COPIES * sizes[alias], "Shrinking needs")
     console.confirm(
-        f"Database {alias!r} has a size of {filesizeformat(sizes[alias])}. While it shrinks, pages that only read "
+        f"Database {alias!r} has a size of {sizes[alias] / 1e6:,.1f} MB. While it shrinks, pages that only read "
         f"are served, and writes wait. After {layout.MAX_WAIT} s, they get the status 503.\nContinue"
     )
     with console.step("Shrinking, while writes wait"):

@@ -27,6 +27,8 @@ from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.review import app_checks, mail_checks
 from litefs_django.deploy.review.findings import Finding
 
+_DATABASE_CACHE = "litefs_django.cache.DatabaseCache"
+
 
 def describe(root: str, file: str, env_file: str, static_root: str | None) -> dict[str, Any]:
     """`root` is the deployed directory, `file` the deployment's settings file, and `static_root` the site's own."""
@@ -81,6 +83,7 @@ def _site_fields(litefs: LiteFSSettings, copy: Path) -> dict[str, Any]:
         # Caddy serves only a plain path: not another server's URL, and not the whole site.
         "static_prefix": url if re.fullmatch(r"(/[\w.~-]+)+/", url := settings.STATIC_URL or "", re.ASCII) else "",
         "readers": [node.name for node in litefs.cluster.data_nodes if not node.priority],
+        "has_database_cache": any(it.get("BACKEND") == _DATABASE_CACHE for it in settings.CACHES.values()),
         "stores_uploads": app_checks.stores_uploads(),
         "media_root": media.relative_to(copy).as_posix() if copy in media.parents else "",
     }

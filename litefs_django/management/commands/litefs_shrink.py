@@ -25,7 +25,7 @@ from litefs_django.management.copying import CopyError
 from litefs_django.management.progress import InterruptibleProgress
 from litefs_django.management.wal_buffer import WalBuffer
 
-# It needs this many times the database's size: for the compact copy, the WalBuffer or LiteFS's LTX file, and the WAL.
+# Disk space, in sizes of the database: the compact copy, the WalBuffer or LiteFS's LTX file, and the WAL.
 _COPIES = 3
 _API_TIMEOUT = 25.0  # seconds; LiteFS waits 10 for its lock, which expires after 30
 _ATTEMPTS = 3

@@ -191,6 +191,7 @@ def lose_the_majority(project: Project, machines: Machines) -> None:
     wait_until(lambda: texts(machines, survivor) == saved, "it has all writes")
     for number in {1, 2, 3} - {survivor}:
         machines.cut_power(number)
+    assert "lost for good: --recover" in project.deploy("--status", code=1)
     assert "If they are lost for good, use --recover." in project.deploy(code=1)
     assert project.deploy("--recover", answers="y\ny\n").endswith("Healthy.\n")
     assert request(machines, survivor, text="alone")[0] == 200

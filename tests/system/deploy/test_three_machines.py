@@ -19,6 +19,7 @@ MODELS, URLS = "guestbook/models.py", "mysite/urls.py"
 MANAGE = "/srv/litefs-site/current/run python manage.py"
 SCHEDULE = {"""shell --command 'open("/var/tmp/works")'""": "2099-01-01"}
 FIRST = (DOMAIN, "root@10.0.0.1", "admin@10.0.0.2", "root@10.0.0.3")
+CACHES = {"default": {"BACKEND": "litefs_django.cache.DatabaseCache", "LOCATION": "cache"}}
 
 WAITING_OPERATION = """
 import os
@@ -130,6 +131,7 @@ def deploy_code(project: Project, machines: Machines) -> None:
     (project.path / "guestbook/static/first.css").rename(project.path / "guestbook/static/second.css")
     project.append("litefs_settings.py", 'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = True')
     project.append("litefs_settings.py", f'LITEFS_DEPLOY["SCHEDULE"] = {SCHEDULE!r}')
+    project.append("litefs_settings.py", f"CACHES = {CACHES!r}")
     release = project.next_release()
     project.deploy()
     assert [page(machines, number)["release"] for number in (1, 2, 3)] == [release] * 3
@@ -140,10 +142,8 @@ def deploy_code(project: Project, machines: Machines) -> None:
     assert "Healthy." in project.deploy("--status")
     assert {f"web{number}" for number in (1, 2, 3)} <= set(project.deploy("--logs").split())
     shell = ("--manage", "shell", "--no-imports", "--interface=python")
-    assert (
-        project.deploy(*shell, answers="import litefs_django as l; print(l.is_primary()); exit(7)", code=7)
-        == f"Site: {DOMAIN} (litefs_settings.py)\nTrue\n"
-    )
+    code = "import litefs_django as l, django.core.cache as c; print(l.is_primary(), c.cache.add('a', 1)); exit(7)"
+    assert project.deploy(*shell, answers=code, code=7) == f"Site: {DOMAIN} (litefs_settings.py)\nTrue True\n"
 
 
 def deploy_secret(project: Project, machines: Machines) -> None:
