@@ -67,7 +67,8 @@ def write_files(directory: Path, server: str, *, has_peers: bool) -> tuple[int, 
         "site": {"static_prefix": "/static/", "extras": ["prometheus"]},
         "deploy": {"domains": ["site.test"], "private_proxies": [PROXY]},
         "layout": vars(layout)
-        | {"PROXY_PORT": own, "PUBLIC_PORT": public, "HOST_SUFFIX": "", "PAUSED": directory / "p"},
+        | {"PROXY_PORT": own, "PUBLIC_PORT": public, "HOST_SUFFIX": "", "PAUSED": directory / "p"}
+        | {"HOLD_VISITORS": directory / "leaving"},
         "proxy_fix": PROXY_FIX,
         "node": "localhost",
         "peers": [f"localhost:{other}"] * has_peers,
@@ -76,6 +77,7 @@ def write_files(directory: Path, server: str, *, has_peers: bool) -> tuple[int, 
     replacements = {
         "admin unix//var/lib/caddy/admin.socket": "admin off\ndefault_bind 127.0.0.1",
         "disable_redirects": "off",
+        "health_checker.active": "nothing",  # the log shows when Caddy has checked the nodes
         "https://site.test": f"https://site.test:{public}",
         "servers :": "servers 127.0.0.1:",
         "http://:80": f"http://:{plain}",
@@ -158,6 +160,8 @@ def check_own_urls(get: Get, paused: Path) -> None:
     assert get("/LITEFS/serving")[2] == get("/LITEFS/metrics")[2] == "site.test"  # the server gets the usual spelling
     paused.touch()
     assert get("/litefs/serving") == get("http://site.test/litefs/serving") == (200, "no-store", "")
+    paused.with_name("leaving").touch()
+    assert [get("/litefs/serving")[0], get("/")[0]] == [503, 200]
 
 
 def check_host_and_static_files(get: Get) -> None:
