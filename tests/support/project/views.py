@@ -694,7 +694,10 @@ def report(request: HttpRequest) -> HttpResponseBase:
     def lines() -> Iterator[str]:
         print(f"ran {request.GET['name']}", flush=True)
         with connection.cursor() as cursor:
-            cursor.execute("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT 1 FROM n) SELECT i FROM n, sqlite_master")
+            # With a plain join, SQLite 3.40 would first compute all of the endless rows.
+            cursor.execute(
+                "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT 1 FROM n) SELECT i FROM n CROSS JOIN sqlite_master"
+            )
             while cursor.fetchone() and not Path(request.GET["until"]).exists():
                 time.sleep(0.01)
         yield node()
