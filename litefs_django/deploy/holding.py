@@ -31,7 +31,7 @@ def holding(
     primary = [machine for machine in servers if machine is cluster.primary]
 
     def each(function: Callable[[Machine], object], group: Sequence[Machine]) -> list[Machine]:
-        """Return the machines for which the function has returned True."""
+        """Call the function on each machine. Return the machines whose result is True."""
         return [machine for machine, result in cluster.each(function, group, may_die=True).items() if result is True]
 
     def use_copy(machine: Machine) -> bool:

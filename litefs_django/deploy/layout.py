@@ -48,6 +48,6 @@ DNS_BRIEFING = RUN / "dns_briefing.json"
 
 HOLD_WORKERS = Path("/run/litefs-deploy/hold-workers")
 HOLD_REQUESTS = Path("/run/litefs-deploy/hold-requests")
-HOLD_READER = Path("/run/litefs-deploy/hold-reader")  # what the reader is to use: "mount" or "copy"
-HOLD_VISITORS = Path("/run/litefs-deploy/hold-visitors")  # /litefs/serving fails
+HOLD_READER = Path("/run/litefs-deploy/hold-reader")  # the read-only server's source: mount, copy or none
+HOLD_VISITORS = Path("/run/litefs-deploy/hold-visitors")  # makes /litefs/serving respond with 503
 BOOTSTRAP = Path("/run/litefs-deploy/hold-bootstrap")

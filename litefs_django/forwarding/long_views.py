@@ -26,7 +26,7 @@ _DURATION = 24 * 3600.0  # seconds
 
 def is_long(request: HttpRequest) -> bool:
     path = _path()
-    # This runs for each request, and an exception would take longer.
+    # Each request gets here, and os.access() is faster than an os.stat() that fails.
     if not os.access(path, os.F_OK):
         return False
     with suppress(OSError):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 
-# What a fix mentions, and the arguments of litefs_deploy that do it.
+# Pairs of a pattern in a fix's text and the matching arguments of litefs_deploy. The first match wins.
 _WAYS = (
     (r"^Start .* If that data is lost", "--restart NODE, or for lost data: --recover"),
     (r"^A majority of nodes", "--restart NODE, or if the machines are lost for good: --recover"),

@@ -42,7 +42,7 @@ class Order(NamedTuple):
     state: Literal["serving", "waiting", "held", "outdated", "stopped"]
     release: Path
     generation: int
-    reader: str = ""  # "mount" or "copy" if a reader is to use that, "none" if none may run
+    reader: str = ""  # the read-only server's source, "mount" or "copy"; "none" forbids such a server
 
 
 class _OrderChanged(Exception):

@@ -66,7 +66,7 @@ class WaitingRoom:
         self._call(open)
 
     def release(self, *, has_server: bool) -> None:
-        """Accept no more. Pass the waiting requests to the server, or refuse them."""
+        """Stop accepting connections. Pass the waiting requests to the server, or refuse them."""
 
         def release() -> None:
             if self._has_server is not None:
