@@ -22,8 +22,9 @@ logger = logging.getLogger(__name__)
 
 # Seconds between two checks without an event.
 _INTERVAL = 0.25
-# If LiteFS on the standby lags by more seconds, a node that does not lag replaces it.
-_MAX_LAG = 3.0
+# If LiteFS on the standby lags by more seconds, a node that does not lag replaces it. The lag is measured about once a
+# second, so a limit of exactly 3 would often be noticed after 4.
+_MAX_LAG = 2.8
 # Seconds without a message after which a node may count as silent: LiteFS sends something every second.
 _MIN_SILENCE = 2.5
 # Seconds, besides two round trips, that commits may wait for a node that is about to become a standby.

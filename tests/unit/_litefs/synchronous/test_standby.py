@@ -159,11 +159,12 @@ async def test_the_standby_is_silent(tmp_path: Path) -> None:
         assert web1.file.state() is State.ALONE
 
 
-async def test_a_long_read_on_the_standby(tmp_path: Path) -> None:
+@pytest.mark.parametrize("lag", [2.95, 10.0], ids=["third measurement comes early", "long"])
+async def test_a_long_read_on_the_standby(tmp_path: Path, lag: float) -> None:
     async with primary(tmp_path) as web1:
         web1.confirm("web2", 5)
         await web1.wait_for_record("web1", "web2")
-        web1.lags["web2"] = 10.0
+        web1.lags["web2"] = lag
         await asyncio.sleep(0.5)
         assert web1.record.nodes == ("web1", "web2"), "there is no better one"
         web1.confirm("web3", 5)
