@@ -19,6 +19,7 @@ import os, runpy, signal
 calls = runpy.run_path({!r})
 os.MFD_CLOEXEC, os.memfd_create = 1, lambda name, flags: calls["create_memory_file"](name)
 os.pidfd_open, signal.pidfd_send_signal = lambda pid, flags=0: calls["open_process"](pid), calls["send_signal"]
+os.copy_file_range = lambda source, target, count: os.sendfile(target, source, None, count)
 """
 
 

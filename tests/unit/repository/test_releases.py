@@ -117,6 +117,21 @@ def test_lease_processes_of_two_releases(tmp_path: Path, release: str) -> None:
         wait_until(lambda: "done" in new.request("PUT", removal), "web1 is removed")
 
 
+def test_first_release_can_copy_a_database(tmp_path: Path) -> None:
+    """Otherwise, a former primary of that release would sometimes stop replicating in tests/faults."""
+    database = tmp_path / "dbs" / "db" / "database"
+    database.parent.mkdir(parents=True)
+    database.write_bytes(b"\x01" * 8192)
+    (tmp_path / "db").mkdir()
+    code = (
+        "from pathlib import Path; from litefs_django._litefs.replication.unreplicated import copy_database\n"
+        "copy_database(Path(), Path('db/last.ltx'), lambda: False)"
+    )
+    environment = {"PYTHONPATH": str(unpack(FIRST, tmp_path / "released"))}
+    subprocess.run([sys.executable, "-c", code], cwd=tmp_path, env=environment, check=True)
+    assert (tmp_path / "db" / "last.sqlite3").read_bytes() == database.read_bytes()
+
+
 def test_lease_process_does_not_need_lz4() -> None:
     """A supervisor of an earlier release may start it before the new requirement is installed."""
     code = "import sys; sys.modules['lz4'] = None; import litefs_django._litefs.election.process"
