@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 import sqlite3
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
 from copy import deepcopy
 from functools import partial
+from itertools import groupby
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -24,6 +26,8 @@ from tests.support.processes import wait_for_nodes
 from tests.support.project.prepare import prepared_database
 
 T = TypeVar("T")
+
+_RETRY = re.compile(r"^litefs \| .*(retrying|existing primary found)")
 
 
 class Cluster(CleanedUp):
@@ -240,8 +244,13 @@ class Cluster(CleanedUp):
         self.wait_for(are_equal, lambda: f"the positions are equal: {found}")
 
     def output(self, lines: int = 60) -> str:
-        """Return the end of each node's output."""
-        return "\n".join(
-            "\n".join([f"--- {node.name}{'' if node.is_running else ' (not running)'}", *node.lines[-lines:]])
-            for node in self.nodes
-        )
+        """Return the end of each node's output. LiteFS's endless retries would hide their cause, so they are cut."""
+        shown = []
+        for node in self.nodes:
+            shown.append(f"--- {node.name}{'' if node.is_running else ' (not running)'}")
+            kept = []
+            for is_retry, group in groupby(node.lines[:], lambda line: bool(_RETRY.search(line))):
+                run = list(group)
+                kept += [*run[:2], f"[{len(run) - 4} similar lines]", *run[-2:]] if is_retry and run[5:] else run
+            shown += kept[-lines:]
+        return "\n".join(shown)
