@@ -68,15 +68,14 @@ def _check_from(machine: Machine, cluster: Cluster, listening: list[Machine]) ->
 def _check_public_ports(machine: Machine, address: str) -> None:
     """Report only a rejection. This computer may reach the machine through a jump host."""
     for port in _PUBLIC_PORTS:
-        with suppress(TimeoutError):
-            try:
-                socket.create_connection((address, port), _TIMEOUT).close()
-            except OSError as error:
-                if error.errno in (errno.ECONNREFUSED, errno.EHOSTUNREACH) and _answers_ssh(address):
-                    raise DeployError(
-                        f"A firewall rejects port {port} of {machine}. Open the TCP ports 80 and 443 for all. "
-                        f"{_OWN_FIREWALL}"
-                    ) from error
+        try:
+            socket.create_connection((address, port), _TIMEOUT).close()
+        except OSError as error:
+            if error.errno in (errno.ECONNREFUSED, errno.EHOSTUNREACH) and _answers_ssh(address):
+                raise DeployError(
+                    f"A firewall rejects port {port} of {machine}. Open the TCP ports 80 and 443 for all. "
+                    f"{_OWN_FIREWALL}"
+                ) from error
 
 
 def _answers_ssh(address: str) -> bool:

@@ -51,3 +51,8 @@ HOLD_REQUESTS = Path("/run/litefs-deploy/hold-requests")
 HOLD_READER = Path("/run/litefs-deploy/hold-reader")  # the read-only server's source: mount, copy or none
 HOLD_VISITORS = Path("/run/litefs-deploy/hold-visitors")  # makes /litefs/serving respond with 503
 BOOTSTRAP = Path("/run/litefs-deploy/hold-bootstrap")
+
+
+def offline_variables(directory: Path) -> dict[str, str]:
+    """Return the variables with which the site uses the plain databases in this directory."""
+    return {"DJANGO_SETTINGS_MODULE": OFFLINE_SETTINGS, "LITEFS_OFFLINE_PATH": str(directory)}

@@ -134,14 +134,14 @@ class Machine:
         call = ("locked", self._token, "with_keeper", keeper.program(), function, *arguments)
         return self.call(*call, data=data, output=output).decode(errors="replace").strip()
 
-    def manage(self, *arguments: str) -> str:
-        """Run a management command of the machine's release while this deploy has the lock."""
-        return self.change("run", self.facts["current"], "python", "manage.py", *arguments)
+    def manage(self, *arguments: str, release: str = "", data: bytes = b"") -> str:
+        """Run a management command of this release, or of the current one, while this deploy has the lock."""
+        return self.change("run", release or self.facts["current"], "python", "manage.py", *arguments, data=data)
 
     def task(self, release: str, name: str, /, **arguments: object) -> Any:
         """Return the result of a function of on_machine/tasks.py in this release."""
-        command = ("python", "manage.py", "litefs_deploy", f"--task={name}")
-        return read_result(self.change("run", release, *command, data=json.dumps(arguments).encode()))
+        data = json.dumps(arguments).encode()
+        return read_result(self.manage("litefs_deploy", f"--task={name}", release=release, data=data))
 
     def call(
         self,

@@ -58,7 +58,7 @@ class Rollout:
         installing.install(cluster, self._console, release, archive)
         is_up = bool(self._current and cluster.primary)
         if has_database_cache and is_up:  # the trial's page may use the cache
-            self._create_cache_tables(release)
+            self._primary().manage("createcachetable", release=release.id)
         is_migrated = self._try(release)
         if has_alert_urls:
             self._check_alerts(release)
@@ -70,7 +70,7 @@ class Rollout:
             with self._console.step(f"Copying {data}"):
                 data.copy_to(cluster, self._primary(), release, self._directory, self._console)
         if has_database_cache and not is_up:
-            self._create_cache_tables(release)
+            self._primary().manage("createcachetable", release=release.id)
         switch = Switch(cluster, self._console, release, previous)
         migrations = None
         if self._current and switch.is_needed and not is_migrated:
@@ -96,9 +96,6 @@ class Rollout:
             switch.one_by_one(primary_first=migrations is not None)
         else:
             switch.verify()
-
-    def _create_cache_tables(self, release: Release) -> None:
-        self._primary().change("run", release.id, "python", "manage.py", "createcachetable")
 
     def _check_alerts(self, release: Release) -> None:
         machine = self._cluster.machines[0]

@@ -142,9 +142,7 @@ class Switch:
         deadline = time.monotonic() + _MEMBER_TIMEOUT
         while True:
             try:
-                machine.change(
-                    "run", self._release.id, "python", "manage.py", "litefs_members", f"--add={machine.name}"
-                )
+                machine.manage("litefs_members", f"--add={machine.name}", release=self._release.id)
                 self._cluster.read_status()
                 return
             except DeployError as error:  # the node may not be connected yet

@@ -79,9 +79,8 @@ def _export_uploads(directory: Path) -> None:
     """Read them from the copies, so that they match the rows."""
     if shutil.disk_usage(directory).free < layout.SPARE_SPACE + sum(it.stat().st_size for it in directory.iterdir()):
         raise DeployError("The disk has too little free space for a copy of the uploads.")
-    variables = {"DJANGO_SETTINGS_MODULE": layout.OFFLINE_SETTINGS, "LITEFS_OFFLINE_PATH": str(directory)}
     command = [sys.executable, "manage.py", "litefs_files", "export", str(directory / "media")]
-    if subprocess.call(command, env=os.environ | variables, stdout=sys.stderr):
+    if subprocess.call(command, env=os.environ | layout.offline_variables(directory), stdout=sys.stderr):
         raise DeployError("The uploads cannot be copied.")
 
 

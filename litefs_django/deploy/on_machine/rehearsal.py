@@ -22,11 +22,7 @@ from litefs_django.deploy.on_machine import copies, migrations
 from litefs_django.deploy.on_machine.trial import try_server
 
 _DIRECTORY = layout.STATE / "rehearsal"
-_VARIABLES = {
-    "DJANGO_SETTINGS_MODULE": layout.OFFLINE_SETTINGS,
-    "LITEFS_OFFLINE_PATH": str(_DIRECTORY),
-    "LITEFS_REHEARSAL": "1",
-}
+_VARIABLES = layout.offline_variables(_DIRECTORY) | {"LITEFS_REHEARSAL": "1"}
 # The cost on LiteFS, as a number of requests to the mount (../DESIGN.md, "The estimate").
 _PAGE_COST, _COMMIT_COST = 6, 60
 _SAMPLES = 2000

@@ -52,7 +52,7 @@ def restore(cluster: Cluster, console: Console, moment: str, temporary: Path) ->
 
 def _fits(machine: Machine, release: str) -> bool:
     """Return True if the restored copies have all migrations of this release."""
-    variables = (f"DJANGO_SETTINGS_MODULE={layout.OFFLINE_SETTINGS}", f"LITEFS_OFFLINE_PATH={layout.RESTORED}")
+    variables = [f"{name}={value}" for name, value in layout.offline_variables(layout.RESTORED).items()]
     try:
         machine.change("run", release, "env", *variables, "python", "manage.py", "litefs_migrate", "--check")
     except Unreachable:
