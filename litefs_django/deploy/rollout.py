@@ -52,7 +52,7 @@ class Rollout:
         previous = self._current if is_new else self._previous
         way_back = (self._current, self._previous) if is_new else (self._previous if is_mixed else "", "")
         running = cluster.running
-        may_have_data = bool(backup) or any("data" in machine.facts for machine in cluster.machines)
+        had_data = any("data" in machine.facts for machine in cluster.machines)
         if is_new_site and not self._current:
             new_cluster.mark_as_new_site(cluster)
         installing.install(cluster, self._console, release, archive)
@@ -64,8 +64,8 @@ class Rollout:
             self._check_alerts(release)
         dns.install(release)
         self._ensure_primary(release)
-        if not self._current and not (may_have_data and self._primary().task(release.id, "databases_with_tables")):
-            self._begin_without_data(backup, data)
+        if not self._current:
+            self._check_first_data(release, backup, data, had_data=had_data)
         if data is not None:
             with self._console.step(f"Copying {data}"):
                 data.copy_to(cluster, self._primary(), release, self._directory, self._console)
@@ -111,7 +111,12 @@ class Rollout:
         for warning in warnings:
             self._console.note(f"Warning: {warning}")
 
-    def _begin_without_data(self, backup: str, data: LocalData | None) -> None:
+    def _check_first_data(self, release: Release, backup: str, data: LocalData | None, *, had_data: bool) -> None:
+        """Say which data the site starts with. Raise DeployError if a backup should have been found."""
+        if (backup or had_data) and self._primary().task(release.id, "databases_with_tables"):
+            origin = "that the machines already have" if had_data else f"of the backup in {backup}"
+            self._console.note(f"The site starts with the data {origin}.")
+            return
         if backup:
             new_cluster.refuse_unless_new_site(self._cluster, backup)
         if data is None:

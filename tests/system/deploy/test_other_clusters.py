@@ -99,7 +99,9 @@ def test_loss_of_all_machines(project: Project, machines: Machines) -> None:
     undo_a_mistake(project, machines)
     lose_the_machine(machines, 2)
     project.replace(SETTINGS, "root@10.0.0.1", "root@10.0.0.2")
-    assert project.deploy("--noinput").endswith("Healthy.\n")
+    output = project.deploy("--noinput")
+    assert "The site starts with the data of the backup in file:///backup." in output
+    assert output.endswith("Healthy.\n")
     assert texts(machines, 2) == ["kept"]
 
 
