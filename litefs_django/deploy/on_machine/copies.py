@@ -134,12 +134,12 @@ def _catch_up() -> None:
         raise DeployError(f"This node has not caught up with the primary within {_CATCH_UP_TIMEOUT:g} s.")
 
 
-def sizes() -> dict[str, int]:
-    """Return the bytes of each database."""
-    return {alias: _size(alias) for alias in names()}
+def sizes() -> dict[str, tuple[int, int]]:
+    """Return the bytes of each database, and those of them that are unused."""
+    return {alias: (_size(alias), _size(alias, "freelist_count")) for alias in names()}
 
 
-def _size(alias: str) -> int:
+def _size(alias: str, pages: str = "page_count") -> int:
     with connections[alias].cursor() as cursor:
-        cursor.execute("SELECT page_count * page_size FROM pragma_page_count, pragma_page_size")
+        cursor.execute(f"SELECT {pages} * page_size FROM pragma_{pages}, pragma_page_size")
         return int(cursor.fetchone()[0])

@@ -18,10 +18,12 @@ def shrink(cluster: Cluster, console: Console, alias: str) -> None:
     sizes = primary.task(primary.facts["current"], "sizes")
     if alias not in sizes:
         raise DeployError(f"--shrink {alias}: there is no such database. Choose from: {', '.join(sizes)}.")
-    require_space(cluster, _COPIES * sizes[alias], "Shrinking needs")
+    size, unused = sizes[alias]
+    require_space(cluster, _COPIES * size, "Shrinking needs")
     console.confirm(
-        f"Database {alias!r} has a size of {sizes[alias] / 1e6:,.1f} MB. While it shrinks, pages that only read "
-        f"are served, and writes wait. After {layout.MAX_WAIT} s, they get the status 503.\nContinue"
+        f"Database {alias!r} has a size of {size / 1e6:,.1f} MB, and {unused / 1e6:,.1f} MB of it are unused. "
+        f"While it shrinks, pages that only read are served, and writes wait. After {layout.MAX_WAIT} s, they get the "
+        "status 503.\nContinue"
     )
     with console.step("Shrinking, while writes wait"):
         with holding(cluster, console, servers, [alias]):

@@ -53,7 +53,9 @@ def test_a_column_and_shrinking(project: Project, machines: Machines) -> None:
     assert "are unused. SQLite reuses this space" in project.deploy("--status")
     before = int(machines.run(1, DATABASE))
     with visitors(machines, 1, 2, 3) as visits:
-        assert "has shrunk" in project.deploy("--shrink", answers="y\n")
+        output = project.deploy("--shrink", answers="y\n")
+    assert "has shrunk" in output
+    assert float(re.findall(r"([\d.]+) MB of it are unused", output.replace(",", ""))[0]) > 0.4 * before / 1e6
     assert unexpected_failures(visits) == []
     assert visits.longest_read < 10
     assert all(int(machines.run(number, DATABASE)) < 0.6 * before for number in (1, 2, 3))
