@@ -39,7 +39,7 @@ def rehearse(release: str, domain: str, path: str) -> dict[str, Any]:
     - `lock`: the seconds of the longest transaction on LiteFS
     - `space`: the bytes that each node needs
     """
-    start = time.process_time()  # of each process that loads the site
+    start = _age()  # of each process that loads the site
     pending = {alias: found for alias in conf.databases() if (found := migrations.pending_migrations(alias))}
     every = [each for found in pending.values() for each in found]
     if not every:
@@ -71,6 +71,12 @@ def rehearse(release: str, domain: str, path: str) -> dict[str, Any]:
         # The copy, the transaction files, the WAL, and the database itself.
         "space": copied + (pages + largest) * max(each.page_size for each in changes.values()) + max(0, growth),
     }
+
+
+def _age() -> float:
+    """Return the seconds since this process began. On a busy machine, that is much more than its processor time."""
+    ticks = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[19])  # starttime in proc(5)
+    return time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
 
 
 class _Changes(NamedTuple):

@@ -29,6 +29,7 @@ from tests.system.deploy.machines import COMPUTER, Machines, address, run
 DOMAIN = "guestbook.test"
 BY_NAME = 0  # in place of a machine's number: any one that the domain points to
 
+_ASKS_ON_A_BUSY_MACHINE = "they get the status 503, and nothing is saved.\nContinue? [y/N] "
 _PREPARING = ("Checking the ", "Installing ", "Trying ", "Comparing ")
 _FILES = {
     "guestbook/models.py": """
@@ -191,10 +192,14 @@ class Project:
             try:
                 assert process.stdin is not None
                 assert process.stdout is not None
-                with process.stdin:
-                    process.stdin.write(answers)
+                if answers or arguments[0] != "litefs_deploy" or "--manage" in arguments:
+                    with process.stdin:
+                        process.stdin.write(answers)
                 while character := process.stdout.read(1):
                     output += character
+                    if output.endswith("? [y/N] ") and not process.stdin.closed:
+                        with process.stdin:
+                            process.stdin.write("y\n" if output.endswith(_ASKS_ON_A_BUSY_MACHINE) else "")
                     self.machines.is_preparing = output.startswith(_PREPARING, output.rfind("\n") + 1)
                 process.wait()
             finally:

@@ -244,7 +244,7 @@ def deploy_with_interruption(project: Project, machines: Machines) -> None:
     project.append(MODELS, "    likes = models.IntegerField(default=0)")
     project.manage("makemigrations", "--name=likes")
     release = project.next_release()
-    with project.start("litefs_deploy") as process:
+    with project.start("litefs_deploy", "--noinput") as process:
         assert process.stdout is not None
         next(line for line in process.stdout if line.startswith("Packing"))
         process.send_signal(signal.SIGSTOP)

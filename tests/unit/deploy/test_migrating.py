@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from typing import Any
 from unittest.mock import Mock
 
@@ -46,3 +48,11 @@ def test_decisions(options: dict[str, Any], holds: bool, asks: bool, text: str) 
 def test_lack_of_disk_space() -> None:
     with pytest.raises(DeployError, match=r"need 1.1\sGB of free disk space, but web1 has 1.0\sGB"):
         rehearse(free=1 << 30)
+
+
+def test_the_start_of_the_site_includes_waiting() -> None:
+    """A busy machine delays a process without giving it processor time."""
+    code = "import time; time.sleep(1); from litefs_django.deploy.on_machine import rehearsal as it; "
+    code += "print(it._age(), time.process_time())"
+    age, working = map(float, subprocess.check_output([sys.executable, "-c", code]).split())
+    assert working + 0.9 < age < 300
