@@ -15,9 +15,13 @@ def mark_as_new_site(cluster: Cluster) -> None:
     cluster.each(lambda machine: machine.change("write", _MARKER, data=b"yes"))
 
 
+def is_new_site(cluster: Cluster) -> bool:
+    return any(cluster.each(lambda machine: machine.ask("content", _MARKER).endswith("yes")).values())
+
+
 def refuse_unless_new_site(cluster: Cluster, backup: str) -> None:
     """Stop the nodes, which have restored nothing, and raise DeployError. They restore again at their next start."""
-    if any(cluster.each(lambda machine: machine.ask("content", _MARKER).endswith("yes")).values()):
+    if is_new_site(cluster):
         return
     # A request to the socket would start the node again.
     cluster.each(lambda machine: machine.change("systemctl", "stop", "litefs-site.socket"), cluster.data_nodes)

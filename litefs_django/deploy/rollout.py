@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -65,7 +66,7 @@ class Rollout:
         dns.install(release)
         self._ensure_primary(release)
         if not self._current:
-            self._check_first_data(release, backup, data, had_data=had_data)
+            data = self._choose_first_data(release, backup, data, had_data=had_data)
         if data is not None:
             with self._console.step(f"Copying {data}"):
                 data.copy_to(cluster, self._primary(), release, self._directory, self._console)
@@ -111,17 +112,25 @@ class Rollout:
         for warning in warnings:
             self._console.note(f"Warning: {warning}")
 
-    def _check_first_data(self, release: Release, backup: str, data: LocalData | None, *, had_data: bool) -> None:
-        """Say which data the site starts with. Raise DeployError if a backup should have been found."""
-        if (backup or had_data) and self._primary().task(release.id, "databases_with_tables"):
-            origin = "that the machines already have" if had_data else f"of the backup in {backup}"
-            self._console.note(f"The site starts with the data {origin}.")
-            return
-        if backup:
-            new_cluster.refuse_unless_new_site(self._cluster, backup)
-        if data is None:
-            reason = f"{backup} contains no backup" if backup else "there is no backup to restore"
-            self._console.note(f"The site starts with an empty database: the machines are new, and {reason}.")
+    def _choose_first_data(
+        self, release: Release, backup: str, data: LocalData | None, *, had_data: bool
+    ) -> LocalData | None:
+        """Say which data the site starts with, and return what to copy. Raise DeployError if a backup is missing."""
+        cluster, note = self._cluster, self._console.note
+        if not ((backup or had_data) and self._primary().task(release.id, "databases_with_tables")):
+            if backup:
+                new_cluster.refuse_unless_new_site(cluster, backup)
+            if data is None:
+                reason = f"{backup} contains no backup" if backup else "there is no backup to restore"
+                note(f"The site starts with an empty database: the machines are new, and {reason}.")
+        elif not backup or (had_data and new_cluster.is_new_site(cluster)):  # an earlier deploy may have copied it
+            note("The site starts with the data that the machines already have.")
+        else:
+            note(f"The site starts with the data of the backup in {backup}.")
+            if data is not None and data.uploads is not None:
+                note(f"Skipped {data.uploads}: the backup has the site's uploads.")
+                return replace(data, uploads=None)
+        return data
 
     def _try(self, release: Release) -> bool:
         """Start the release for a trial where it does not serve yet. Return True if it needs no migration."""

@@ -99,10 +99,14 @@ def test_loss_of_all_machines(project: Project, machines: Machines) -> None:
     undo_a_mistake(project, machines)
     lose_the_machine(machines, 2)
     project.replace(SETTINGS, "root@10.0.0.1", "root@10.0.0.2")
-    output = project.deploy("--noinput")
+    project.manage("migrate", "--verbosity=0")
+    project.write("media/local.txt", "for development")
+    output = project.deploy("--noinput", "--copy-data")
     assert "The site starts with the data of the backup in file:///backup." in output
     assert output.endswith("Healthy.\n")
     assert texts(machines, 2) == ["kept"]
+    is_stored = "from django.core.files.storage import default_storage as it; print(it.exists('local.txt'))"
+    assert project.deploy("--manage", "shell", f"--command={is_stored}").endswith("False\n")
 
 
 @pytest.mark.exhaustive
@@ -131,7 +135,9 @@ def test_witness_and_mistakes_around_the_loss_of_all_machines(project: Project, 
     assert f"litefs_deploy {DOMAIN} root@10.0.0.2 root@10.0.0.3 --witness=root@10.0.0.4\n" in output
     assert request(machines, 2)[0] == 0
     project.replace(SETTINGS, "///typo", "///backup")
-    assert "the cluster already has data" in project.deploy("--copy-data")
+    output = project.deploy("--copy-data")
+    assert "starts with the data of the backup" in output
+    assert "the cluster already has data" in output
     assert texts(machines, 2) == texts(machines, 3) == ["kept"]
     assert machines.ssh(4, "command -v caddy").returncode == 1
     with visitors(machines, 2, 3) as visits:
