@@ -9,6 +9,7 @@ from litefs_django.deploy.console import Console
 from litefs_django.deploy.environment_file import as_shell
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.holding import await_servers
+from litefs_django.deploy.installing import names
 from litefs_django.deploy.machine import Machine
 
 
@@ -22,7 +23,10 @@ def change(cluster: Cluster, console: Console) -> None:
     for machine in cluster.absent:
         console.note(f"Warning: {machine.name} does not answer. It will be locked out, and has to be replaced.")
     if begun is None or cluster.absent:
-        console.confirm("All nodes restart at once, so requests wait or fail for about 20 seconds. Continue")
+        console.confirm(
+            f"The new secret goes to {names(cluster.machines)}. If one of them is stolen, remove or replace it first. "
+            "All nodes restart at once, so requests wait or fail for about 20 seconds.\nContinue"
+        )
     secret = begun or secrets.token_hex(32)
 
     def use(machine: Machine) -> None:
