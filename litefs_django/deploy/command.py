@@ -150,6 +150,7 @@ class Deployment:
             )
         file = self._without(names)
         with self.locked() as cluster:
+            nodes.check_voters(cluster, names)
             dns = "" if self._settings.dns else " Then take them out of DNS or the balancer, and turn them off."
             self._console.confirm(
                 f"This removes {', '.join(names)} from the cluster and from {file.path.name}, and deploys the "
@@ -168,9 +169,9 @@ class Deployment:
                 raise DeployError("The site has a primary. Replace a lost machine, or use --remove.")
             if not cluster.data_nodes:
                 raise DeployError("No machine with data answers. Change their addresses in MACHINES, and deploy.")
-            is_majority = 2 * len(lost) >= len(self._settings.machines) or not cluster.has_majority(
-                machine for machine in (*cluster.machines, *cluster.absent) if machine not in lost
-            )
+            # A new machine does not vote while another one is missing.
+            survivors = [machine for machine in cluster.machines if machine.generation]
+            is_majority = 2 * len(lost) >= len(self._settings.machines) or not cluster.has_majority(survivors)
             names = [machine.name for machine in lost if is_majority]
             if names and len(self._settings.machines) - len(names) == 2:
                 raise DeployError(

@@ -63,7 +63,7 @@ class Console:
     def confirm(self, question: str) -> None:
         """Raise DeployError unless the user agrees, or has passed --noinput."""
         if self.is_interactive and not self.ask(question):
-            raise DeployError("Canceled. The site runs the same release as before.")
+            raise DeployError("Canceled.")
 
     def _write(self, text: str, *, is_line_open: bool = False, continues: bool = False) -> None:
         with self._lock:

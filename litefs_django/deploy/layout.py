@@ -22,7 +22,7 @@ SPARE_SPACE = 100 << 20  # bytes that a deploy leaves free for the running site
 
 CURRENT = Path("/srv/litefs-site/current")
 GENERATION = Path("/srv/litefs-site/generation")
-UNSWITCHED = Path("/srv/litefs-site/unswitched")  # no deploy has approved the migrations of CURRENT yet
+UNSWITCHED = Path("/srv/litefs-site/unswitched")  # no deploy has approved CURRENT; names the release that served last
 PUBLIC_CADDYFILE = Path("/etc/caddy/public.Caddyfile")
 
 STATE = Path("/var/lib/litefs-site")

@@ -87,6 +87,7 @@ facts() {
     echo "format=$(format_of "$SITE/current")"
     echo "started_format=$(format_of "$RUN/started")"
     echo "previous=$(link_name "$SITE/previous")"
+    echo "last_served=$(content "$SITE/unswitched")"
     echo "generation=$(content "$SITE/generation")"
     path=$SITE/releases/$(link_name "$RUN/started")
     echo "fingerprint=$(! has_python "$path/venv" || content "$path/fingerprint")"
@@ -447,8 +448,10 @@ stop() {
 
 # start_instead ID: starts the node with this release. Its server waits until a deploy has switched.
 start_instead() {
-    touch "$DEPLOY"/hold-{workers,requests} "$SITE/unswitched" # the first two are for earlier releases
-    [ "$1" = "$(link_name "$SITE/current")" ] || switch "$1" "$(link_name "$SITE/current")" ""
+    touch "$DEPLOY"/hold-{workers,requests} # for earlier releases
+    [ -e "$SITE/unswitched" ] || link_name "$SITE/current" | write "$SITE/unswitched"
+    [ "$1" = "$(link_name "$SITE/current")" ] || switch "$1" "$(content "$SITE/unswitched")" ""
+    rm -f "$STATE/newest_generation" # a node that has missed a deploy could not become the primary
     restart
 }
 
@@ -468,9 +471,12 @@ move_data() {
 
 # Prints "yes" if there are updates, or if packages have changed since the boot.
 needs_update() {
+    local changed
     update_package_lists
     quietly apt-get update --error-on=any
-    if [[ $(apt-get --simulate --with-new-pkgs upgrade) = *$'\nInst '* || /var/lib/dpkg/status -nt /run/systemd/journal/socket ]]; then
+    # Not /var/lib/dpkg/status, which each run of dpkg rewrites.
+    changed=$(find /var/lib/dpkg/info -name '*.list' -newer /run/systemd/journal/socket -print -quit)
+    if [[ $(apt-get --simulate --with-new-pkgs upgrade) = *$'\nInst '* || -n $changed ]]; then
         echo yes
     fi
 }

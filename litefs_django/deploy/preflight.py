@@ -64,7 +64,8 @@ def check_machines(cluster: Cluster) -> None:
     for machine in cluster.running:
         if not machine.facts["current"] or machine.facts["service"] == "inactive":
             raise DeployError(f"{machine} replaces a machine whose node still runs. Turn the old machine off first.")
-    if (removed := sorted(set(cluster.members) - set(cluster.deploy.machines))) and not cluster.is_recovering:
+    will_bootstrap = cluster.is_recovering and cluster.primary is None
+    if (removed := sorted(set(cluster.members) - set(cluster.deploy.machines))) and not will_bootstrap:
         raise DeployError(
             f'{removed[0]} is a member of the cluster, but not in LITEFS_DEPLOY["MACHINES"]. Put it back, and run '
             f'"manage.py litefs_deploy --remove {removed[0]}". If a majority is lost, use --recover.'
@@ -87,10 +88,7 @@ def _check_system(machine: Machine) -> None:
 
 
 def _check_owner(cluster: Cluster, machine: Machine) -> None:
-    facts, reference = (
-        machine.facts,
-        cluster.newest or next((it for it in cluster.machines if "NODE" in it.facts), None),
-    )
+    facts, reference = machine.facts, _find_reference(cluster)
     fix = "Correct its address, or reinstall the machine if you no longer need its data."
     if facts.get("next_secret"):
         raise DeployError("The change of the cluster's secret is not complete. Run --change-secret again.")
@@ -106,6 +104,13 @@ def _check_owner(cluster: Cluster, machine: Machine) -> None:
         raise DeployError(f"{machine} belongs to another cluster than {reference}. {fix}")
     elif facts["NODE"] != machine.name:
         raise DeployError(f"{machine} is already the node {facts['NODE']}, and a node cannot be renamed. {fix}")
+
+
+def _find_reference(cluster: Cluster) -> Machine | None:
+    """Return a machine of the last deploy, with the most common secret: --change-secret may have locked one out."""
+    claimed = [each for each in cluster.machines if "NODE" in each.facts]
+    secrets = [each.facts["LITEFS_SECRET"] for each in claimed]
+    return max(claimed, key=lambda each: (each.generation, secrets.count(each.facts["LITEFS_SECRET"])), default=None)
 
 
 def _check_ports(machine: Machine) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -32,6 +33,8 @@ class Rollout:
         self._directory = directory
         facts = cluster.newest.facts if cluster.newest else {}
         self._current, self._previous = facts.get("current", ""), facts.get("previous", "")
+        if (last := facts.get("last_served")) and last != self._current:  # a repair has stopped before its switch
+            self._current, self._previous = last, ""
 
     def deploy(
         self,
@@ -64,7 +67,7 @@ class Rollout:
         if has_alert_urls:
             self._check_alerts(release)
         dns.install(release)
-        self._ensure_primary(release)
+        self._start(release)
         if not self._current:
             data = self._choose_first_data(release, backup, data, had_data=had_data)
         if data is not None:
@@ -86,6 +89,13 @@ class Rollout:
             self._check_stored_domains(release)
         dns.hand_over()
         finish(self._cluster, self._console, release, dns)
+
+    def _start(self, release: Release) -> None:
+        """Without a primary, the trial could not compare the release with the tables."""
+        is_repair = self._cluster.primary is None and self._current not in ("", release.id)
+        self._ensure_primary(release)
+        if is_repair:
+            self._check_not_older(release, self._current, may_be_broken=True)
 
     def _switch(self, switch: Switch, migrations: Migrations | None) -> None:
         if not self._current:
@@ -153,14 +163,16 @@ class Rollout:
             if cluster.primary in found:  # a replica may have got its page from the primary's release
                 health.refuse_new_flaws(cluster, release, found[cluster.primary]["flaws"])
         if cluster.primary in found and found[cluster.primary]["has_later_migrations"]:
-            self._check_not_older(release)
+            self._check_not_older(release, cluster.primary.facts["current"])
         return cluster.primary is not None and (cluster.primary not in found or found[cluster.primary]["is_migrated"])
 
-    def _check_not_older(self, release: Release) -> None:
-        """Stop an older checkout, such as another branch, that may not work with the tables."""
+    def _check_not_older(self, release: Release, deployed: str, *, may_be_broken: bool = False) -> None:
+        """Stop a checkout that is older than the `deployed` release, and may not work with the tables."""
         primary = self._primary()
         known = primary.task(release.id, "known_migrations")
-        later = primary.task(primary.facts["current"], "plan_way_back", known=known)["names"]
+        later: list[str] = []
+        with suppress(DeployError) if may_be_broken else nullcontext():
+            later = primary.task(deployed, "plan_way_back", known=known)["names"]
         apps = {name.partition(".")[0] for name in known}
         if lacking := [name for name in later if name.partition(".")[0] in apps]:
             problem = (

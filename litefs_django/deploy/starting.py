@@ -28,11 +28,9 @@ def start_nodes(cluster: Cluster, console: Console, release: Release, *, is_new_
         if not machine.generation:  # its server waits for the switch
             machine.change("switch", release.id, "", "")
             machine.change("restart")
-        elif machine in survivors and has_lost_members:
-            machine.change("bootstrap", release.id)
         elif machine in survivors or not _starts(machine):
-            console.note(f"{machine.name} starts with release {release.id} instead of {machine.facts['current']}.")
-            machine.change("start_instead", release.id)
+            console.note(f"{machine.name} starts with release {release.id}. It holds requests until a deploy succeeds.")
+            machine.change("bootstrap" if machine in survivors and has_lost_members else "start_instead", release.id)
         machine.read_facts()
 
     if survivors:

@@ -40,9 +40,10 @@ def change(cluster: Cluster, console: Console) -> None:
         cluster.each(use)
     with console.step("Restarting all nodes"):
         cluster.each(lambda machine: machine.change("restart_with_caddy"))
+        # Before the waits: a server that does not start may need a deploy, which an incomplete change blocks.
+        cluster.each(lambda machine: machine.change("remove_next_secret"))
         await_servers(cluster, cluster.machines)
         cluster.wait_until_healthy(cluster.machines)
-        cluster.each(lambda machine: machine.change("remove_next_secret"))
     console.note(
         "The cluster has a new secret. A lost machine still knows the site's data, its SECRET_KEY, and the values in "
         f"{cluster.deploy.env_file}, such as the keys of the backup and of DNS. Change those, and deploy."

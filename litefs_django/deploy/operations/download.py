@@ -78,6 +78,9 @@ def _fetch(cluster: Cluster, console: Console, directory: Path) -> Mapping[str, 
         directory.mkdir(mode=0o700)
         for path in _extract(archive, directory):
             console.note(f"Warning: this computer ignores the case of names, so one file is now {path.name!r}.")
+    # The site's code has reported the names, so they could be any paths of this computer.
+    if missing := set(names.values()) - {path.name for path in directory.iterdir() if path.is_file()}:
+        raise DeployError(f"The download lacks the database {min(missing)!r}. Run the command again.")
     return names
 
 

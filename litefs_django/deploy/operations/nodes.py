@@ -56,6 +56,16 @@ def resync(cluster: Cluster, console: Console, name: str) -> None:
     _start(cluster, console, machine)
 
 
+def check_voters(cluster: Cluster, names: Sequence[str]) -> None:
+    """Raise DeployError if two voters would remain without these nodes. Nodes that only read do not count."""
+    voters = [name for name in cluster.members if name not in names]
+    if len(voters) == 2 < len(cluster.members):
+        raise DeployError(
+            f"Only {voters[0]} and {voters[1]} would vote, and two tolerate no failure. First add a machine, or let a "
+            'node that only reads vote: "manage.py litefs_deploy --manage litefs_members --add NODE".'
+        )
+
+
 def remove(cluster: Cluster, console: Console, names: Sequence[str]) -> None:
     """End the nodes' membership, and stop them. Their Caddy passes visitors on until the machine is turned off."""
     staying = [each for each in cluster.running if each.name not in names]

@@ -24,6 +24,8 @@ def update(cluster: Cluster, console: Console) -> None:
     if machines := [machine for machine in cluster.running if found[machine]]:
         if len(cluster.data_nodes) == 1:
             console.confirm("The site is down while its machine reboots. Continue")
+        elif not all(cluster.has_majority(set(cluster.machines) - {machine}) for machine in machines):
+            console.confirm("Too few nodes vote, so the site cannot save anything while one reboots. Continue")
         elif not _can_take_out(cluster):
             console.confirm(
                 'Without "DNS" or "BALANCER" in LITEFS_DEPLOY, visitors who use a machine fail while it reboots. '
@@ -47,6 +49,9 @@ def _update(cluster: Cluster, console: Console, machine: Machine) -> None:
             machine.change("turn_visitors_away")
             _wait_for_visitors(cluster, machine, are_wanted=False)
     with console.step(f"Updating {machine.name}"):
+        if machine is cluster.primary:  # an update of Caddy restarts it, which would cut forwarded writes
+            with suppress(DeployError):  # there may be no successor
+                cluster.successor(each for each in cluster.running if each is not machine).manage("litefs_promote")
         machine.change("upgrade")
     with console.step(f"Rebooting {machine.name}"):
         cluster.wait_until_healthy(cluster.machines)

@@ -200,6 +200,39 @@ def lose_the_majority(project: Project, machines: Machines) -> None:
 
 
 @pytest.mark.exhaustive
+def test_recovery_with_obstacles(project: Project, machines: Machines) -> None:
+    """The survivor has missed a deploy, the others get new addresses, and the first attempts fail."""
+    machines.boot(1, 2, 3)
+    project.deploy(*FIRST, "--no-copy-data")
+    first = project.release
+    assert request(machines, 1, text="kept")[0] == 200
+    wait_until(lambda: texts(machines, 3) == ["kept"], "it has the write")
+    machines.cut_power(3)
+    project.next_release()
+    project.deploy(code=1)
+    machines.boot(3)
+    wait_until(lambda: "outdated" in machines.ssh(3, "cat /run/litefs-site/server").stdout, "it has noticed that")
+    for number in (1, 2):
+        machines.cut_power(number)
+    machines.boot(4, 5)
+    machines.set_hosts({DOMAIN: [3, 4, 5]})
+    project.replace(SETTINGS, "root@10.0.0.1", "root@10.0.0.4")
+    assert "Give web2 the address of a new machine" in project.deploy("--recover", code=1)
+
+    project.replace(SETTINGS, "admin@10.0.0.2", "root@10.0.0.5")
+    project.replace(MODELS, '    note = models.TextField(default="")\n', "")
+    project.manage("makemigrations", "--name=no_note")
+    assert "It holds requests until a deploy succeeds." in project.deploy("--recover", answers="y\nn\n", code=1)
+    (project.path / "guestbook/migrations/0002_no_note.py").unlink()
+    project.append(MODELS, '    note = models.TextField(default="")')
+    project.next_release()
+    assert project.deploy().endswith("Healthy.\n")
+    assert request(machines, 4, text="again")[0] == 200
+    wait_until(lambda: texts(machines, 5) == ["kept", "again"], "the new machines have the data")
+    assert f"RELEASE = {first}" in machines.run(3, "cat /srv/litefs-site/previous/site/mysite/urls.py")
+
+
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("debian", [12])
 def test_new_python_and_new_packages(project: Project, machines: Machines) -> None:
     machines.boot(1)

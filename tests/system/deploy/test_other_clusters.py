@@ -107,6 +107,9 @@ def test_loss_of_all_machines(project: Project, machines: Machines) -> None:
     assert texts(machines, 2) == ["kept"]
     is_stored = "from django.core.files.storage import default_storage as it; print(it.exists('local.txt'))"
     assert project.deploy("--manage", "shell", f"--command={is_stored}").endswith("False\n")
+    assert "The site is down while its machine reboots" in project.deploy("--update", answers="n\n", code=1)
+    machines.run(2, "touch /run/systemd/journal/socket")  # as after a reboot
+    assert "The machines have all updates." in project.deploy("--update")
 
 
 @pytest.mark.exhaustive

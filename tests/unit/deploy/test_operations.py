@@ -4,15 +4,24 @@ from __future__ import annotations
 
 import io
 import tarfile
+from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
-from unittest.mock import Mock
+from typing import Any
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
 from litefs_django._litefs.health.rules import Rule
-from litefs_django.deploy.errors import DeployError
-from litefs_django.deploy.operations import download, nodes
+from litefs_django.deploy import preflight
+from litefs_django.deploy.cluster import Cluster
+from litefs_django.deploy.command import Deployment
+from litefs_django.deploy.configuration import DeploySettings
+from litefs_django.deploy.errors import DeployError, Unreachable
+from litefs_django.deploy.machine import Machine
+from litefs_django.deploy.operations import cluster_secret, download, nodes, updating
 from litefs_django.deploy.operations.machine_list import without_machines
+from litefs_django.deploy.rollout import Rollout
 from tests.unit.deploy.checkout import FIRST, Checkout
 
 SETTINGS = """LITEFS_DEPLOY = {  # für web2
@@ -109,6 +118,141 @@ def test_a_node_keeps_its_data_unless_another_one_takes_over(monkeypatch: pytest
     with pytest.raises(DeployError, match="It keeps its data"):
         nodes.resync(cluster, console, "web1")
     assert [call.args[0] for call in machine.change.call_args_list] == ["stop", "restart"]
+
+
+MakeCluster = Callable[..., Cluster]
+
+
+@pytest.fixture
+def changes() -> list[str]:
+    return []
+
+
+@pytest.fixture
+def deployed(monkeypatch: pytest.MonkeyPatch, changes: list[str]) -> MakeCluster:
+    """Makes a cluster whose machines only note their `changes`. The first ones are the voters."""
+
+    def change(machine: Machine, *call: str, **options: object) -> str:
+        changes.append(f"{machine.name} {call[-1] if call[0] == 'run' else call[0]}")
+        return "yes"
+
+    def make(count: int = 3, *, voters: int = 3, primary: str = "web1") -> Cluster:
+        addresses = {f"web{number}": f"10.0.0.{number}" for number in range(1, count + 1)}
+        cluster = Cluster(DeploySettings(domains=["site.test"], machines=addresses, balancer=True), Mock())
+        common = {"domains": "site.test", "SECRET_KEY": "k", "LITEFS_SECRET": "s", "current": "a", "generation": "1"}
+        for machine in cluster.machines:
+            machine.address = machine.destination
+            machine.facts = common | {"NODE": machine.name, "format": "99", "service": "active", "hosts": ""}
+        node = {"answers": True, "candidate": True, "positions": {}}
+        cluster.status = {
+            "nodes": [node | {"name": name, "role": "primary" if name == primary else "replica"} for name in addresses],
+            "lease": {"voters": {f"web{number}": True for number in range(1, voters + 1)}},
+        }
+        return cluster
+
+    monkeypatch.setattr(Machine, "change", change)
+    monkeypatch.setattr(Machine, "task", Mock(return_value=[]))
+    monkeypatch.setattr(Cluster, "read_status", Mock())
+    monkeypatch.setattr(Cluster, "wait_until_healthy", Mock())
+    return make
+
+
+def test_a_server_that_fails_with_the_new_secret_blocks_no_deploy(
+    deployed: MakeCluster, changes: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cluster_secret, "await_servers", Mock(side_effect=DeployError("has missed a deploy")))
+    with pytest.raises(DeployError, match="has missed a deploy"):
+        cluster_secret.change(deployed(), MagicMock())
+    assert sorted(changes[-3:]) == [f"web{number} remove_next_secret" for number in (1, 2, 3)]
+
+
+def check_machines(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Return the refusal."""
+    for check in ("_check_system", "_check_ports", "check_firewalls"):
+        monkeypatch.setattr(preflight, check, Mock())
+    try:
+        preflight.check_machines(cluster)
+    except DeployError as error:
+        return str(error)
+    return ""
+
+
+def test_only_the_locked_out_machine_is_refused(deployed: MakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = deployed()
+    cluster.machines[0].facts = {**cluster.machines[0].facts, "LITEFS_SECRET": "old"}
+    refusal = check_machines(cluster, monkeypatch)
+    assert refusal.count("belongs to another cluster") == 1
+    assert "web1 (10.0.0.1) belongs to another cluster than web2" in refusal
+
+
+@pytest.mark.parametrize("primary", ["web1", ""])
+def test_only_a_recovery_without_a_primary_drops_members(
+    deployed: MakeCluster, primary: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = deployed(voters=4, primary=primary)
+    cluster.is_recovering = True
+    assert check_machines(cluster, monkeypatch).startswith("web4 is a member") == bool(primary)
+
+
+def test_a_new_machine_makes_no_majority(deployed: MakeCluster) -> None:
+    cluster = deployed(primary="")
+    lost, new, survivor = cluster.machines
+    lost.facts, new.facts = {}, {"NODE": new.name}
+    cluster.machines, cluster.absent, cluster.status = [new, survivor], {lost: Unreachable()}, {}
+    deployment: Any = Mock(locked=lambda: nullcontext(cluster), _settings=cluster.deploy)
+    with pytest.raises(DeployError, match="Give web1 the address of a new machine"):
+        Deployment.recover(deployment)
+
+
+def test_a_failed_repair_keeps_the_way_back(deployed: MakeCluster, tmp_path: Path) -> None:
+    cluster = deployed(1)
+    cluster.machines[0].facts = {"generation": "1", "current": "failed", "previous": "a", "last_served": "a"}
+    assert Rollout(cluster, Mock(), tmp_path)._current == "a"
+
+
+@pytest.mark.parametrize("is_broken", [False, True])
+def test_a_repair_with_an_older_checkout(
+    deployed: MakeCluster, is_broken: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A release that cannot start cannot be asked for its migrations."""
+    cluster = deployed(primary="")
+    monkeypatch.setattr(Rollout, "_ensure_primary", lambda *_: setattr(cluster, "status", deployed().status))
+    later = DeployError() if is_broken else {"names": ["shop.0002"]}
+    monkeypatch.setattr(Machine, "task", Mock(side_effect=[["shop.0001"], later]))
+    with nullcontext() if is_broken else pytest.raises(DeployError, match=r"this release lacks: shop\.0002"):
+        Rollout(cluster, Mock(is_interactive=False), tmp_path)._start(Mock(id="older"))
+
+
+def test_nodes_that_only_read_replace_no_voter(deployed: MakeCluster) -> None:
+    nodes.check_voters(deployed(4), ["web4"])
+    nodes.check_voters(deployed(4), ["web2", "web3"])
+    with pytest.raises(DeployError, match="Only web1 and web2 would vote"):
+        nodes.check_voters(deployed(4), ["web3"])
+    console = MagicMock(confirm=Mock(side_effect=DeployError))
+    with pytest.raises(DeployError):
+        updating.update(deployed(3, voters=2), console)
+    assert "cannot save anything" in console.confirm.call_args.args[0]
+
+
+def test_the_primary_hands_over_before_its_update(
+    deployed: MakeCluster, changes: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for step in ("_wait_for_visitors", "_reboot", "await_servers"):
+        monkeypatch.setattr(updating, step, Mock())
+    updating.update(deployed(), MagicMock())
+    assert changes[-3:] == ["web1 turn_visitors_away", "web2 litefs_promote", "web1 upgrade"]
+    assert sum("promote" in change for change in changes) == 1
+
+
+def test_a_download_takes_no_file_of_this_computer(
+    deployed: MakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "key").write_text("private")
+    monkeypatch.setattr(Machine, "task", Mock(return_value={"default": "../key"}))
+    monkeypatch.setattr(Machine, "change_files", Mock())
+    monkeypatch.setattr(download, "_extract", Mock(return_value=[]))
+    with pytest.raises(DeployError, match=r"lacks the database '\.\./key'"):
+        download._fetch(deployed(), MagicMock(), tmp_path / "files")
 
 
 @pytest.mark.parametrize(
