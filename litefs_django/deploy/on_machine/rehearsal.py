@@ -27,6 +27,7 @@ _VARIABLES = layout.offline_variables(_DIRECTORY) | {"LITEFS_REHEARSAL": "1"}
 _PAGE_COST, _COMMIT_COST = 6, 60
 _SAMPLES = 2000
 _STARTS = 6  # of the site: for the copy, its reader, the migrations and the new server; a server takes as long as two
+_STOPS = 4.0  # seconds in which three servers stop, one after the other, and the deploy calls ssh
 _FEW_PAGES = 100
 _SCHEMA = "SELECT sql FROM sqlite_master"
 
@@ -66,7 +67,7 @@ def rehearse(release: str, domain: str, path: str) -> dict[str, Any]:
         "are_additions": migrations.are_additions(every),
         "flaws": flaws,
         "seconds": seconds,
-        "pause": _STARTS * start + copying * copied / max(1, sum(before.values())) + work,
+        "pause": _STOPS + _STARTS * start + copying * copied / max(1, sum(before.values())) + work,
         "lock": work * largest / max(1, pages),
         # The copy, the transaction files, the WAL, and the database itself.
         "space": copied + (pages + largest) * max(each.page_size for each in changes.values()) + max(0, growth),
