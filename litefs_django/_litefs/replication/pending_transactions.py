@@ -14,6 +14,8 @@ from contextlib import suppress
 from typing import Any
 from urllib.parse import urlsplit
 
+from litefs_django._litefs.databases.positions import Positions
+from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.system.node_file import NOT_WAITING, boottime_ns
 from litefs_django._litefs.system.threads import Loop
 
@@ -27,12 +29,17 @@ class PendingTransactions:
 
     `publish` writes `waiting_since`, `litefs` is the URL of this node's LiteFS. With Raft, the relay's observer calls
     `set_connected` and `add`. Otherwise, `find_primary` returns the URL of the primary's LiteFS, or None on the
-    primary.
+    primary, and `read_positions` the positions of this node's LiteFS.
     """
 
     def __init__(
-        self, publish: Callable[[int], None], litefs: str, find_primary: Callable[[], str | None] | None = None
+        self,
+        publish: Callable[[int], None],
+        litefs: str,
+        find_primary: Callable[[], str | None] | None = None,
+        read_positions: Callable[[], Positions] = dict,
     ) -> None:
+        self._read_positions = read_positions
         self._publish = publish
         self._is_connected = False
         self._waiting: dict[str, int] = {}  # the last TXID of each database
@@ -79,8 +86,12 @@ class PendingTransactions:
                     self._publish(NOT_WAITING)
 
     def _forget(self) -> None:
+        """Begin again with what LiteFS has applied: the primary's events about that may still arrive."""
+        positions: Positions = {}
+        with suppress(LiteFSApiError):
+            positions = self._read_positions()
         with self._lock:
-            self._applied.clear()
+            self._applied = {name: position.txid for name, position in positions.items()}
             if self._waiting:
                 self._waiting.clear()
                 self._publish(NOT_WAITING)

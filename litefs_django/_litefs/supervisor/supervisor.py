@@ -69,7 +69,8 @@ class Supervisor:
         self._lease = LeaseProcess(config.lease, children, self._node_file, wake) if config.lease else None
         self._litefs = LiteFSProcess(config, children, self._node_file, commit_locks, wake, self._lease)
         if config.lease is None and config.others:
-            PendingTransactions(self._node_file.set_waiting_since, config.urls[config.name], self._primary_url)
+            url, client = config.urls[config.name], config.peers.client(config.name, 1.0)
+            PendingTransactions(self._node_file.set_waiting_since, url, self._primary_url, client.positions)
         self._fence: Fence | None = None
         if lease := config.lease or config.consul:
             own_locks = CommitLocks(config.run_path, config.databases)

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.replication.pending_transactions import PendingTransactions
 from litefs_django._litefs.system.node_file import NOT_WAITING
 from tests.support.machine import wait_until
@@ -51,7 +52,10 @@ class FakeCluster:
     def __init__(self) -> None:
         self.published: list[int] = []
         self.replica, self.primary = FakeEvents(), FakeEvents()
-        PendingTransactions(self.published.append, self.replica.url, lambda: self.primary.url)
+        self.positions: dict[str, Position] = {}
+        self.pending = PendingTransactions(
+            self.published.append, self.replica.url, lambda: self.primary.url, lambda: self.positions
+        )
         self.replica.connect()
         self.primary.connect()
         self.primary.transaction(1)
@@ -99,6 +103,16 @@ def test_lost_events(cluster: FakeCluster) -> None:
     cluster.wait(is_waiting=True)
     cluster.replica.connect()
     cluster.wait(is_waiting=False)
+
+
+def test_the_primary_reports_a_transaction_whose_event_is_lost(cluster: FakeCluster) -> None:
+    cluster.primary.transaction(4)
+    cluster.wait(is_waiting=True)
+    cluster.positions = {"db.sqlite3": Position(5, "0" * 16)}
+    cluster.replica.connect()
+    cluster.wait(is_waiting=False)
+    cluster.pending.add("db.sqlite3", 5)
+    assert cluster.published[-1] == NOT_WAITING
 
 
 def test_the_primary_does_not_answer() -> None:
