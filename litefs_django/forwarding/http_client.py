@@ -119,9 +119,10 @@ class _Pool:
                 return idle.pop()[1]
         return HTTPConnection("tunnel") if outgoing.tunnel else new_connection(outgoing.url, outgoing.identity)
 
-    def give(self, destination: str, connection: HTTPConnection) -> None:
+    def give(self, destination: str, connection: HTTPConnection, sent_at: float) -> None:
+        """Count from the request: the server's timer runs already while the network delays its response."""
         with self._lock:
-            self._idle.setdefault(destination, []).append((time.monotonic(), connection))
+            self._idle.setdefault(destination, []).append((sent_at, connection))
 
 
 def _destination(outgoing: OutgoingRequest) -> str:
@@ -158,13 +159,13 @@ def send(outgoing: OutgoingRequest) -> PrimaryResponse:
             _connect(connection, outgoing)
         outgoing.on_connected()
         connection.sock.settimeout(outgoing.timeout)
-        sock = connection.sock
+        sock, sent_at = connection.sock, time.monotonic()
         response = _exchange(connection, outgoing)
         sock.settimeout(None)
     except BaseException:
         connection.close()
         raise
-    body = _Body(_destination(outgoing), connection, sock, response)
+    body = _Body(_destination(outgoing), connection, sock, response, sent_at)
     try:
         outgoing.check_sent(response.headers)
     except NotSent:
@@ -210,9 +211,10 @@ class _Body(Iterator[bytes]):
     """Streams the response body. Reading all of it returns the connection to the pool; close() closes it."""
 
     def __init__(
-        self, destination: str, connection: HTTPConnection, sock: socket.socket, response: HTTPResponse
+        self, destination: str, connection: HTTPConnection, sock: socket.socket, response: HTTPResponse, sent_at: float
     ) -> None:
         self._destination = destination
+        self._sent_at = sent_at
         self._connection = connection
         self._sock = sock
         self._response: HTTPResponse | None = response
@@ -236,7 +238,7 @@ class _Body(Iterator[bytes]):
         can_be_used_again = is_kept and not response.will_close
         response.close()
         if can_be_used_again:
-            _pool.give(self._destination, self._connection)
+            _pool.give(self._destination, self._connection, self._sent_at)
         else:
             self._connection.close()
         raise StopIteration

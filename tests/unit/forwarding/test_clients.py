@@ -345,6 +345,24 @@ def test_connection_reuse(client: Client, serve: StartServer) -> None:
     assert server.connections == 2
 
 
+def test_wsgi_client_drops_the_connection_of_a_late_response(
+    serve: StartServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After a partition, the server may have closed it, and its FIN may still be on the way."""
+    server, client, exchange = serve(OK, OK), Client(is_async=False), http_client._exchange
+
+    def delayed(*arguments: Any) -> Any:
+        response = exchange(*arguments)
+        client.sleep(MAX_IDLE + 0.1)
+        return response
+
+    with monkeypatch.context() as patch:
+        patch.setattr(http_client, "_exchange", delayed)
+        client.send(server)
+    client.send(server)
+    assert server.connections == 2
+
+
 def test_closed_connection_is_not_reused(client: Client, serve: StartServer) -> None:
     server = serve(OK)
     client.send(server)
