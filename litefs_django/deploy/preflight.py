@@ -109,8 +109,8 @@ def _check_owner(cluster: Cluster, machine: Machine) -> None:
 def _find_reference(cluster: Cluster) -> Machine | None:
     """Return a machine of the last deploy, with the most common secret: --change-secret may have locked one out."""
     claimed = [each for each in cluster.machines if "NODE" in each.facts]
-    secrets = [each.facts["LITEFS_SECRET"] for each in claimed]
-    return max(claimed, key=lambda each: (each.generation, secrets.count(each.facts["LITEFS_SECRET"])), default=None)
+    secrets = {each: each.facts.get("LITEFS_SECRET") for each in claimed}
+    return max(claimed, key=lambda each: (each.generation, [*secrets.values()].count(secrets[each])), default=None)
 
 
 def _check_ports(machine: Machine) -> None:
