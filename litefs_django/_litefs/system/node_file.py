@@ -229,6 +229,8 @@ class NodeFile:
 
     def waiting_since(self) -> int:
         """Return the time since which a transaction has been waiting for readers, NOT_WAITING, or 0 if unknown."""
+        if self._words is None:
+            self.generation()  # opens the file
         words = self._words
         return 0 if words is None else words[_WAITING]
 

@@ -160,6 +160,11 @@ def test_format_has_not_changed(clock: list[int], tmp_path: Path) -> None:
     assert struct.unpack("=11Q", (tmp_path / "node").read_bytes()) == words
 
 
+def test_new_reader_sees_a_waiting_transaction(writer: NodeFileWriter, tmp_path: Path) -> None:
+    writer.set_waiting_since(6)
+    assert NodeFile(tmp_path).waiting_since() == 6
+
+
 def test_file_of_an_older_release(writer: NodeFileWriter, tmp_path: Path) -> None:
     """Its supervisor still runs while the lease process and the application are those of this release."""
     os.truncate(tmp_path / NAME, 80)
