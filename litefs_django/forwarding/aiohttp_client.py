@@ -16,6 +16,7 @@ from weakref import WeakKeyDictionary
 import aiohttp
 from aiohttp import ClientConnectorError, ClientOSError, ConnectionTimeoutError, ServerDisconnectedError
 from aiohttp.abc import AbstractResolver, ResolveResult
+from aiohttp.connector import Connection
 from multidict import CIMultiDict
 from yarl import URL
 
@@ -117,6 +118,16 @@ async def _prevent_retry(request: aiohttp.ClientRequest, handler: aiohttp.Client
         raise _Disconnected(str(error)) from error
 
 
+class _Response(aiohttp.ClientResponse):
+    async def start(self, connection: Connection) -> aiohttp.ClientResponse:
+        """Reuse no connection after a late response: the server's timer runs already while the network delays it."""
+        assert connection.protocol is not None
+        timer = asyncio.get_running_loop().call_later(MAX_IDLE, connection.protocol.force_close)
+        await super().start(connection)
+        self.content.on_eof(timer.cancel)
+        return self
+
+
 def _create_socket(address: aiohttp.AddrInfoType) -> socket.socket:
     family, kind, protocol, *_ = address
     created = socket.socket(family, kind, protocol)
@@ -164,6 +175,7 @@ def _session(tunnel: Tunnel | None) -> aiohttp.ClientSession:
             max_field_size=MAX_LINE_LENGTH,
             max_headers=MAX_HEADERS,
             middlewares=(_prevent_retry,),
+            response_class=_Response,
         )
         # A new context, so that the task does not keep the one of the first request.
         task = loop.create_task(_close_with_loop(session), context=Context())

@@ -44,6 +44,7 @@ class Server:
         self.requests: list[bytes] = []
         self.connections = 0
         self.closed = 0
+        self.late_bytes = 0  # of each answer, which are sent after MAX_IDLE
         self._open: socket.socket | None = None
         self._socket = socket.create_server(("127.0.0.1", 0))
         self.url = f"http://127.0.0.1:{self._socket.getsockname()[1]}"
@@ -64,7 +65,10 @@ class Server:
                     answer = self.answers.pop(0)
                     if answer is None:
                         break
-                    connection.sendall(answer)
+                    if late := self.late_bytes:
+                        connection.sendall(answer[:-late])
+                        time.sleep(MAX_IDLE + 0.2)
+                    connection.sendall(answer[-late:])
             self.closed += 1
 
     @staticmethod
@@ -345,20 +349,13 @@ def test_connection_reuse(client: Client, serve: StartServer) -> None:
     assert server.connections == 2
 
 
-def test_wsgi_client_drops_the_connection_of_a_late_response(
-    serve: StartServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.parametrize("late_bytes", [len(OK), 1], ids=["all", "body"])
+def test_connection_of_a_late_response_is_not_reused(client: Client, serve: StartServer, late_bytes: int) -> None:
     """After a partition, the server may have closed it, and its FIN may still be on the way."""
-    server, client, exchange = serve(OK, OK), Client(is_async=False), http_client._exchange
-
-    def delayed(*arguments: Any) -> Any:
-        response = exchange(*arguments)
-        client.sleep(MAX_IDLE + 0.1)
-        return response
-
-    with monkeypatch.context() as patch:
-        patch.setattr(http_client, "_exchange", delayed)
-        client.send(server)
+    server = serve(OK, OK)
+    server.late_bytes = late_bytes
+    assert client.send(server).body == b"ok"
+    server.late_bytes = 0
     client.send(server)
     assert server.connections == 2
 
