@@ -79,7 +79,9 @@ def _open_to_visitors(cluster: Cluster, release: Release) -> None:
 
     def configure(machine: Machine) -> list[str]:
         machine.change("configure_public", release.id)
-        return missing_after(machine, _CHALLENGE_TIME)
+        missing = missing_after(machine, _CHALLENGE_TIME)
+        machine.change("forget_account_urls")
+        return missing
 
     def wait(machine: Machine) -> None:
         if missing := missing_after(machine, deadline - time.monotonic()):

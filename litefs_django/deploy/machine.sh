@@ -329,6 +329,18 @@ configure_public() {
     reload_caddy
 }
 
+# Caddy 2.6 creates an ACME account for each domain at once, and can store the key of one with the URL of another. Then
+# it gets no further certificate. Without a status and a URL, it asks the authority for the account of the stored key.
+forget_account_urls() {
+    local file
+    for file in /var/lib/caddy/.local/share/caddy/acme/*/users/*/*.json; do
+        if grep -qs '"location": "http' "$file"; then
+            setpriv --reuid=caddy --regid=caddy --init-groups sed -Ei 's/"(status|location)": "[^"]*"/"\1": ""/' "$file"
+            sync "$file"
+        fi
+    done
+}
+
 # update SOURCE TARGET MARKER [OPTIONS OF INSTALL]
 update() {
     local text

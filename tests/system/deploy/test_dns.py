@@ -120,12 +120,15 @@ def lose_the_primary(machines: Machines) -> int:
 def return_and_get_a_certificate(machines: Machines, lost: int) -> None:
     """While one machine is dead, another one is out of the records, and gets new certificates."""
     kept, hidden = machines.running
-    serials = "cat /var/lib/caddy/.local/share/caddy/certificates/*/*/*.crt | sha256sum"
+    storage = "/var/lib/caddy/.local/share/caddy"
+    serials = f"cat {storage}/certificates/*/*/*.crt | sha256sum"
+    # With two domains, Caddy sometimes stores the key of another account.
+    machines.run(hidden, f"openssl ecparam -genkey -noout -name prime256v1 > {storage}/acme/*/users/*/default.key")
     with dropping(machines, hidden, "tcp dport { 80, 443 }"):
         wait_for_records(machines, kept)
         wait_for_problems(machines, kept, "address-down")
         before = machines.run(hidden, serials)
-        machines.run(hidden, "rm -r /var/lib/caddy/.local/share/caddy/certificates; systemctl restart caddy")
+        machines.run(hidden, f"rm -r {storage}/certificates; systemctl restart caddy")
         serves = " && ".join(f"curl -fks --resolve {it}:443:127.0.0.1 https://{it}/" for it in (DOMAIN, WWW))
         wait_until(lambda: machines.ssh(hidden, f"sleep 1; {serves}").returncode == 0, "it has certificates")
         assert machines.run(hidden, serials) != before
