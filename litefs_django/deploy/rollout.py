@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -12,7 +11,7 @@ from litefs_django.deploy import health, installing, new_cluster
 from litefs_django.deploy.cluster import Cluster
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.dns_setup import DnsSetup
-from litefs_django.deploy.errors import DeployError, NotServing
+from litefs_django.deploy.errors import DeployError, NotServing, Unreachable
 from litefs_django.deploy.finishing import finish
 from litefs_django.deploy.holding import wait_for_replication
 from litefs_django.deploy.installing import names, page_arguments
@@ -170,9 +169,12 @@ class Rollout:
         """Stop a checkout that is older than the `deployed` release, and may not work with the tables."""
         primary = self._primary()
         known = primary.task(release.id, "known_migrations")
-        later: list[str] = []
-        with suppress(DeployError) if may_be_broken else nullcontext():
+        try:
             later = primary.task(deployed, "plan_way_back", known=known)["names"]
+        except DeployError as error:
+            if isinstance(error, Unreachable) or not may_be_broken:
+                raise
+            return
         apps = {name.partition(".")[0] for name in known}
         if lacking := [name for name in later if name.partition(".")[0] in apps]:
             problem = (

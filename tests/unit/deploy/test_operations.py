@@ -210,16 +210,18 @@ def test_a_failed_repair_keeps_the_way_back(deployed: MakeCluster, tmp_path: Pat
     assert Rollout(cluster, Mock(), tmp_path)._current == "a"
 
 
-@pytest.mark.parametrize("is_broken", [False, True])
+@pytest.mark.parametrize(
+    ("later", "error"),
+    [({"names": ["shop.0002"]}, r"this release lacks: shop\.0002"), (Unreachable("gone"), "gone"), (DeployError(), "")],
+)
 def test_a_repair_with_an_older_checkout(
-    deployed: MakeCluster, is_broken: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    deployed: MakeCluster, later: object, error: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A release that cannot start cannot be asked for its migrations."""
     cluster = deployed(primary="")
     monkeypatch.setattr(Rollout, "_ensure_primary", lambda *_: setattr(cluster, "status", deployed().status))
-    later = DeployError() if is_broken else {"names": ["shop.0002"]}
     monkeypatch.setattr(Machine, "task", Mock(side_effect=[["shop.0001"], later]))
-    with nullcontext() if is_broken else pytest.raises(DeployError, match=r"this release lacks: shop\.0002"):
+    with pytest.raises(DeployError, match=error) if error else nullcontext():
         Rollout(cluster, Mock(is_interactive=False), tmp_path)._start(Mock(id="older"))
 
 
