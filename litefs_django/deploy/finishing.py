@@ -77,14 +77,17 @@ def _open_to_visitors(cluster: Cluster, release: Release) -> None:
                 return missing
             time.sleep(0.1)
 
-    def configure(machine: Machine) -> list[str]:
-        machine.change("configure_public", release.id)
-        missing = missing_after(machine, _CHALLENGE_TIME)
-        machine.change("forget_account_urls")
+    def await_certificates(machine: Machine, seconds: float) -> list[str]:
+        missing = missing_after(machine, seconds)
+        machine.change("forget_account_urls")  # each of Caddy's attempts can create an account
         return missing
 
+    def configure(machine: Machine) -> list[str]:
+        machine.change("configure_public", release.id)
+        return await_certificates(machine, _CHALLENGE_TIME)
+
     def wait(machine: Machine) -> None:
-        if missing := missing_after(machine, deadline - time.monotonic()):
+        if missing := await_certificates(machine, deadline - time.monotonic()):
             raise DeployError(
                 f"Log of Caddy:\n{machine.ask('certificate_errors')}\n\n{machine.name} runs the release, but has "
                 f"no certificate for {', '.join(missing)} yet. Check the DNS records, and that port 80 is open. "

@@ -329,8 +329,8 @@ configure_public() {
     reload_caddy
 }
 
-# Caddy 2.6 creates an ACME account for each domain at once, and can store the key of one with the URL of another. Then
-# it gets no further certificate. Without a status and a URL, it asks the authority for the account of the stored key.
+# Caddy 2.6 registers one ACME account per domain concurrently, and can store the key of one with the URL of another.
+# Renewals then fail. Clearing the account's status and URL makes Caddy look it up by its key.
 forget_account_urls() {
     local file
     for file in /var/lib/caddy/.local/share/caddy/acme/*/users/*/*.json; do

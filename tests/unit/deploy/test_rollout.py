@@ -73,6 +73,15 @@ def test_a_lasting_problem_causes_no_wait() -> None:
     cluster.read_status.assert_called_once()
 
 
+def test_the_account_of_a_late_certificate_is_looked_up_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(finishing, "_CHALLENGE_TIME", 0)
+    cluster = Cluster(DeploySettings(domains=["site.test"], machines={"web1": "root@a.test"}), Mock())
+    cluster.machines = [machine := Mock(is_witness=False)]
+    machine.ask.side_effect = ["site.test", "site.test", ""]
+    finishing._open_to_visitors(cluster, Mock(other_domains=[]))
+    assert [call.args[0] for call in machine.mock_calls[-2:]] == ["without_certificate", "forget_account_urls"]
+
+
 def test_rollback_keeps_the_uploads(checkout: Checkout) -> None:
     checkout.deploy(*FIRST)
     code = """
