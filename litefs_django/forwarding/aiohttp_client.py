@@ -120,7 +120,7 @@ async def _prevent_retry(request: aiohttp.ClientRequest, handler: aiohttp.Client
 
 class _Response(aiohttp.ClientResponse):
     async def start(self, connection: Connection) -> aiohttp.ClientResponse:
-        """Reuse no connection after a late response: the server's timer runs already while the network delays it."""
+        """Close the connection after a late response: the server's keep-alive timeout may have expired."""
         assert connection.protocol is not None
         timer = asyncio.get_running_loop().call_later(MAX_IDLE, connection.protocol.force_close)
         await super().start(connection)

@@ -19,7 +19,7 @@ from litefs_django.forwarding.signing import REFUSAL
 # Seconds. A node that does not accept the connection has received nothing, so the request can be sent again.
 CONNECT_TIMEOUT = 2.0
 # Seconds before an unused connection is closed. Servers close theirs after 2 s or more; a request sent at that moment
-# may or may not have been received.
+# may or may not have been received. Under ASGI, the previous response may have taken this long, too.
 MAX_IDLE = 1.0
 # Seconds between two calls of OutgoingRequest.should_give_up.
 CHECK_INTERVAL = 0.25
