@@ -146,7 +146,7 @@ end_listening() {
 }
 
 release_file() { cat "$SITE/releases/$1/$2"; }
-run() { "$SITE/releases/$1/run" "${@:2}"; }
+run() { "$SITE/releases/$1/run" "${@:2}" || return $(($? == 255 ? 1 : $?)); } # ssh uses 255 for a lost connection
 recent_log() { journalctl --quiet --output=cat --unit="$1" --lines="$2" --since="@$(cat "$DEPLOY/since")"; }
 certificate_errors() { journalctl --quiet --output=cat --unit=caddy --grep='"error".*"tls' --lines=3 || true; }
 

@@ -32,7 +32,9 @@ class Rollout:
         self._directory = directory
         facts = cluster.newest.facts if cluster.newest else {}
         self._current, self._previous = facts.get("current", ""), facts.get("previous", "")
-        if (last := facts.get("last_served")) and last != self._current:  # a repair has stopped before its switch
+        last = facts.get("last_served", "")
+        self._continues_repair = last not in ("", self._current)  # which has stopped before its switch
+        if self._continues_repair:
             self._current, self._previous = last, ""
 
     def deploy(
@@ -91,9 +93,9 @@ class Rollout:
 
     def _start(self, release: Release) -> None:
         """Without a primary, the trial could not compare the release with the tables."""
-        is_repair = self._cluster.primary is None and self._current not in ("", release.id)
+        is_repair = self._continues_repair or self._cluster.primary is None
         self._ensure_primary(release)
-        if is_repair:
+        if is_repair and self._current not in ("", release.id):
             self._check_not_older(release, self._current, may_be_broken=True)
 
     def _switch(self, switch: Switch, migrations: Migrations | None) -> None:

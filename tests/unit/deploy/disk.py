@@ -32,7 +32,7 @@ _READ_SCRIPT = r"""
 LC_ALL=C; IFS= read -r -d "" script
 [[ $script =~ $'\n'locked\ .* ]] || exit 1
 call=$BASH_REMATCH
-eval "${script::-${#call}}"; eval "$0"; cat | eval "$call"
+eval "${script::-${#call}}"; eval "$0"; eval "cat | $call"
 """
 
 

@@ -23,6 +23,7 @@ from litefs_django.deploy.operations import cluster_secret, download, nodes, upd
 from litefs_django.deploy.operations.machine_list import without_machines
 from litefs_django.deploy.rollout import Rollout
 from tests.unit.deploy.checkout import FIRST, Checkout
+from tests.unit.deploy.disk import Disk
 
 SETTINGS = """LITEFS_DEPLOY = {  # für web2
     "MACHINES": {
@@ -223,6 +224,26 @@ def test_a_repair_with_an_older_checkout(
     monkeypatch.setattr(Machine, "task", Mock(side_effect=[["shop.0001"], later]))
     with pytest.raises(DeployError, match=error) if error else nullcontext():
         Rollout(cluster, Mock(is_interactive=False), tmp_path)._start(Mock(id="older"))
+
+
+def test_a_repeated_repair_with_an_older_checkout(deployed: MakeCluster, tmp_path: Path) -> None:
+    cluster = deployed(1)
+    machine: Any = cluster.machines[0]
+    machine.facts = {"generation": "1", "current": "older", "previous": "a", "last_served": "a"}
+    machine.task = Mock(side_effect=[["shop.0001"], {"names": ["shop.0002"]}])
+    rollout: Any = Rollout(cluster, Mock(is_interactive=False), tmp_path)
+    rollout._ensure_primary = Mock()
+    with pytest.raises(DeployError, match=r"this release lacks: shop\.0002"):
+        rollout._start(Mock(id="older"))
+    assert machine.task.call_args.args == ("a", "plan_way_back")
+
+
+@pytest.mark.parametrize(("code", "reported"), [(3, 3), (255, 1)])
+def test_no_exit_code_of_the_site_looks_like_a_lost_connection(code: int, reported: int, tmp_path: Path) -> None:
+    disk = Disk(tmp_path / "web1", tmp_path / "state")
+    disk.install("a")
+    with pytest.raises(DeployError, match=f"^On web1:\nexit code {reported}$"):
+        disk.change("run", "a", "sh", "-c", f"exit {code}")
 
 
 def test_nodes_that_only_read_replace_no_voter(deployed: MakeCluster) -> None:
