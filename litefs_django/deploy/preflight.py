@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from ipaddress import ip_address
@@ -109,8 +110,8 @@ def _check_owner(cluster: Cluster, machine: Machine) -> None:
 def _find_reference(cluster: Cluster) -> Machine | None:
     """Return a machine of the last deploy, with the most common secret: --change-secret may have locked one out."""
     claimed = [each for each in cluster.machines if "NODE" in each.facts]
-    secrets = {each: each.facts.get("LITEFS_SECRET") for each in claimed}
-    return max(claimed, key=lambda each: (each.generation, [*secrets.values()].count(secrets[each])), default=None)
+    counts = Counter(each.facts.get("LITEFS_SECRET") for each in claimed)
+    return max(claimed, key=lambda each: (each.generation, counts[each.facts.get("LITEFS_SECRET")]), default=None)
 
 
 def _check_ports(machine: Machine) -> None:
