@@ -274,7 +274,8 @@ DOCUMENTED = {
     "It is stopped, restarted or updated: 0.20 s (0.29 s)": [Case(PRIMARY, stop, another_takes_over, 0.29)],
     "You promote another node: 0.16 s (0.24 s)": [Case(PRIMARY, promote_another, another_takes_over, 0.24)],
     # A node pauses after a handover for this reason, so each cluster has one such case.
-    "Its application server hangs: 10 s; 30 to 40 s if a request hangs after a commit": [
+    "Its application server hangs: 10 s. If a hanging request has already committed something, the primary "
+    "gives it time to finish, and the pause is 30 to 40 s": [
         Case(PRIMARY, hang_server, server_is_replaced, 10),
         Case(PRIMARY, hang_server, server_is_replaced, 40, {"after_commit": True}, server="uvicorn"),
     ],
@@ -297,7 +298,8 @@ DOCUMENTED = {
         Case(STANDBY, receive_nothing, standby_is_replaced, LEASE_TTL)
     ],
     # test_large.py has a standby that no replica can replace.
-    "It receives a write slowly: 3 s; without a current replica, as long as data arrives": [
+    "It receives a write slowly: 3 s. If no other replica is up to date, writes wait for as long as the "
+    "standby keeps receiving data": [
         Case(STANDBY, receive_slowly, standby_is_replaced, 3)
     ],
     "Its disk hangs or fails: normally none; for up to 8 s, it has new writes only in memory": [
