@@ -25,7 +25,7 @@ _MAX_SIZE = 64 << 10  # bytes
 
 @dataclass(frozen=True, slots=True)
 class Overload:
-    """The state of a process, a node or the cluster. Other releases read the fields as JSON.
+    """The state of a process, a node or the cluster. Other versions read the fields as JSON.
 
     - `refused`: the number of 503 responses in the last minute
     - `seconds_by_view`: the time that each view has run in that minute
@@ -57,7 +57,7 @@ def record(run_path: Path, refused: int, seconds_by_view: Mapping[str, float], h
     directory = run_path / DIRECTORY
     part = directory / f"{os.getpid()}.part"
     with suppress(OSError):
-        directory.mkdir(exist_ok=True)  # litefs_run of an earlier release has not created it
+        directory.mkdir(exist_ok=True)  # litefs_run of an earlier version has not created it
         _remove_expired(directory)  # `read` may never be called
         part.write_bytes(content.encode())
         part.chmod(0o644)  # litefs_run may be another user

@@ -84,7 +84,7 @@ async def send(outgoing: OutgoingRequest) -> PrimaryResponse:
 def _encodable(headers: Headers) -> Headers:
     """Move headers that are not valid UTF-8 to OCTETS: aiohttp encodes all headers as UTF-8.
 
-    Only older releases and middleware around Django need them, because the envelope contains them, too.
+    Only older versions and middleware around Django need them, because the envelope contains them, too.
     """
     written: Headers = []
     others: Headers = []

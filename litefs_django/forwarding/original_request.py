@@ -32,7 +32,7 @@ _HOP, _ENVELOPE, _OCTETS = (f"{_OURS}{name}" for name in ("HOP", "ENVELOPE", "OC
 # Variables that the application server sets, and Django uses. PATH is added to them.
 _VARIABLES = ("SERVER_NAME", "SERVER_PORT", "SCRIPT_NAME", "REMOTE_USER")
 
-_LONG_READ = "litefs_django.long_read"  # earlier releases ignore this variable
+_LONG_READ = "litefs_django.long_read"  # earlier versions ignore this variable
 
 # Variables that describe the connection between the nodes.
 _CONNECTION = {"CONTENT_TYPE", "REMOTE_HOST", "REMOTE_PORT"}

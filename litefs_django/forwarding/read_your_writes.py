@@ -28,7 +28,7 @@ HEADER, META_KEY = "Litefs-Position", "HTTP_LITEFS_POSITION"
 MAX_AGE = 300
 
 _SALT = "litefs_django.forwarding.read_your_writes"
-# Key for node.history(). Older releases ignore it, since no database has this alias.
+# Key for node.history(). Older versions ignore it, since no database has this alias.
 _HISTORY = ""
 # Keys in request.META, such as HTTP_AUTHORIZATION, HTTP_X_API_KEY and allauth's HTTP_X_SESSION_TOKEN.
 _CREDENTIALS = re.compile(r"HTTP_(?!X_(?:CSRF|XSRF)).*(?:AUTH|TOKEN|KEY|JWT|SESSION|SECRET)")

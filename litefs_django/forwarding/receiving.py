@@ -77,7 +77,7 @@ def _verify(original: OriginalRequest, settings: LiteFSSettings) -> tuple[signin
     signer = signing.get_signer(settings.secrets)
     parts: signing.SignedParts | None = None
     try:
-        if original.envelope is None:  # from an older release
+        if original.envelope is None:  # from an older version
             parts = original.signed_parts()
         else:
             parts = unseal(signer, original.hop, original.envelope, original.received_parts())

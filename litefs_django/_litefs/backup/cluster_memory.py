@@ -36,7 +36,7 @@ class ClusterMemory:
         """Return True if this node was running in the owner's cluster, so that an election has given it the role."""
         if mark.token == self.token:
             return True
-        if mark.nodes is None:  # an earlier release
+        if mark.nodes is None:  # an earlier version
             return mark.node in self.followed and mark.cluster in (None, self.cluster)
         return any(each in self.own_ids for each in mark.nodes.values())
 

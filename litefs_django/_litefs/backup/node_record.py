@@ -33,7 +33,7 @@ class NodeRecord:
 
     def __init__(self, data_path: Path, database: str, url: str) -> None:
         self._url = url
-        self._known_url = data_path / "backup" / database  # earlier releases know only this file
+        self._known_url = data_path / "backup" / database  # earlier versions know only this file
         self._memory = data_path / "backup-memory" / database
         self._permit = data_path / "backup-permit" / database
         self.memory = from_json(Memory, self._read(self._memory))

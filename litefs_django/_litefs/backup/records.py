@@ -17,7 +17,7 @@ SILENCE = 45.0  # seconds without a new mark after which the owner counts as gon
 _MARK = "litefs_django.json"
 _CLAIM = "litefs_django.claim.json"
 _HISTORIES = "histories"
-# Earlier releases accept only a mark of version 1. They can continue history 0, and would move all others to `lost`.
+# Earlier versions accept only a mark of format 1. They can continue history 0, and would move all others to `lost`.
 _FIRST_VERSION, _VERSION = 1, 2
 
 

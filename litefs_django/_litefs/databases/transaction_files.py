@@ -202,7 +202,7 @@ def read_header(path: Path) -> Header:
 
 def read_pages(path: Path) -> Iterator[Page]:
     """Yield the pages of a file of any size, in ascending order. Raise OSError, with EIO if the file is damaged."""
-    # Only here: a supervisor of an earlier release, which did not require it, may have started this process.
+    # Only here: a supervisor of an earlier version, which did not require it, may have started this process.
     import lz4.frame
 
     with path.open("rb") as file:

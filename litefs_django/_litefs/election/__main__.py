@@ -1,6 +1,6 @@
 """`python -m litefs_django._litefs.election CONFIG_FILE [[OPTIONS_FILE] MODE]` runs the lease process of one node.
 
-MODE is SYNCHRONOUS_MODE as text. Supervisors of earlier releases pass fewer arguments.
+MODE is SYNCHRONOUS_MODE as text. Supervisors of earlier versions pass fewer arguments.
 """
 
 from __future__ import annotations

@@ -59,7 +59,7 @@ def backup_reports(facts: Facts) -> Iterator[BackupReport]:
                 any("version" in each for each in supervisor.backup.values()) if statuses else uptime < _PATIENCE
             )
             for database, position in sorted(parse_positions(supervisor.positions).items()):
-                # Workers of earlier releases import this module late, and their Position lacks the property.
+                # Workers of earlier versions import this module late, and their Position lacks the property.
                 if database in configured or getattr(position, "is_deletion", False):
                     continue
                 if fault := database_name_problem(database):

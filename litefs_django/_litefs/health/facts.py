@@ -75,7 +75,7 @@ def gather_facts(settings: LiteFSSettings, timeout: float = 2.0, peers: Peers | 
 
 
 def _read_own_status(settings: LiteFSSettings, timeout: float) -> SupervisorStatus:
-    """Read from the disk what the supervisor does not report: it is down, or has an earlier release."""
+    """Read from the disk what the supervisor does not report: it is down, or has an earlier version."""
     status = ask_own_status(settings.run_path, 2 * timeout)
     if status.wanted_space or status.problems:  # one of the problems may be a disk that hangs
         return status

@@ -28,7 +28,7 @@ def out_of_sync_times(facts: Facts) -> dict[str, datetime | None]:
 
 def _possible_primaries(facts: Facts, lease: LeaseStatus) -> list[str]:
     members = [node for node in facts.settings.cluster.data_nodes if node.name in lease.members]
-    # Workers of earlier releases import this module late, and their settings lack `priority`.
+    # Workers of earlier versions import this module late, and their settings lack `priority`.
     return [node.name for node in members if getattr(node, "priority", 1) > 0]
 
 
@@ -95,7 +95,7 @@ def _describe_risk(facts: Facts, record: InSync, primary: str) -> str:
 
 
 def _wanted_standbys(facts: Facts, primary: str) -> int:
-    """Return the number of standbys that the primary has while all nodes work; 0 for an earlier release."""
+    """Return the number of standbys that the primary has while all nodes work; 0 for an earlier version."""
     lease = facts.supervisor(primary).lease
     if lease is None or not lease.layout.members:
         return 0

@@ -32,7 +32,7 @@ class UnplannedChange:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SupervisorStatus:
-    """Other releases read the fields as JSON. A default stands for what a witness or an earlier release omits."""
+    """Other versions read the fields as JSON. A default stands for what a witness or an earlier version omits."""
 
     node: str = ""
     error: str = ""  # why the supervisor has not answered
@@ -73,7 +73,7 @@ class SupervisorStatus:
     held: bool = False  # a deploy keeps the server from answering
     # By node, this one included: a lasting fault of its server as seen from here, like "has not answered for 9 s".
     failing_servers: Mapping[str, str] = field(default_factory=dict)
-    # Not in `problems`, where an earlier release would take it for a fault of each node.
+    # Not in `problems`, where an earlier version would take it for a fault of each node.
     overload: Overload = field(default_factory=Overload)
     orphans_lock: str = ""
     scheduled_runs: Mapping[str, float] = field(default_factory=dict)  # Unix time of each timer's last run here
@@ -82,7 +82,7 @@ class SupervisorStatus:
     alert_errors: Mapping[str, str] = field(default_factory=dict)  # by channel, like "URLS[0]" or HEARTBEAT_CHANNEL
 
     def as_json(self) -> dict[str, Any]:
-        # Earlier releases expect pairs as problems, and take any "error" for a missing answer.
+        # Earlier versions expect pairs as problems, and take any "error" for a missing answer.
         return {name: value for name, value in asdict(self).items() if name != "error"} | {
             "problems": [(problem.message, problem.hint) for problem in self.problems],
             "problem_ids": [problem.id for problem in self.problems],

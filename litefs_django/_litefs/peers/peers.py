@@ -55,7 +55,7 @@ def peers_from_settings(settings: LiteFSSettings) -> Peers:
 
 def missing_extra(settings: LiteFSSettings) -> SettingProblem | None:
     """Return a problem if packages are required but not installed."""
-    if find_spec("lz4") is None:  # after an upgrade without pip: earlier releases did not require it
+    if find_spec("lz4") is None:  # after an upgrade without pip: earlier versions did not require it
         message = "needs lz4, which is not installed here."
         return SettingProblem("E050", "LITEFS", message, f"Run: {pip_command(['lz4'])}")
     for extra, key, value, is_used in (

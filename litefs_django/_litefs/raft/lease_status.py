@@ -14,7 +14,7 @@ from litefs_django._litefs.system.json_records import from_json
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LeaseStatus:
-    """One node's view of the cluster. Other releases read the fields as JSON, and may not send those with a default."""
+    """One node's view of the cluster. Other versions read the fields as JSON, and may not send those with a default."""
 
     leader: str | None  # of Raft
     term: int

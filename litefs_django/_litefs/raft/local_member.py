@@ -248,7 +248,7 @@ class LocalMember:
         return self.is_disk_full and bool(replicas & with_space)
 
     def find_storing(self, record: InSync) -> tuple[str, ...]:
-        """Return the members that store records: those with an older release do not. `record` is the last one."""
+        """Return the members that store records: those with an older version do not. `record` is the last one."""
         storing = {name for name, hello in self.peers.items() if hello.in_sync is not None}
         return tuple(name for name in self.member_list.names if name in {self.name, *storing, *record.stored_by})
 

@@ -116,7 +116,7 @@ def prepare_witness(
 ) -> Path:
     """Do the same as `prepare` for a witness."""
     directory_locks = _lock_directories(settings)
-    # Without this directory of LiteFS, earlier releases refuse a DATA_PATH that contains the ledger of alerts.
+    # Without this directory of LiteFS, earlier versions refuse a DATA_PATH that contains the ledger of alerts.
     with suppress(OSError):
         (settings.data_path / "dbs").mkdir(exist_ok=True)
     wait_for_address(settings, report)

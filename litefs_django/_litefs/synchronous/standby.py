@@ -194,7 +194,7 @@ class Standby:
             await self._replace({})
 
     def _is_expected(self) -> bool:
-        """Return True if a node is connected that may soon receive writes. Earlier releases do not confirm them."""
+        """Return True if a node is connected that may soon receive writes. Earlier versions do not confirm them."""
         waiting = self._others - self._reports.keys()
         peers = self._member.peers.items()
         return any(name in waiting and hello.in_sync is not None and hello.priority != 0 for name, hello in peers)

@@ -20,7 +20,7 @@ read and written atomically:
 Times are CLOCK_BOOTTIME in ns. With Raft, the lease process writes words 3 to 5 and 8 to 10, and the deadline before
 LiteFS gets the lease. Otherwise the supervisor writes word 9, and with Consul also word 3.
 
-Word 10 is missing in files of older releases, whose supervisor may still be running during an upgrade.
+Word 10 is missing in files of older versions, whose supervisor may still be running during an upgrade.
 """
 
 from __future__ import annotations

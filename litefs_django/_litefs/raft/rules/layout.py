@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 # The distance from which a node is far. Smaller differences can be the load of a machine.
 FAR = 0.01
-# As in config/settings.py. Workers of earlier releases import this module late, beside their own version of that one.
+# As in config/settings.py. Workers of earlier versions import this module late, beside their own copy of that one.
 DEFAULT_PRIORITY = 1
 
 
@@ -25,7 +25,7 @@ class Layout:
     """The nodes that one node is connected to, and that node itself.
 
     - `distances`: what each node has measured, by the names of both nodes
-    - `priorities`: the PRIORITY of each node. Nodes with an earlier release are in neither.
+    - `priorities`: the PRIORITY of each node. Nodes with an earlier version are in neither.
     - `members`: the names of all nodes that vote
     - `candidates`: the members that could become the primary now
     """

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-# A version is fork_term * _FORK + the number of changes. Earlier releases pass the version on, but no new field.
+# A version is fork_term * _FORK + the number of changes. Nodes with older code pass it on, but no new field.
 _FORK = 10**6
 
 

@@ -81,7 +81,7 @@ class SwitchoverCoordinator:
             self._config.peers.client(name, SwitchoverTimeouts().at_distance(self._distance(name)).answer).info()
         except LiteFSApiError as error:
             raise SupervisorError(f"{error} {self._config.name} is still the primary.") from error
-        with suppress(SupervisorError):  # it has an older release
+        with suppress(SupervisorError):  # it has an older version
             if self._config.has_relay and ask_node(self._config.peers, name, "check", report, timeout=_REQUEST_TIMEOUT):
                 return Defect.DAMAGED
         self._survey.health.confirm_failing_servers()

@@ -113,7 +113,7 @@ class LeaseProcess(RestartedProcess):
         return LeaseStatus.read(self.status_json())
 
     def status_json(self) -> dict[str, Any]:
-        """Return the status unchanged, to pass it on: after a deploy, the process may be of a newer release."""
+        """Return the status unchanged, to pass it on: after a deploy, the process may be of a newer version."""
         answer = self._request("GET", "/litefs_django/status")
         return {} if answer is None else json.loads(answer)
 

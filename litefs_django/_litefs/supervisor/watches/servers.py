@@ -88,7 +88,7 @@ class ServerProbe(Watch):
         if seconds >= TIMEOUT:
             self.fault = f"has not answered for {seconds:.0f} s ({getattr(self._error, 'strerror', '') or self._error})"
         if self._litefs and self._config.has_relay and self._litefs.mount_report.primary == self._node:
-            with suppress(SupervisorError):  # it is down, or has an older release
+            with suppress(SupervisorError):  # it is down, or has an older version
                 ask_node(self._config.peers, self._node, "unreachable", timeout=_PROMPT)
 
 

@@ -48,7 +48,7 @@ def wait(database_file: DatabaseFile, is_received: Callable[[], bool]) -> None:
 
 
 def wait_for_commit(database_file: DatabaseFile, received: ReceivedFile, grant: int, txid: int) -> None:
-    """Return once `is_received` returns True. The lease process wakes this thread, except in earlier releases."""
+    """Return once `is_received` returns True. The lease process wakes this thread, except in earlier versions."""
     for pause in pauses(database_file, first=_SHORTEST_PAUSE if has_green_threads() else _LONGEST_PAUSE):
         if is_received(database_file, received, grant, txid):
             return
