@@ -51,7 +51,7 @@ function describe({ fault, report }, waiting) {
   if (fault === "killed") return "Restart it, and it catches up.";
   if (waiting > 1) return `A write has been waiting for ${waiting.toFixed(0)} s.`;
   if (report?.role === "primary") return "All nodes forward writes to this one.";
-  if (report?.role === "replica" && report.lag !== null) return `${report.lag.toFixed(2)} s behind the primary`;
+  if (report?.role === "replica" && report.lag !== null) return `Last contact ${report.lag.toFixed(2)} s ago`;
   return "";
 }
 
