@@ -34,7 +34,6 @@ OTHER_MESSAGES = {
     "lease process not responding, blocking commits",
     "state change recovery error ... invalid argument",
     "waiting for a primary (...)",
-    "waiting for the first synchronisation with ...",
     "Using Consul to determine primary",
 }
 
