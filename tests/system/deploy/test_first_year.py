@@ -77,7 +77,8 @@ def deploy_first(project: Project, machines: Machines) -> None:
     project.write(".env.production", f"LITEFS_DNS_DDNS_SERVER={COMPUTER}\nLITEFS_DNS_AUTH_TOKEN={TOKEN}\n")
     project.deploy(*FIRST, "--dns=ddns", "--backup=file:///shared", "--no-copy-data", "--noinput")
     project.append(SETTINGS, 'LITEFS_DEPLOY["DNS_TTL"] = 2')
-    assert "(litefs_django.W116)" in project.deploy()
+    project.deploy()
+    assert "(litefs_django.W116)" in project.deploy("--dry-run")
     key = project.deploy("secret-key").splitlines()[-1]
     assert key in machines.run(2, "cat /etc/litefs-site/secrets")
     project.append(".env.production", f"SECRET_KEY={key}")
