@@ -74,10 +74,12 @@ def image_with_packages(debian: int) -> Path:
         packages = " ".join(FOR_A_SITE + ("tzdata-legacy",) * (debian > 12))
         install = f"apt-get install --yes --no-install-recommends -o DPkg::Options::=--force-unsafe-io {packages}"
         script = f"apt-get update; {install}; systemctl disable caddy; rm -r /mirror"
+        # litefs-site gets the next free system id. For a backup in /shared, it must be the same as in image().
+        script += "; usermod --uid 1999 caddy; chown caddy /var/log/caddy"
         variables = {"PATH": "/usr/sbin:/usr/bin", "DEBIAN_FRONTEND": "noninteractive"}
         run("unshare", "--net", "chroot", root, "sh", "-ec", script, env=variables)
 
-    return built_once(f"debian-{debian}-with-packages", build)
+    return built_once(f"debian-{debian}-for-a-site", build)
 
 
 def debian_mirror(name: str, *packages: str, debian: int = 12) -> Path:
