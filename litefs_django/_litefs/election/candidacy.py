@@ -50,6 +50,7 @@ class Candidacy:
 
     - `read_positions`: returns the positions of this node's databases, None if LiteFS does not answer
     - `is_incomplete`: returns True if this node has not copied all databases yet, and must not become the primary
+    - `is_stopping`: returns True during a planned stop of this node
     - `received`: returns what this node has received
     - `fetch`: `last_transactions.fetch`, from its third argument on
 
@@ -62,6 +63,7 @@ class Candidacy:
         *,
         read_positions: Callable[[], Positions | None],
         is_incomplete: Callable[[], bool],
+        is_stopping: Callable[[], bool] = lambda: False,
         received: Callable[[], Receipt | None] = lambda: None,
         fetch: Callable[..., Awaitable[None]] | None = None,
     ) -> None:
@@ -70,6 +72,7 @@ class Candidacy:
         self._member = member
         self._read_positions = read_positions
         self._is_incomplete = is_incomplete
+        self._is_stopping = is_stopping
         self._fetch = fetch
         self._asked: set[str] = set()  # the nodes that it has been called for while the lease is free
         self._received = received
@@ -211,12 +214,14 @@ class Candidacy:
     def _compare_data(self) -> tuple[InSync | None, str]:
         """Return the record that allows this node to become the primary, or why there is none.
 
-        The reason is "" if LiteFS does not answer.
+        The reason is "" if LiteFS does not answer, or if this node is stopping (DESIGN.md, "All nodes stop").
         """
         name, record = self._member.name, self._member.in_sync
         if record.nodes == self._member.member_list.names == (name,):
             # No other node can have newer data, even if this disk was restored from an older copy.
             return InSync(version=record.version + 1, nodes=record.nodes), ""
+        if record.final is not None and self._is_stopping():
+            return None, ""
         if lost := self._member.lost_records:
             return None, refusal_without_record(lost, name)
         if record.allows(name, self.positions, self._received()):

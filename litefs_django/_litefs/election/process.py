@@ -115,6 +115,7 @@ class _Services:
             self._member,
             read_positions=self._read_positions,
             is_incomplete=self._is_incomplete,
+            is_stopping=self._node_file.is_stopping,
             received=lambda: self._receipts.received if self._receipts else None,
             fetch=partial(last_transactions.fetch, connect, config.litefs_url or ""),
         )

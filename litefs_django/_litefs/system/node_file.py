@@ -167,6 +167,10 @@ class NodeFileLeaseWriter:
         with (run_path / NAME).open("r+b") as file:
             self._words = memoryview(mmap.mmap(file.fileno(), 0)).cast("Q")
 
+    def is_stopping(self) -> bool:
+        """Return True during a planned stop."""
+        return bool(self._words[_STOPPING])
+
     def set_deadline(self, deadline: float) -> None:
         """Write the lease deadline, in seconds of CLOCK_BOOTTIME."""
         self._words[_DEADLINE] = int(deadline * 1e9)
