@@ -299,9 +299,7 @@ DOCUMENTED = {
     ],
     # test_large.py has a standby that no replica can replace.
     "It receives a write slowly: 3 s. If no other replica is up to date, writes wait for as long as the "
-    "standby keeps receiving data": [
-        Case(STANDBY, receive_slowly, standby_is_replaced, 3)
-    ],
+    "standby keeps receiving data": [Case(STANDBY, receive_slowly, standby_is_replaced, 3)],
     "Its disk hangs or fails: normally none; for up to 8 s, it has new writes only in memory": [
         Case(STANDBY, "disk: hangs", disk_is_given_up, 0)
     ],

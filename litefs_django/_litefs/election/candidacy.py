@@ -214,13 +214,13 @@ class Candidacy:
     def _compare_data(self) -> tuple[InSync | None, str]:
         """Return the record that allows this node to become the primary, or why there is none.
 
-        The reason is "" if LiteFS does not answer, or if this node is stopping (DESIGN.md, "All nodes stop").
+        The reason is "" if LiteFS does not answer, or if this node is stopping after the primary has stopped.
         """
         name, record = self._member.name, self._member.in_sync
         if record.nodes == self._member.member_list.names == (name,):
             # No other node can have newer data, even if this disk was restored from an older copy.
             return InSync(version=record.version + 1, nodes=record.nodes), ""
-        if record.final is not None and self._is_stopping():
+        if record.final is not None and self._is_stopping():  # DESIGN.md, "All nodes stop"
             return None, ""
         if lost := self._member.lost_records:
             return None, refusal_without_record(lost, name)

@@ -7,15 +7,14 @@ import signal
 
 import pytest
 
-from tests.support.fixtures import MakeCluster
-from tests.support.tags import create_tags
+from tests.support.fixtures import LONG_LEASE, MakeCluster
 
-pytestmark = [pytest.mark.django_db(databases=[]), pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 
-def test_stopping_replicas_replace_only_a_failed_primary(make_cluster: MakeCluster) -> None:
-    """If all nodes restart, a replica would write what no other node receives, and store that in the backup."""
-    cluster = make_cluster(LEASE_TTL=3, DRAIN_TIME=0)
+def test_stopping_replicas_do_not_replace_a_stopped_primary(make_cluster: MakeCluster) -> None:
+    """If all nodes restart, a replica could write what no other node receives, and store that in the backup."""
+    cluster = make_cluster(LEASE_TTL=LONG_LEASE, DRAIN_TIME=0)
     primary, *replicas = cluster.nodes
     for node in replicas:
         node.litefs |= {"DRAIN_TIME": 300, "STOP_TIMEOUT": 600}
@@ -30,9 +29,3 @@ def test_stopping_replicas_replace_only_a_failed_primary(make_cluster: MakeClust
     assert primary.stop() == 0
     primary.start_and_wait()
     assert cluster.wait_primary() is primary
-
-    # After its restart, a standby could not take over any more.
-    primary.wait_for(primary.has_standby, "it has a standby")
-    create_tags(primary, "saved")
-    primary.kill_remaining()
-    assert cluster.wait_primary(replicas).tags() == ["saved"]

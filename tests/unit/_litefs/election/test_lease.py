@@ -62,6 +62,7 @@ class FakeMember:
         self.layout = Layout()
         self.commit_time = 0.0
         self.is_incomplete = False
+        self.is_stopping = False
         self.positions: dict[str, Position] = {}
         self.starts: list[int] = []
         self.was_cut: list[str] = []
@@ -107,7 +108,10 @@ def lease(member: FakeMember, runner: asyncio.Runner, monkeypatch: pytest.Monkey
     async def start() -> LeaseService:
         local = cast("LocalMember", member)
         candidacy = Candidacy(
-            local, read_positions=lambda: member.positions, is_incomplete=lambda: member.is_incomplete
+            local,
+            read_positions=lambda: member.positions,
+            is_incomplete=lambda: member.is_incomplete,
+            is_stopping=lambda: member.is_stopping,
         )
         lease = LeaseService(
             local,
@@ -263,6 +267,14 @@ async def test_acquire_needs_the_cluster_id(lease: LeaseService, member: FakeMem
     member.cluster_id = "LFSC1"
     assert await lease.acquire("s1", "") is REFUSED
     assert member.state.grants == 0
+
+
+@pytest.mark.parametrize(("final", "outcome"), [({}, REFUSED), (None, DONE)], ids=["stopped", "failed"])
+async def test_a_stopping_node_replaces_only_a_failed_primary(
+    lease: LeaseService, member: FakeMember, final: dict[str, str] | None, outcome: Outcome
+) -> None:
+    member.in_sync, member.is_stopping = InSync(nodes=("web1", "web2"), final=final), True
+    assert await lease.acquire("s1", "") is outcome
 
 
 async def test_reason_of_a_refusal(lease: LeaseService, member: FakeMember, caplog: pytest.LogCaptureFixture) -> None:
