@@ -5,10 +5,11 @@ with a read, an INSERT and an UPDATE. The sides take turns. The load is processe
 requests to two workers of a server. Each side's rows are counted against the writes that succeeded.
 
 "LiteFS alone" is three nodes with a fixed primary, which have no relays and wait for no standby. They show the limit
-that LiteFS itself sets. The sides named after a commit run the backend of that release on the same three nodes.
+that LiteFS itself sets.
 
 - LITEFS_BENCH_SECONDS, LITEFS_BENCH_ROUNDS: the length and the number of each side's turns
 - LITEFS_BENCH_LOADS: a part of the loads, for example "1x1 2x32 gunicorn"
+- LITEFS_BENCH_RELEASE: adds the backend of that release of tests/released, on the same three nodes
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ from typing import Any
 
 from tests.benchmarks.commits_site import repeat
 from tests.benchmarks.postgresql import postgresql
-from tests.benchmarks.sides import add_urls, new_cluster
-from tests.released import THIRD, unpack
+from tests.benchmarks.sides import RELEASE, add_urls, new_cluster
+from tests.released import unpack
 from tests.support.applications import web_server
 from tests.support.cluster import Cluster
 from tests.support.machine import ROOT, free_ports, wait_until
@@ -137,17 +138,18 @@ def run() -> list[dict[str, Any]]:
         fixed = start_cluster(stack, 3, election="static").primary
         file = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(directory / "plain.sqlite3")}
         file_options = {"init_command": "PRAGMA journal_mode = WAL", "transaction_mode": "IMMEDIATE", "timeout": 20}
-        released = unpack(THIRD, directory / "released")
         sides = {
             OURS: Side(stack, primary),
             UNGROUPED: Side(stack, primary, OPTIONS={"group_commit": False}),
-            THIRD: Side(stack, primary, released),
-            f"{THIRD} {UNGROUPED}": Side(stack, primary, released, OPTIONS={"group_commit": False}),
             ALONE: Side(stack, alone),
             FIXED: Side(stack, fixed),
             POSTGRESQL: Side(stack, primary, **server),
             PLAIN: Side(stack, primary, **file, OPTIONS=file_options),
         }
+        if RELEASE:
+            released = unpack(RELEASE, directory / "released")
+            sides[RELEASE] = Side(stack, primary, released)
+            sides[f"{RELEASE} {UNGROUPED}"] = Side(stack, primary, released, OPTIONS={"group_commit": False})
         for name in (OURS, ALONE, FIXED, POSTGRESQL, PLAIN):
             sides[name].prepare()
         return [row for load in LOADS for row in _measure(sides, load)]

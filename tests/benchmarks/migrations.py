@@ -20,11 +20,10 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Any
 
-from tests.benchmarks.sides import OURS, running
+from tests.benchmarks.sides import OURS, RELEASE, running
 from tests.support.cluster import Cluster
 
 SIZES = [int(size) for size in os.environ.get("LITEFS_BENCH_MB", "100,1000").split(",")]
-RELEASE = os.environ.get("LITEFS_BENCH_RELEASE", "")
 PLAIN = "plain file"
 
 FILL = (

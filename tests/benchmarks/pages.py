@@ -3,6 +3,9 @@
 Each side has a process of its own, which serves pages without a web server. They take turns in small batches, so that
 other load on the machine affects all of them. Under WSGI connections are persistent, under ASGI each request opens
 one. The site is quiet first: nothing has been written since the processes were started.
+
+- LITEFS_BENCH_ROUNDS: the number of each side's turns in each start
+- LITEFS_BENCH_RELEASE: adds a side with that release of tests/released
 """
 
 from __future__ import annotations
@@ -21,15 +24,14 @@ from typing import Any
 
 from litefs_django import conf
 from tests.benchmarks.postgresql import postgresql
-from tests.benchmarks.sides import cluster
-from tests.released import THIRD, unpack
+from tests.benchmarks.sides import RELEASE, cluster
+from tests.released import unpack
 from tests.support.machine import ROOT
 
 STARTS = 5  # of each process, because some are 5% slower than others until they end
-ROUNDS = 30  # for each start, on a quiet site and again after a write
+ROUNDS = int(os.environ.get("LITEFS_BENCH_ROUNDS", "10"))  # for each start, on a quiet site and again after a write
 BATCH = 4  # pages
 PLAIN, PRIMARY, REPLICA, POSTGRESQL = "plain SQLite file", "LiteFS, primary", "LiteFS, replica", "PostgreSQL"
-RELEASED = f"{THIRD}, primary"
 PAGES = ("/2/", "/20/", "/20-ATOMIC_REQUESTS/", "/20-atomic/")
 QUIET, WRITTEN = "quiet", "written"
 MAXIMUM = dict(zip(PAGES, (1.1, 1.12, 1.15, 1.15), strict=True))
@@ -97,7 +99,9 @@ def _sites() -> Iterator[dict[str, dict[str, Any]]]:
                 fill = [sys.executable, "-m", "tests.benchmarks.pages_process", "fill"]
                 subprocess.run(fill, env=_environment(site), cwd=ROOT, check=True)
         nodes.wait_equal("board.sqlite3")
-        yield sites | {RELEASED: sites[PRIMARY] | {"code": str(unpack(THIRD, Path(directory, "released")))}}
+        if RELEASE:
+            sites[f"{RELEASE}, primary"] = sites[PRIMARY] | {"code": str(unpack(RELEASE, Path(directory, "released")))}
+        yield sites
 
 
 def _environment(site: dict[str, Any], **database: Any) -> dict[str, str]:

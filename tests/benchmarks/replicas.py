@@ -5,6 +5,7 @@ through 1 to 64 connections, while a process writes 10 times per second on the p
 between its acknowledgement and LiteFS's event on the replica.
 
 The last rows show the effect of the size and the number of databases. `--json` is the input of chart.py.
+LITEFS_BENCH_SECONDS sets for how many whole seconds each row is measured.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from litefs_django._litefs.replication.pending_transactions import litefs_events
 from litefs_django._litefs.system.node_file import NodeFile
 from tests.support.machine import ROOT, fuse_problem, litefs
 
-SECONDS = 20
+SECONDS = int(os.environ.get("LITEFS_BENCH_SECONDS", "20"))
 RATE = 10  # writes per second
 MAXIMUM_P99 = {1: 25.0, 4: 25.0, 16: 60.0}  # ms, by connections
 

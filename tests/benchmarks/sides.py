@@ -28,6 +28,7 @@ from tests.support.supervisor import Supervisor
 
 OURS = "litefs_django"
 STOCK = "Django's sqlite3"
+RELEASE = os.environ.get("LITEFS_BENCH_RELEASE", "")  # one of tests/released, as a further side
 
 
 def connect(node: Node, side: str, alias: str, **options: Any) -> DatabaseWrapper:

@@ -25,7 +25,7 @@ from tests.support.cluster import Cluster
 from tests.support.machine import free_ports, wait_until
 
 # Megabytes of a file, and the number of such files.
-SIZES = {0.1: 200, 1.0: 50, 10.0: 10, 100.0: 3, 1000.0: 1}
+SIZES = {0.1: 200, 1.0: 50, 10.0: 10, 100.0: 3}
 RATE = 10
 
 
