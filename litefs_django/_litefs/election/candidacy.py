@@ -63,7 +63,7 @@ class Candidacy:
         *,
         read_positions: Callable[[], Positions | None],
         is_incomplete: Callable[[], bool],
-        is_stopping: Callable[[], bool] = lambda: False,
+        is_stopping: Callable[[], bool],
         received: Callable[[], Receipt | None] = lambda: None,
         fetch: Callable[..., Awaitable[None]] | None = None,
     ) -> None:
