@@ -2,7 +2,8 @@
 
 The table has as many MB as LITEFS_BENCH_MB says, in rows of 500 bytes that LZ4 halves. The migrations run one after
 another on it. `seconds` is the time from pre_migrate to post_migrate, and `all nodes` until each node has the result.
-`MB` is the most memory that the command has had, and `disk MB` the largest growth of the primary's data.
+`MB` is the most memory that the command has had, and `disk MB` the largest growth of the primary's data. `read MB` is
+what the whole machine has read from its disks meanwhile. All data is new, so these are pages that have left the cache.
 LITEFS_BENCH_RELEASE adds a cluster with that release of tests/released. Each side must end with the same schema and
 rows, and no primary may lose its role.
 """
@@ -19,6 +20,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Any
+
+import psutil
 
 from tests.benchmarks.sides import OURS, RELEASE, running
 from tests.support.cluster import Cluster
@@ -62,13 +65,12 @@ def run() -> list[dict[str, Any]]:
 
 
 def table(figures: list[dict[str, Any]]) -> list[list[str]]:
-    lines = [["migration", "table MB", "side", "seconds", "times plain", "all nodes", "MB", "disk MB"]]
+    lines = [["migration", "table MB", "side", "seconds", "times plain", "all nodes", "MB", "disk MB", "read MB"]]
     for row in figures:
         target = f" ({TARGETS[row['migration']]})" if row["side"] == OURS and row["migration"] in TARGETS else ""
         times = [f"{row['seconds']:.1f}", f"{row['ratio']:.1f}{target}", f"{row['replicated']:.1f}"]
-        lines.append(
-            [row["migration"], str(row["size"]), row["side"], *times, f"{row['mb']:.0f}", f"{row['disk']:.0f}"]
-        )
+        sizes = [f"{row[name]:.0f}" for name in ("mb", "disk", "read")]
+        lines.append([row["migration"], str(row["size"]), row["side"], *times, *sizes])
     return lines
 
 
@@ -93,11 +95,13 @@ class _Side:
     def migrate(self) -> dict[str, float]:
         command = [sys.executable, "-P", "-c", MIGRATE, "migrate" if self._is_plain else "litefs_migrate"]
         before = most = self._disk()
+        read = _bytes_read()
         with subprocess.Popen(command, env=self._variables, stdout=subprocess.PIPE) as process:
             while process.poll() is None:
                 time.sleep(0.2)
                 most = max(most, self._disk())
             figures: dict[str, float] = json.loads(process.communicate()[0])
+        figures["read"] = (_bytes_read() - read) / 1e6
         self._wait()
         replicated = figures["seconds"] + (time.monotonic() - figures.pop("ended")) * (not self._is_plain)
         return figures | {"replicated": replicated, "disk": (most - before) / 1e6}
@@ -114,6 +118,11 @@ class _Side:
             with suppress(FileNotFoundError):
                 size += path.stat().st_size
         return size
+
+
+def _bytes_read() -> int:
+    counters = psutil.disk_io_counters()
+    return counters.read_bytes if counters else 0
 
 
 def _measure(size: int) -> Iterator[dict[str, Any]]:
