@@ -304,7 +304,7 @@ DOCUMENTED = {
         Case(STANDBY, "disk: hangs", disk_is_given_up, 0)
     ],
     "It runs a long read: normally none": [Case(STANDBY, read_long, standby_is_replaced, 0)],
-    "Another replica fails, or returns empty: none": [
+    "Another replica fails, or restarts with an empty disk: none": [
         Case(REPLICA, lose_disk, others_write, 0),
         Case(REPLICA, "kill: litefs", others_write, 0, server="uvicorn"),
         Case(REPLICA, "pause: application", others_keep_writing, 0),
@@ -327,10 +327,12 @@ DOCUMENTED = {
         Case(PRIMARY, "network: slow and lossy", two_leases, math.inf, SLOW_AND_LOSSY),
     ],
     # Each case checks the time from the repair until all nodes work.
-    "Two of the three machines fail, or all restart: until a majority is up, including the last primary": [
+    "Two of the three machines fail: until a majority is up, including the primary or a standby that kept running": [
         Case(PRIMARY, kill_others, site_is_read_only, math.inf),
         Case(REPLICA, "network: all nodes cut off", site_is_read_only, math.inf),
-        Case(REPLICA, RESTART, others_write, math.inf),
+    ],
+    "All machines restart: until a majority is up, including the node that was the primary": [
+        Case(REPLICA, RESTART, others_write, math.inf)
     ],
 }
 
