@@ -107,13 +107,14 @@ def _running(site: Site) -> Iterator[list[Any]]:
     from nodes import cluster
 
     with tempfile.TemporaryDirectory(prefix="litefs-bench-") as directory:
+        Path(directory, "litefs").symlink_to(litefs())  # the name by which the nodes find it on PATH
         nodes = cluster(Path(directory), is_async=False, show=False)
         try:
             for node in nodes:
                 node.environment |= {
                     "DJANGO_SETTINGS_MODULE": "tests.benchmarks.replicas_settings",
                     "LITEFS_BENCH_DATABASES": str(site.databases),
-                    "PATH": f"{litefs().parent}:{os.environ['PATH']}",
+                    "PATH": f"{directory}:{os.environ['PATH']}",
                     "PYTHONPATH": f"{ROOT}:{ROOT / 'example_project'}",
                     **({"LITEFS_BENCH_ATOMIC": "1"} if site.is_atomic else {}),
                 }
