@@ -13,6 +13,7 @@ from tests.support.machine import ROOT
 
 IMAGES = ROOT / "docs/images"
 SIDES = {"three nodes": "#44b78b", "LiteFS alone": "#c9f0dd", "PostgreSQL": "#336791"}
+WORKERS = {"before": ("stock worker", "#ba2121"), "after": ("our worker", "#44b78b")}
 PANELS = {"connections": "connections", "megabytes": "size of the database (MB)", "databases": "databases"}
 
 
@@ -44,8 +45,8 @@ def _draw_crowd(figures: list[dict[str, Any]]) -> None:
     for axis, panel in zip(axes, panels, strict=True):
         axis.plot([0, 1, 5], [0, 1, 1], ":", color="#888888", label="capacity")
         for row in (row for row in rows if (row["server"], row["page"]) == panel):
-            color = {"before": "#ba2121", "after": "#44b78b"}[row["side"]]
-            axis.plot(*zip(*row["steps"], strict=True), "o-", color=color, label=row["side"])
+            label, color = WORKERS[row["side"]]
+            axis.plot(*zip(*row["steps"], strict=True), "o-", color=color, label=label)
         axis.set_title(f"{panel[0].upper()}, a page that {panel[1]}", fontsize="medium")
         axis.set_xticks(range(6))
         axis.set_xlabel("offered / capacity")
