@@ -327,7 +327,8 @@ DOCUMENTED = {
         Case(PRIMARY, "network: slow and lossy", two_leases, math.inf, SLOW_AND_LOSSY),
     ],
     # Each case checks the time from the repair until all nodes work.
-    "Two of the three machines fail: until a majority is up, including the primary or a standby that kept running": [
+    "Two of the three machines fail: until a majority is up, including the former primary, "
+    "or a standby that has not restarted": [
         Case(PRIMARY, kill_others, site_is_read_only, math.inf),
         Case(REPLICA, "network: all nodes cut off", site_is_read_only, math.inf),
     ],
