@@ -15,7 +15,7 @@ def test_one_machine(tmp_path: Path, litefs_binary: Path) -> None:
     commands = set(re.findall(r"^python manage.py litefs_local.*", readme, re.MULTILINE))
     outputs = {  # of the first run of each command
         "python manage.py litefs_local": code_after(readme, "then prints:"),
-        "python manage.py litefs_local status": code_after(readme, "started by `litefs_local`:"),
+        "python manage.py litefs_local status": code_after(readme, "that command:"),
     }
     with Terminal(tmp_path / "home", litefs_binary) as terminal:
         (terminal.home / "mysite").mkdir()
