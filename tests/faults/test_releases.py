@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 
-from tests.released import FIRST, RELEASES, SECOND, THIRD, unpack
+from tests.released import FIRST, SECOND, THIRD, unpack
 from tests.support.applications import python
 from tests.support.backups import wait_until_stored
 from tests.support.cluster import Cluster
@@ -27,7 +27,7 @@ from tests.support.fixtures import MakeCluster
 from tests.support.health import problems
 from tests.support.machine import ROOT, wait_until
 from tests.support.node import Node
-from tests.support.variants import exhaustive
+from tests.support.variants import releases_since, uvicorn_is_exhaustive
 from tests.support.visitor import Outcome, Visitor
 
 # Prints the directory of the package that it has loaded.
@@ -87,10 +87,10 @@ def check() -> Check:
 
 
 @pytest.fixture
-def released(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def released(release: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The directory of an earlier release. Tests share it, so that Python compiles it once."""
-    directory = tmp_path_factory.getbasetemp() / f"release-{request.param}"
-    return directory if directory.exists() else unpack(request.param, directory)
+    directory = tmp_path_factory.getbasetemp() / f"release-{release}"
+    return directory if directory.exists() else unpack(release, directory)
 
 
 @pytest.fixture
@@ -102,22 +102,27 @@ def under_test(tmp_path: Path) -> Path:
     return directory
 
 
-@pytest.mark.parametrize(("released", "server"), [(FIRST, "gunicorn"), (SECOND, "uvicorn")], indirect=["released"])
+@releases_since(FIRST)
+@uvicorn_is_exhaustive
 def test_nodes_upgrade_one_by_one_and_go_back(
     make_cluster: MakeCluster, check: Check, released: Path, under_test: Path, server: str
 ) -> None:
-    cluster = make_cluster(server=server, django={"INSTALLED_APPS": APPS})
+    cluster = make_cluster(3, server=server, django={"INSTALLED_APPS": APPS})
     start(cluster, released)
     check(cluster)
-    replica = cluster.replica
-    # The last change makes the old release the primary after the new one.
-    for release, changed in ((under_test, replica), (under_test, cluster.primary), (released, replica)):
-        restart(changed, release)
+    first, last = cluster.replicas
+    for node in (first, cluster.primary, last):
+        restart(node, under_test)
         check(cluster)
-        wait_for_package(changed, released if release is released else ROOT)
+        wait_for_package(node, ROOT)
+    restart(first, released)
+    check(cluster)
+    wait_for_package(first, released)
+    cluster.promote(first)
+    check(cluster)
 
 
-@pytest.mark.parametrize("released", [THIRD], indirect=True)
+@releases_since(THIRD)
 def test_both_releases_judge_health(make_cluster: MakeCluster, check: Check, released: Path, under_test: Path) -> None:
     """A new node sees that the server of an old one hangs, and hands its role to the other old one."""
     cluster = make_cluster(server="gunicorn", django={"INSTALLED_APPS": APPS})
@@ -129,12 +134,12 @@ def test_both_releases_judge_health(make_cluster: MakeCluster, check: Check, rel
     check(cluster)
     cluster.wait_for(lambda: new.report()["healthy"] and old.report()["healthy"], "both releases find no problem")
     with hanging.paused("application"):
-        new.wait_for(lambda: f"the server of {hanging.name}" in problems(new), "the server is reported")
+        new.wait_for(lambda: f"server of {hanging.name}" in problems(new), "the server is reported")
         assert new.stop() == 0
         assert cluster.wait_primary() is old
 
 
-@pytest.mark.parametrize("released", [*map(exhaustive, RELEASES[:-1]), RELEASES[-1]], indirect=True)
+@releases_since(FIRST)
 def test_old_supervisor_runs_new_code(
     make_cluster: MakeCluster, check: Check, released: Path, under_test: Path
 ) -> None:
@@ -184,7 +189,7 @@ def data_of(*names: str) -> dict[str, object]:
     return {"files": dict.fromkeys(names, True), "tasks": tasks, "results": []}
 
 
-@pytest.mark.parametrize("released", [SECOND], indirect=True)
+@releases_since(SECOND)
 def test_backup_files_and_tasks(
     make_cluster: MakeCluster, check: Check, released: Path, under_test: Path, tmp_path: Path
 ) -> None:

@@ -8,11 +8,16 @@ from pathlib import Path
 
 from litefs_django._litefs.system import system_calls
 
-FIRST = "955c9b4"  # format version 1: databases and Raft's files
-SECOND = "3248435"  # version 2 adds the in-sync record, backups, uploaded files and Huey's queue
-THIRD = "5aab46b"  # adds litefs_deploy
-FOURTH = "482b8005"  # the last one whose litefs_deploy stores no intent
-RELEASES = (FIRST, SECOND)
+# Oldest first. tests/README.md says how to add one.
+RELEASES = (
+    "955c9b4",  # format version 1: databases and Raft's files
+    "3248435",  # version 2 adds the in-sync record, backups, uploaded files and Huey's queue
+    "5aab46b",  # adds litefs_deploy
+    "482b8005",  # the last one whose litefs_deploy stores no intent
+    "001e453a",
+)
+FIRST, SECOND, THIRD, FOURTH = RELEASES[:4]
+LAST = RELEASES[-1]
 
 # The first release needs system calls that conda-forge's Python lacks.
 _SYSTEM_CALLS = """
@@ -22,6 +27,11 @@ os.MFD_CLOEXEC, os.memfd_create = 1, lambda name, flags: calls["create_memory_fi
 os.pidfd_open, signal.pidfd_send_signal = lambda pid, flags=0: calls["open_process"](pid), calls["send_signal"]
 os.copy_file_range = lambda source, target, count: os.sendfile(target, source, None, count)
 """
+
+
+def since(oldest: str) -> tuple[str, ...]:
+    """Return this release and all later ones."""
+    return RELEASES[RELEASES.index(oldest) :]
 
 
 def unpack(release: str, directory: Path) -> Path:

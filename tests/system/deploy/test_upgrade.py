@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.released import FOURTH, THIRD, unpack
-from tests.support.variants import exhaustive
+from tests.released import FOURTH, THIRD, since, unpack
+from tests.support.variants import exhaustive, releases_since
 from tests.system.deploy.machines import COMPUTER, Machines
 from tests.system.deploy.project import DOMAIN, Project, received, request, visitors
 from tests.system.deploy.saved_site import GO, MODELS, WAITING_OPERATION, page, primary
@@ -35,21 +35,41 @@ def current(machines: Machines) -> str:
     return Path(machines.run(1, "readlink /srv/litefs-site/current").strip()).name
 
 
-def deploy_with_old_version(project: Project, *numbers: int) -> None:
+def deploy_with(release: str, project: Project, *numbers: int) -> None:
     """The project keeps that version until its `variables` are reset."""
     project.machines.set_hosts({DOMAIN: numbers})
     project.machines.builders.clear()
     project.machines.boot(*numbers)
-    project.variables = {"PYTHONPATH": str(unpack(THIRD, project.machines.directory / "released"))}
+    project.variables = {"PYTHONPATH": str(unpack(release, project.machines.directory / "released"))}
     project.deploy(DOMAIN, *(f"root@10.0.0.{number}" for number in numbers), "--no-copy-data")
+
+
+def deploy_without_list_of_files(project: Project, *numbers: int) -> None:
+    deploy_with(THIRD, project, *numbers)
     project.machines.run(1, "test ! -e /srv/litefs-site/current/files.json")
 
 
+@releases_since(FOURTH)
 @pytest.mark.parametrize("debian", [12])
 @pytest.mark.parametrize("numbers", [[1], exhaustive([1, 2, 3])], ids=["one", "three"])
-def test_upgrade_and_rollback(project: Project, machines: Machines, numbers: list[int]) -> None:
+def test_upgrade_and_rollback(project: Project, machines: Machines, release: str, numbers: list[int]) -> None:
+    deploy_with(release, project, *numbers)
+    project.variables = {}
+    with visitors(machines, *numbers) as visits:
+        project.next_release()
+        project.deploy()
+        assert {page(machines, number)["release"] for number in numbers} == {2}
+        project.deploy("rollback")
+        assert {page(machines, number)["release"] for number in numbers} == {1}
+    assert visits.failures == []
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("debian", [12])
+@pytest.mark.parametrize("numbers", [[1], [1, 2, 3]], ids=["one", "three"])
+def test_files_are_rescued(project: Project, machines: Machines, numbers: list[int]) -> None:
     middle, last = numbers[len(numbers) // 2], numbers[-1]
-    deploy_with_old_version(project, *numbers)
+    deploy_without_list_of_files(project, *numbers)
     older = current(machines)
     as_site(machines, 1, "printf earlier > note.txt")
     as_site(machines, middle, "mkdir media; printf picture > media/a.txt")
@@ -100,11 +120,12 @@ def test_upgrade_and_rollback(project: Project, machines: Machines, numbers: lis
 
 
 @pytest.mark.exhaustive
-def test_two_versions_take_turns(project: Project, machines: Machines) -> None:
-    """The machines' version stores no intent, and has no part in finishing an interrupted rollback."""
+@pytest.mark.parametrize("release", since(FOURTH))
+def test_two_versions_take_turns(project: Project, machines: Machines, release: str) -> None:
+    """This version finishes an interrupted rollback, also if the machines' version stores no intent."""
     machines.builders.clear()
     machines.boot(1, 2, 3)
-    project.variables = old = {"PYTHONPATH": str(unpack(FOURTH, machines.directory / "released"))}
+    project.variables = old = {"PYTHONPATH": str(unpack(release, machines.directory / "released"))}
     project.deploy(DOMAIN, "root@10.0.0.1", "root@10.0.0.2", "root@10.0.0.3", "--no-copy-data")
     project.append(MODELS, "    stars = models.IntegerField(default=3)")
     project.manage("makemigrations", "--name=stars")
@@ -137,7 +158,7 @@ def test_files_return_to_the_site(project: Project, machines: Machines) -> None:
     project.replace("mysite/settings.py", MEDIA, "")
     project.replace("guestbook/models.py", "FileField", "TextField")
     project.manage("makemigrations")
-    deploy_with_old_version(project, 1)
+    deploy_without_list_of_files(project, 1)
     project.variables = {}
     old = current(machines)
     as_site(machines, 1, "mkdir data media; printf 1 > data/1; printf a > media/a.txt; ln -s /etc/hostname media/b.txt")

@@ -27,8 +27,9 @@ from litefs_django._litefs.start import launch
 from litefs_django._litefs.supervisor.processes import on_primary
 from litefs_django._litefs.system import file_lock
 from litefs_django._litefs.system.node_file import NodeFileWriter
-from tests.released import FIRST, FOURTH, RELEASES, SECOND, THIRD, unpack
+from tests.released import FIRST, RELEASES, SECOND, THIRD, since, unpack
 from tests.support.machine import ROOT, SECRET, CleanedUp, free_ports, wait_until
+from tests.support.variants import releases_since
 
 
 class LeaseProcess(CleanedUp):
@@ -86,7 +87,7 @@ class LeaseProcess(CleanedUp):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", RELEASES)
+@releases_since(FIRST)
 def test_lease_processes_of_two_releases(tmp_path: Path, release: str) -> None:
     names = ("web1", "web2")
     relays = {name: f"127.0.0.1:{port}" for name, port in zip(names, free_ports(2), strict=True)}
@@ -116,6 +117,11 @@ def test_lease_processes_of_two_releases(tmp_path: Path, release: str) -> None:
         wait_for_holder(None)
         removal = "/litefs_django/members?remove=web1"
         wait_until(lambda: "done" in new.request("PUT", removal), "web1 is removed")
+
+
+def test_each_archive_is_listed() -> None:
+    archives = (ROOT / "tests/released").glob("*.tar.xz")
+    assert {path.name.removesuffix(".tar.xz") for path in archives} == set(RELEASES)
 
 
 def test_first_release_can_copy_a_database(tmp_path: Path) -> None:
@@ -190,10 +196,10 @@ LATE_IMPORTS[SECOND] = (
     "_litefs.diagnosis.status:cluster_status",
     "_litefs.supervisor.primary_change:HOW_TO_CHANGE_FIXED_PRIMARY",
 )
-LATE_IMPORTS[THIRD] = LATE_IMPORTS[FOURTH] = LATE_IMPORTS[SECOND]
+LATE_IMPORTS |= dict.fromkeys(since(THIRD), LATE_IMPORTS[SECOND])
 
 
-@pytest.mark.parametrize("release", LATE_IMPORTS)
+@releases_since(FIRST)
 def test_late_imports_of_the_application(tmp_path: Path, release: str) -> None:
     """Until they are reloaded, workers of an earlier release load modules of this one beside their own."""
     (tmp_path / "current").symlink_to(unpack(release, tmp_path / "released"))
@@ -205,7 +211,7 @@ def test_late_imports_of_the_application(tmp_path: Path, release: str) -> None:
     }
     (tmp_path / "first_settings.py").write_text(
         "from tests.unit.settings import *\nINSTALLED_APPS.remove('litefs_django.files')\n"
-        + (f"LITEFS.update({alone})" if release in (THIRD, FOURTH) else "")
+        + (f"LITEFS.update({alone})" if release in since(THIRD) else "")
     )
     environment = {
         **{name: value for name, value in os.environ.items() if name != "COVERAGE_PROCESS_START"},
@@ -216,7 +222,7 @@ def test_late_imports_of_the_application(tmp_path: Path, release: str) -> None:
         sys.executable,
         "-P",
         "-c",
-        WORKER + (CALLS if release in (THIRD, FOURTH) else ""),
+        WORKER + (CALLS if release in since(THIRD) else ""),
         *LATE_IMPORTS[release],
     ]
     ended = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
