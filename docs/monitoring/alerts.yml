@@ -67,16 +67,15 @@ groups:
           summary: "The clocks of {{ $labels.instance }} and {{ $labels.node }} differ by over {{ $value | humanizeDuration }}."
           description: Synchronise the clocks of all nodes (NTP).
       - alert: LiteFSBackupBehind
-        expr: litefs_django_backup_behind_seconds > 60
-        for: 1m
+        # Without "for", which would begin again with each restart and each new primary.
+        expr: litefs_django_backup_behind_seconds > 120
         labels:
           severity: critical
         annotations:
           summary: "The last {{ $value | humanizeDuration }} of database {{ $labels.alias }} are not in the backup."
           description: Run "manage.py litefs_check" on {{ $labels.instance }}.
       - alert: LiteFSBackupFailing
-        expr: litefs_django_backup_failing_seconds > 60 unless litefs_django_backup_behind_seconds > 60
-        for: 1m
+        expr: litefs_django_backup_failing_seconds > 120 unless litefs_django_backup_behind_seconds > 60
         labels:
           severity: critical
         annotations:

@@ -73,9 +73,12 @@ class Tracker:
                 self._hidden_at[key] = now
 
     def _open(self, view: View, now: float) -> None:
+        def age(key: str) -> float:
+            return max(now - self._since.get(key, now), view.ages.get(key, 0.0))
+
         def older_than(unbroken: float, total: float) -> list[str]:
             new = (key for key in view.problems if key in self._totals)
-            return [key for key in new if now - self._since.get(key, now) >= unbroken or self._totals[key] >= total]
+            return [key for key in new if age(key) >= unbroken or self._totals[key] >= total]
 
         if not older_than(times.PATIENCE, times.LONG_PATIENCE):
             return

@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 
 from litefs_django._litefs.alerts import times
+from litefs_django._litefs.health.backup import backup_reports, problem_age
 from litefs_django._litefs.health.facts import Facts
 from litefs_django._litefs.health.judge import find_problems
 from litefs_django._litefs.health.rules import Problem, Rule
@@ -41,6 +42,7 @@ class View:
     planned: Collection[str] = ()  # the keys of problems that a deploy or a restart explains
     delegated: Collection[str] = ()  # without Raft, the keys of problems that another node reports
     unknown: Collection[str] = ()  # the nodes that are down or restarting
+    ages: Mapping[str, float] = field(default_factory=dict)  # seconds, for problems that are timed across restarts
 
     @property
     def is_migrating(self) -> bool:
@@ -93,7 +95,12 @@ def make_view(facts: Facts) -> View:
         planned={key for key, problem in problems.items() if is_planned(problem)},
         delegated=_find_delegated(facts, problems),
         unknown=down | young,
+        ages={} if is_deploying else _find_ages(facts, problems),
     )
+
+
+def _find_ages(facts: Facts, problems: Mapping[str, Problem]) -> dict[str, float]:
+    return {key: problem_age(backup_reports(facts)) for key, each in problems.items() if each.rule is Rule.BACKUP_FAILS}
 
 
 def _find_delegated(facts: Facts, problems: Mapping[str, Problem]) -> Collection[str]:

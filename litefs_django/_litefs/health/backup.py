@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
+from litefs_django._litefs.backup.delays import longest
 from litefs_django._litefs.backup.status_file import BackupStatus, is_recent_upload, parse
 from litefs_django._litefs.config.validators import database_name_problem
 from litefs_django._litefs.databases.positions import parse_positions
@@ -23,9 +24,9 @@ _MAX_NAMED = 3  # databases with the same kind of problem
 class BackupReport:
     """State of one database's backup, which `node` writes.
 
-    - `behind`: seconds since the backup last had all transactions
+    - `behind`: seconds since the backup last had all transactions, without the time in which the site was off
     - `tested_at`: when it was last restored as a test; None if it never was
-    - `untested_for`: seconds since then, or since litefs_run started
+    - `untested_for`: seconds since then, or for which the site has run without a test
     - `error`: why transactions cannot be stored, or the last test failed; otherwise ""
     - `failing_for`: seconds since the errors began
     - `needs_decision`: True if the error lasts until an admin acts
@@ -54,7 +55,7 @@ def backup_reports(facts: Facts) -> Iterator[BackupReport]:
             configured = [database.name for database in facts.settings.databases]
             for database in configured:
                 # Without a status, the backup process has not been able to start.
-                yield _report(database, name, statuses.get(database, BackupStatus()), uptime, now)
+                yield _report(facts, database, name, statuses.get(database, BackupStatus()), uptime, now)
             stores_all = (
                 any("version" in each for each in supervisor.backup.values()) if statuses else uptime < _PATIENCE
             )
@@ -68,22 +69,26 @@ def backup_reports(facts: Facts) -> Iterator[BackupReport]:
                     error = "" if stores_all or database in statuses else f"{name} stores only those in DATABASES"
                 # The backup process finds a new database within a second.
                 status = BackupStatus(error=error) if error else statuses.get(database, BackupStatus(now))
-                yield replace(_report(database, name, status, uptime, now), is_left_out=bool(error))
+                yield replace(_report(facts, database, name, status, uptime, now), is_left_out=bool(error))
 
 
-def _report(database: str, node: str, status: BackupStatus, uptime: float, now: float) -> BackupReport:
+def _report(facts: Facts, database: str, node: str, status: BackupStatus, uptime: float, now: float) -> BackupReport:
     def since(moment: float | None) -> float:
         return max(0.0, now - moment) if moment else uptime
 
+    # The status only covers the time since this node has started, or has become the primary.
+    delays = longest(each.backup_delays.get(database) for each in facts.supervisors.values()).limited_by(status, now)
+    behind = min(since(status.complete_at), uptime)  # the file may be older than this litefs_run
+    failing_for = min(since(status.error_since), uptime)
     return BackupReport(
         database=database,
         node=node,
-        behind=min(since(status.complete_at), uptime),  # the file may be older than this litefs_run
+        behind=max(behind, delays.behind),
         tested_at=datetime.fromtimestamp(status.proved_at, UTC) if status.proved_at else None,
         # A new primary learns of earlier tests when it has stored something.
-        untested_for=0.0 if status.stored is None else since(status.proved_at),
+        untested_for=0.0 if status.stored is None else max(since(status.proved_at), delays.untested),
         error=status.error,
-        failing_for=since(status.error_since) if status.error else 0.0,
+        failing_for=max(failing_for, delays.failing) if status.error else 0.0,
         needs_decision=status.needs_decision,
         has_unfinished_upload=is_recent_upload(status.unfinished_at),
     )
@@ -97,6 +102,12 @@ def backup_problems(reports: Iterable[BackupReport]) -> Iterator[Problem]:
         yield from same[:_MAX_NAMED]
         if rest := same[_MAX_NAMED:]:
             yield replace(rest[0], message=f"{len(same)} databases have this problem. litefs_status lists each backup.")
+
+
+def problem_age(reports: Iterable[BackupReport]) -> float:
+    """Return the seconds for which a backup that is behind or failing has been a problem."""
+    durations = (max(report.behind, report.failing_for) for report in reports if not report.is_left_out)
+    return max(0.0, max(durations, default=0.0) - _PATIENCE)
 
 
 def _all_problems(reports: Iterable[BackupReport]) -> Iterator[Problem]:

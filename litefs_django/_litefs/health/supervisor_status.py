@@ -8,6 +8,7 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import Any, Literal
 
+from litefs_django._litefs.backup.delays import Delays
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django._litefs.overload import Overload
@@ -67,6 +68,7 @@ class SupervisorStatus:
     damaged: bool = False
     unreplicated: Sequence[UnreplicatedTransactions] = ()
     backup: Mapping[str, Any] | None = None  # the content of backup/status_file.py
+    backup_delays: Mapping[str, Delays] = field(default_factory=dict)  # by database, as this node has counted them
 
     application: int | None = None  # its process id while it runs
     migrating: bool = False

@@ -33,6 +33,7 @@ from litefs_django._litefs.supervisor.processes.output import Output
 from litefs_django._litefs.supervisor.reports import Reports
 from litefs_django._litefs.supervisor.run_files import RunFiles
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django._litefs.supervisor.watches.backup_delays import BackupDelayWatch
 from litefs_django._litefs.supervisor.watches.node_health import NodeHealth
 from litefs_django._litefs.synchronous.received_file import State
 from litefs_django._litefs.system.file_lock import is_migrating
@@ -59,6 +60,7 @@ class ControlRequests:
     cycle: Cycle
     run_files: RunFiles
     reports: Reports
+    backup: BackupDelayWatch | None
     start_time: float = field(default_factory=time.monotonic)
 
     def handlers(self) -> dict[str, Handler]:
@@ -130,6 +132,7 @@ class ControlRequests:
             time=time.time(),
             version=__version__,
             backup=read_json(config.run_path),
+            backup_delays=self.backup.delays if self.backup else {},
             events=list(self.output.events),
         )
 

@@ -37,6 +37,7 @@ from litefs_django._litefs.supervisor.run_files import RunFiles
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watch import restart_dead_watches
 from litefs_django._litefs.supervisor.watches.alerts import start_alerts
+from litefs_django._litefs.supervisor.watches.backup_delays import watch_backup_delays
 from litefs_django._litefs.supervisor.watches.fence import ConsulLease, Fence
 from litefs_django._litefs.supervisor.watches.node_health import NodeHealth
 from litefs_django._litefs.supervisor.watches.readiness import ReadinessWatch
@@ -105,6 +106,7 @@ class Supervisor:
             cycle=cycle,
             reports=reports,
             run_files=self._run_files,
+            backup=watch_backup_delays(config, self._litefs),
         )
         handlers = requests.handlers()
         self._alerts = start_alerts(config, children, handlers)

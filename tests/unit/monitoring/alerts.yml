@@ -14,8 +14,8 @@ tests:
       - {series: 'litefs_django_clock_offset_seconds{job="litefs", instance="a", node="b"}', values: "-2x40"}
       - {series: 'litefs_django_in_sync{job="litefs", instance="a", node="a"}', values: "1x40"}
       - {series: 'litefs_django_in_sync{job="litefs", instance="a", node="b"}', values: "0x40"}
-      - {series: 'litefs_django_backup_behind_seconds{job="litefs", instance="a", alias="default"}', values: "90x40"}
-      - {series: 'litefs_django_backup_failing_seconds{job="litefs", instance="a", alias="default"}', values: "90x40"}
+      - {series: 'litefs_django_backup_behind_seconds{job="litefs", instance="a", alias="default"}', values: "130x40"}
+      - {series: 'litefs_django_backup_failing_seconds{job="litefs", instance="a", alias="default"}', values: "130x40"}
       - {series: 'litefs_django_backup_untested_seconds{job="litefs", instance="a", alias="default"}', values: "7e5x40"}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
@@ -71,11 +71,20 @@ tests:
         eval_time: 14m
         exp_samples:
           - {labels: '{alertname="LiteFSOverloaded"}', value: 1}
+  - name: a backup that is behind, on a node that keeps restarting
+    interval: 15s
+    input_series:
+      - {series: 'litefs_django_backup_behind_seconds{job="litefs", instance="a", alias="default"}', values: "90 105 stale 120 135"}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{alertname="LiteFSBackupBehind"}', value: 1}
   - name: a backup that fails
     interval: 15s
     input_series:
       - {series: 'litefs_django_backup_behind_seconds{job="litefs", instance="a", alias="default"}', values: "1x40"}
-      - {series: 'litefs_django_backup_failing_seconds{job="litefs", instance="a", alias="default"}', values: "90x40"}
+      - {series: 'litefs_django_backup_failing_seconds{job="litefs", instance="a", alias="default"}', values: "130x40"}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 2m
