@@ -19,8 +19,10 @@ _TIMEOUT = 1.0  # seconds
 class ClusterMemory:
     """LiteFS chooses a random id at each start (store.go, NewStore). The other fields are explained in Mark.
 
-    - `own_ids`: the ids of this node's LiteFS since this process started
-    - `followed`: the names of the primaries that this node has followed since then
+    - `own_ids`: the ids of this node's LiteFS since this process started; `own_id`: the last one
+    - `followed`: the names of the primaries that this node has followed since then; `primary`: the present one
+    - `has_peers`: True if other nodes can become the primary
+    - `ended`: the tokens of owners that this process has watched until they counted as gone
     """
 
     name: str
@@ -30,7 +32,11 @@ class ClusterMemory:
     token: str = field(default_factory=partial(token_hex, 8))
     nodes: dict[str, str] | None = None
     own_ids: set[str] = field(default_factory=set)
+    own_id: str = ""
     followed: set[str] = field(default_factory=set)
+    primary: str | None = None
+    has_peers: bool = False
+    ended: set[str] = field(default_factory=set)
 
     def is_heir(self, mark: Mark) -> bool:
         """Return True if this node was running in the owner's cluster, so that an election has given it the role."""
@@ -43,10 +49,12 @@ class ClusterMemory:
     def update(self, peers: Peers) -> None:
         """Ask this node's LiteFS and, on the primary, those of the others."""
         own = peers.find_info(self.name, _TIMEOUT)
+        self.primary = None if own is None or own.is_primary else own.primary
         if own is None or not own.node_id:
             return
         self.cluster = own.cluster_id
         self.own_ids.add(own.node_id)
+        self.own_id = own.node_id
         if not own.is_primary and own.primary:
             self.followed.add(own.primary)
         if self.nodes is not None and own.is_primary:
@@ -54,6 +62,14 @@ class ClusterMemory:
             found = call_for_each(others, partial(peers.find_info, timeout=_TIMEOUT), _TIMEOUT)
             ids = {name: info.node_id for name, info in found.items() if info is not None and info.node_id}
             self.nodes = self.nodes | ids | {self.name: own.node_id}
+
+    def primary_id(self, peers: Peers) -> str | None:
+        """Return the id of the LiteFS that this node follows, or None."""
+        name = self.primary
+        info = peers.find_info(name, _TIMEOUT) if name and name in peers.urls else None
+        if info is None or not info.is_primary or info.cluster_id != self.cluster:
+            return None
+        return info.node_id or None
 
 
 def place_of(data_path: Path) -> str:

@@ -53,7 +53,7 @@ class DatabaseBackup:
         self.skipped = skipped
         self.checksums = ChecksumWatch(ltx)
         self.reader = BatchReader(ltx, last, floor, self._is_broken)
-        self._record = record
+        self.record = record
         self._uploads: deque[_Upload] = deque()
         self._has_failed = False
 
@@ -105,7 +105,7 @@ class DatabaseBackup:
         return False
 
     def _upload(self) -> None:
-        self._record.remember(last=self._uploads[-1].batch.header.last)
+        self.record.prepare_upload(self._uploads[-1].batch.header.last)
         waiting = [each for each in self._uploads if not each.is_stored]
         # After an error, only the first: later files would leave a gap if this machine were lost.
         running = [run_in_thread(partial(self._send, each)) for each in waiting[: 1 if self._has_failed else None]]

@@ -12,11 +12,12 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from litefs_django._litefs.backup.cluster_memory import ClusterMemory
+from litefs_django._litefs.backup.consent import answer_claim
 from litefs_django._litefs.backup.database_backup import DatabaseBackup
 from litefs_django._litefs.backup.errors import BackupError, Conflict, Refused
 from litefs_django._litefs.backup.litestream_format import SECOND
 from litefs_django._litefs.backup.maintenance import Maintenance
-from litefs_django._litefs.backup.node_record import NodeRecord
+from litefs_django._litefs.backup.node_record import Memory, NodeRecord
 from litefs_django._litefs.backup.process_config import BackupConfig
 from litefs_django._litefs.backup.snapshot import take_snapshot
 from litefs_django._litefs.backup.status_file import BackupStatus, StatusFile
@@ -65,6 +66,7 @@ class Job:
         self._logged: type | None = None
         self._ltx = config.data_path / "dbs" / name / "ltx"
         self._record = NodeRecord(config.data_path, name, database_url(config.url, name))
+        self._superseded: Memory | None = None  # the record at the time when the mark was another node's
         self._successor: Successor | None = None
         self._backup: DatabaseBackup | None = None  # also after this node has lost the role
         self._maintenance: _MaintenanceRuns | None = None  # only while this node is the owner
@@ -143,12 +145,22 @@ class Job:
     def _leave(self, *, is_replica: bool) -> None:
         """Record that this node has nothing to store now."""
         self._replica_at, self._is_interrupted = time.time(), True
+        if self._successor is not None:
+            self._successor.interrupt()
         if is_replica:
             self._close()
             if self._cluster.followed:  # the primary decides now, and this node has its transactions
                 self._record.remember(refusal="")
             self._status, self._logged = BackupStatus(), None
             self._shared.status.set_replica(self._name)
+
+    def answer_claim(self, primary_id: Callable[[], str | None]) -> None:
+        """Call this on a replica. It uses the storage only until another node has taken over. Raise BackupError."""
+        memory = self._record.memory
+        if (memory.token or memory.next_token) and memory != self._superseded:
+            store = BackupStore(database_url(self._config.url, self._name), mkdir=False)
+            if not answer_claim(store, memory, primary_id):
+                self._superseded = memory
 
     def finish(self) -> None:
         """Store what is left. LiteFS's files still exist after it has stopped. Raise LiteFSError or OSError."""
@@ -201,6 +213,8 @@ class Job:
         if self._leader is None or not self._cluster.own_ids:  # hundreds of jobs must not all ask each node
             self._shared.update_cluster()
         backup = self._successor.take_over(self._replica_at)
+        if self._leader is None:  # an added database may be deleted, and then has no regular heartbeat
+            self._cluster.ended |= self._successor.silent_owners
         logger.info("backup of %s: storing transactions in %s", self._name, config.url)
         snapshot = partial(take_snapshot, config.litefs_url, self._name, self._ltx, config.data_path)
         return backup, _MaintenanceRuns(Maintenance(backup, config.keep, snapshot), self._maintaining)

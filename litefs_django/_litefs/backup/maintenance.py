@@ -136,6 +136,7 @@ class Maintenance:
             header = stored_header(taken, time_of(taken, floor))
             if isinstance(last := self._backup.last, StoredHeader) and last.last == header.last:
                 header = replace(header, ends_second=last.ends_second and last.time // SECOND == header.time // SECOND)
+            self._backup.record.prepare_upload(header.last)
             for attempt in range(1, _UPLOAD_ATTEMPTS + 1):
                 try:
                     self._owner.check()

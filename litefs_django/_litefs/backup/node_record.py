@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import threading
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -14,11 +15,27 @@ from litefs_django._litefs.system.json_records import from_json
 
 @dataclass(frozen=True, slots=True)
 class Memory:
-    """The `token` and the `last` TXID with which this node has written the backup, or its reason for a `refusal`."""
+    """This node's part in the backup. Format version 4 has only the first three fields.
+
+    - `token`, `last`: its last process that was the owner, and the highest TXID that it has begun to store
+    - `refusal`: why it does not take over; `needs_consent`: True if the owner's node can end that refusal
+    - `next_token`, `next_last`: a takeover that may not have reached the mark
+    - `watched`, `silence`: a mark, and the seconds for which this node has seen it unchanged
+    """
 
     token: str = ""
     last: int = 0
     refusal: str = ""
+    needs_consent: bool = False
+    next_token: str = ""
+    next_last: int = 0
+    watched: str = ""
+    silence: float = 0.0
+
+    def last_of(self, token: str) -> int | None:
+        """Return the highest TXID that this owner can have stored; None if it did not run on this disk."""
+        owners = [(self.token, self.last), (self.next_token, self.next_last)]
+        return max((last for each, last in owners if each == token), default=None)
 
 
 class Permit(NamedTuple):
@@ -36,6 +53,7 @@ class NodeRecord:
         self._known_url = data_path / "backup" / database  # earlier versions know only this file
         self._memory = data_path / "backup-memory" / database
         self._permit = data_path / "backup-permit" / database
+        self._lock = threading.RLock()
         self.memory = from_json(Memory, self._read(self._memory))
 
     @property
@@ -45,14 +63,28 @@ class NodeRecord:
             return self._known_url.read_text("utf-8") == self._url
         return False
 
+    def prepare_takeover(self, former: str, token: str, last: int) -> None:
+        """Call this before the mark of `former` is replaced. After a crash, this disk then matches either mark."""
+        former_last = self.memory.last_of(former)
+        if former_last is not None:
+            self.remember(token=former, last=former_last)
+        self.remember(next_token=token, next_last=last)
+
+    def prepare_upload(self, last: int) -> None:
+        with self._lock:
+            self.remember(last=max(last, self.memory.last))
+
     def record_takeover(self, token: str, last: int) -> None:
-        self.remember(token=token, last=last, refusal="")
+        self.remember(token=token, last=last, refusal="", next_token="", next_last=0)
         with suppress(OSError):
             _write(self._known_url, self._url)
         self.revoke()
 
     def remember(self, **changes: Any) -> None:
-        if (memory := replace(self.memory, **changes)) != self.memory:
+        with self._lock:
+            memory = replace(self.memory, **changes)
+            if memory == self.memory:
+                return
             self.memory = memory
             with suppress(OSError):  # a full disk must not stop the backup
                 _write(self._memory, json.dumps({"url": self._url, **asdict(memory)}))

@@ -64,10 +64,14 @@ def run(config: BackupConfig) -> int:
         site=config.databases,
         place=place_of(config.data_path),
         nodes=None if config.others is None else {},
+        has_peers=bool(config.others),
     )
     peers = Peers({**(config.others or {}), config.name: config.litefs_url}, config.identity)
     Loop("backup-cluster", partial(cluster.update, peers), _CLUSTER_INTERVAL).start().wake()
-    thread = threading.Thread(target=_Jobs(config, cluster, peers, stop).run)
+    jobs = _Jobs(config, cluster, peers, stop)
+    if cluster.has_peers:
+        Loop("backup-consent", partial(jobs.answer_claims, peers), _CLUSTER_INTERVAL).start()
+    thread = threading.Thread(target=jobs.run)
     thread.start()
     thread.join()
     return 0
@@ -117,6 +121,13 @@ class _Jobs:
         for finishing in [run_in_thread(job.finish) for job in self._jobs.values()]:
             with suppress(LiteFSError, OSError):
                 finishing.result()
+
+    def answer_claims(self, peers: Peers) -> None:
+        cluster = self._shared.cluster
+        for job in list(self._jobs.values()):
+            if cluster.primary is not None and not self._shared.stop.is_set():
+                with suppress(LiteFSError):  # the primary reports a storage that fails
+                    job.answer_claim(partial(cluster.primary_id, peers))
 
     def _add_jobs(self) -> None:
         for name in os.listdir(self._config.data_path / "dbs"):

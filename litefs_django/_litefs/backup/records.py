@@ -83,11 +83,17 @@ class Mark:
 
 
 class Claim(NamedTuple):
-    """At the Unix time `at`, this node was a primary, and left the backup to the owner with the token `against`."""
+    """At the Unix time `at`, this node was a primary, and left the backup to the owner with the token `against`.
+
+    - `litefs_id`: the id of its LiteFS, if it asks the owner's node for consent
+    - `consent`: that node's answer, the last TXID that the owner can have stored according to its disk
+    """
 
     node: str
     against: str
     at: float
+    litefs_id: str = ""
+    consent: int | None = None
 
 
 def read_mark(store: BackupStore) -> Mark | None:
@@ -144,7 +150,9 @@ def _start_path(history: int) -> str:
 def read_claim(store: BackupStore) -> Claim | None:
     with suppress(DamagedBackup, KeyError):
         values = store.read_json(_CLAIM)
-        return Claim(values["node"], values["against"], values["at"])
+        return Claim(
+            values["node"], values["against"], values["at"], values.get("litefs_id", ""), values.get("consent")
+        )
     return None
 
 

@@ -26,10 +26,12 @@ from litefs_django._litefs.backup.records import (
     HistoryStart,
     Mark,
     Takeover,
+    read_claim,
     read_mark,
     write_claim,
     write_start,
 )
+from litefs_django._litefs.backup.silence import SilenceWatch
 from litefs_django._litefs.backup.status_file import UNFINISHED_UPLOAD
 from litefs_django._litefs.backup.store import SNAPSHOTS, BackupStore
 from litefs_django._litefs.databases.transaction_files import Header, LtxFiles, read_header
@@ -37,7 +39,7 @@ from litefs_django._litefs.databases.transaction_files import Header, LtxFiles, 
 logger = logging.getLogger("litefs_django.backup")
 
 LATE_UPLOADS = 900  # seconds after which no file of the former owner arrives
-_HANDOVER = 15.0  # seconds in which a former owner that is stopping may still write its mark
+_MAX_LOSS = 60 * SECOND  # a node that lacks older transactions of the owner has not just lost them in a failover
 
 _FIX = (
     'If this node is a copy, set LITEFS["BACKUP"] to a new URL. To get the data in the backup back, stop all nodes, '
@@ -58,6 +60,7 @@ class _Comparison:
     - `last`: its last readable file
     - `base`: the TXID of its last snapshot, or 0; `is_restorable`: True if that is its own, and leads to `last`
     - `has_all`: True if this node has the head, False if it lacks it, None if LiteFS has deleted that transaction
+    - `is_outdated`: True if it lacks more than a failover loses
     """
 
     history: History
@@ -66,15 +69,7 @@ class _Comparison:
     base: int
     is_restorable: bool
     has_all: bool | None
-
-
-@dataclass(slots=True)
-class _Watch:
-    """The mark of an owner that may be running. The times are those of time.monotonic()."""
-
-    mark: Mark
-    began: float
-    changed_at: float
+    is_outdated: bool
 
 
 class Successor:
@@ -85,7 +80,14 @@ class Successor:
         self._ltx = ltx
         self._cluster = cluster
         self._record = record
-        self._watch: _Watch | None = None
+        self._watch: SilenceWatch | None = None
+        self._claimed_at = -math.inf
+        self._consents: dict[str, int] = {}  # by the owner's token
+        self.silent_owners: set[str] = set()
+
+    def interrupt(self) -> None:
+        """Call this while the node is not the primary: another node of the cluster may then write the mark."""
+        self._watch = None
         self._claimed_at = -math.inf
 
     def take_over(self, primary_since: float) -> DatabaseBackup:
@@ -106,23 +108,29 @@ class Successor:
         if (file := local.ending(local.last)) is None:
             raise BackupError(f"{self._ltx} contains no transactions.")
         newest = read_header(file)
-        if self._record.memory.refusal and not self._is_allowed(mark := read_mark(self._store), newest):
-            self._refuse(mark, self._record.memory.refusal)
+        if self._record.memory.refusal:
+            self._check_refusal(read_mark(self._store), newest)
         catalog = Catalog(self._store)
         found = catalog.avoiding_damage(partial(_compare, catalog, local))
-        memory, mark = self._record.memory, catalog.mark
-        if found.has_all is None and mark is not None and mark.token == memory.token and memory.last >= found.head:
+        mark = catalog.mark
+        if found.has_all is None and mark is not None and (self._record.memory.last_of(mark.token) or 0) >= found.head:
             has_all = True  # this disk has stored them
         else:
             has_all = bool(found.has_all)
         self._check(mark, found, newest, has_all=has_all)
+        self._record.prepare_takeover(mark.token if mark else "", self._cluster.token, newest.last)
         if has_all:
             return self._continue(catalog, found, local, newest)
         return self._branch(catalog, found, local, newest, int(primary_since * SECOND))
 
-    def _is_allowed(self, mark: Mark | None, newest: Header) -> bool:
-        """Return True if this node may take over even if it lacks stored transactions."""
-        return self._permit(mark, newest) is not None or (mark is not None and self._cluster.is_heir(mark))
+    def _check_refusal(self, mark: Mark | None, newest: Header) -> None:
+        """Raise Refused again, unless this node may now take over even if it lacks stored transactions."""
+        memory = self._record.memory
+        if self._permit(mark, newest) is not None or (mark is not None and self._cluster.is_heir(mark)):
+            return
+        if not memory.needs_consent:
+            self._refuse(mark, memory.refusal)
+        self._get_consent(mark, memory.refusal)
 
     def _permit(self, mark: Mark | None, newest: Header) -> Permit | None:
         permit = self._record.permit()
@@ -148,37 +156,67 @@ class Successor:
             return
         if permit is None and mark is not None and _is_other(mark.cluster, self._cluster.cluster):
             self._refuse(mark, "contains the backup of another cluster")
-        if permit is None and not has_all and found.has_all is None:
-            self._refuse(mark, "ends with a transaction that LiteFS has deleted here, and may be from another database")
         if permit is None and not has_all:
-            self._refuse(mark, "contains transactions that this node lacks, as after a start from an old disk image")
-        if mark is not None and mark.written_at is not None and mark.place != self._cluster.place:
-            self._wait_for_silence(mark, is_restored=permit is not None)
+            self._check_loss(mark, found)
+        if mark is not None and not self._has_ended(mark, is_restored=permit is not None):
+            raise Waiting(f"waiting up to {SILENCE:g} s to see if {mark.node} still writes {url}")
 
-    def _wait_for_silence(self, mark: Mark, *, is_restored: bool) -> None:
-        """An old mark proves little: the storage may have been away, and the clocks may differ."""
-        now, watch = time.monotonic(), self._watch
-        if watch is None:
-            watch = self._watch = _Watch(mark, now, now)
-        elif mark != watch.mark:
-            if now > watch.began + _HANDOVER:
-                self._refuse(mark, f"is written by another primary, {mark.node}")
-            watch.mark, watch.changed_at = mark, now
+    def _check_loss(self, mark: Mark | None, found: _Comparison) -> None:
+        """Raise Refused unless the disk that has stored the last transaction is in this cluster."""
+        if found.has_all is None:
+            reason = "ends with a transaction that LiteFS has deleted here, and may be from another database"
+        else:
+            reason = "contains transactions that this node lacks, as after a start from an old disk image"
+        if found.is_outdated or not self._cluster.has_peers or self._get_consent(mark, reason) < found.head:
+            self._refuse(mark, reason)
+
+    def _get_consent(self, mark: Mark | None, reason: str) -> int:
+        """Return the last TXID that the owner can have stored, according to its disk. Raise Refused if unknown."""
+        if mark is None:
+            self._refuse(mark, reason)
+        last = self._record.memory.last_of(mark.token)
+        if last is not None:
+            return last
+        claim = read_claim(self._store)
+        if claim is not None and claim.consent is not None and claim.litefs_id in self._cluster.own_ids:
+            self._consents[claim.against] = claim.consent
+        if mark.token not in self._consents:
+            self._watch_owner(mark)  # so that both waits run at the same time
+            self._refuse(mark, reason, needs_consent=mark.node != self._cluster.name)
+        return self._consents[mark.token]
+
+    def _has_ended(self, mark: Mark, *, is_restored: bool) -> bool:
+        """Return True if the owner has ended, False if that is not known yet. Raise Refused if it runs."""
+        if mark.written_at is None or mark.place == self._cluster.place or mark.token in self._cluster.ended:
+            return True
+        if self._watch_owner(mark).has_ended:
+            self.silent_owners.add(mark.token)
+            return True
         # A restore has just used the storage, and no moment of the new cluster can be restored before its snapshot.
-        is_old = is_restored and time.time() > (mark.written_at or 0.0) + SILENCE
-        if now < watch.changed_at + SILENCE and not is_old:
-            raise Waiting(f"waiting up to {SILENCE:g} s to see if {mark.node} still writes {self._store.url}")
+        return is_restored and time.time() > mark.written_at + SILENCE
 
-    def _refuse(self, mark: Mark | None, reason: str) -> NoReturn:
-        self._record.remember(refusal=reason)
+    def _watch_owner(self, mark: Mark) -> SilenceWatch:
+        if self._watch is None:
+            self._watch = SilenceWatch(mark, self._record)
+        self._watch.update(mark)
+        if self._watch.is_running:
+            self._refuse(mark, f"is written by another primary, {mark.node}")
+        return self._watch
+
+    def _refuse(self, mark: Mark | None, reason: str, *, needs_consent: bool = False) -> NoReturn:
+        self._record.remember(refusal=reason, needs_consent=needs_consent)
         if not (permit := self._record.permit()) or not permit.is_forced:  # an admin may just have granted that one
             self._record.revoke()
         is_rival = mark is not None and not _is_other(mark.cluster, self._cluster.cluster)
         if mark is not None and is_rival and time.monotonic() >= self._claimed_at + HEARTBEAT:
+            litefs_id = self._cluster.own_id if needs_consent else ""
             with suppress(BackupError):
-                write_claim(self._store, Claim(self._cluster.name, mark.token, time.time()))
+                write_claim(self._store, Claim(self._cluster.name, mark.token, time.time(), litefs_id))
                 self._claimed_at = time.monotonic()
-        raise Refused(f"{self._store.url} {reason}, so this node stores nothing. {_FIX}")
+        message = f"{self._store.url} {reason}, so this node stores nothing."
+        if mark is not None and needs_consent:
+            message += f" If all nodes have only restarted, the backup continues by itself once {mark.node} is back."
+        raise Refused(f"{message} {_FIX}")
 
     def _continue(self, catalog: Catalog, found: _Comparison, local: LtxFiles, newest: Header) -> DatabaseBackup:
         """Continue the newest history; after a gap, with a snapshot."""
@@ -240,7 +278,7 @@ class Successor:
         owner.begin()
         if mark.start is not None:
             write_start(self._store, mark.history, mark.start)
-        self._record.record_takeover(mark.token, last.last)
+        self._record.record_takeover(mark.token, self._record.memory.next_last)
         self._watch = None
         return DatabaseBackup(
             owner, self._ltx, self._record, last=last, floor=floor, base=base, skipped=skipped or last.last
@@ -274,7 +312,25 @@ def _compare(catalog: Catalog, local: LtxFiles) -> _Comparison:
     if has_all and known:
         checksum = local_checksum(local, max(known))
         has_all = None if checksum is None else checksum == known[max(known)]
-    return _Comparison(history=history, head=head, last=last, base=base, is_restorable=is_restorable, has_all=has_all)
+    return _Comparison(
+        history=history,
+        head=head,
+        last=last,
+        base=base,
+        is_restorable=is_restorable,
+        has_all=has_all,
+        is_outdated=has_all is False and last is not None and _is_outdated(catalog, local, last),
+    )
+
+
+def _is_outdated(catalog: Catalog, local: LtxFiles, last: StoredHeader) -> bool:
+    """Return True if the site has run for long after a transaction that this node lacks."""
+    history = catalog.histories[-1]
+    shared = _find_shared(catalog, history, local)
+    lacking = catalog.files(history, 0, shared.last if shared else local.last)
+    first = catalog.header(lacking[0]) if lacking else last
+    until = history.end.until if history.end else 0
+    return max(last.time, until) > first.time + _MAX_LOSS
 
 
 def _find_shared(catalog: Catalog, history: History, local: LtxFiles) -> StoredHeader | None:
