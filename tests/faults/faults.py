@@ -83,7 +83,9 @@ def restart_all(play: Round, node: Node) -> None:
 
 
 def fill(play: Round, node: Node) -> None:
-    filler = fill_disk(node.data, left=1 << 20)  # the disk is in use
+    filler = node.data / "filler"
+    with suppress(OSError):  # a large write may take the space first
+        fill_disk(node.data, left=1 << 20)
     play.repairs.callback(filler.unlink)
     with filler.open("ab", buffering=0) as file, suppress(OSError):
         while True:
@@ -146,6 +148,6 @@ KINDS: dict[str, Callable[..., None]] = {
 def may_lose(kind: str, *, is_primary: bool) -> bool:
     """Return True if the fault may lose acknowledged writes that no replica has yet."""
     sort, _, detail = kind.partition(": ")
-    if sort in ("network", "restart"):
+    if sort in ("network", "restart", "power"):
         return True
     return is_primary and sort not in ("clock", "writer") and detail not in ("application", "worker")

@@ -1,9 +1,8 @@
 """Random faults on real nodes: `tox run -e soak -- [OPTIONS]`; `--help` lists them.
 
-In each round visitors write and read through all nodes during one or two faults. After the repair the round checks how
-soon each node works again, that each thread of the applications answers, and the result of each request. Other clients
-use registers, whose history Porcupine judges (registers.py). At the end the program prints a table, and exits with 1 if
-there was a finding. The same seed repeats the faults, but not their exact timing.
+docs/explanation/soak_test.md describes the rounds and their checks. `soaking/plans.py` draws each round, and
+`soaking/planned_round.py` plays it. At the end the program prints a table, and exits with 1 if there was a finding. The
+same seed repeats the plans, but not their exact timing.
 
 No fault may lose an acknowledged write, unless SYNCHRONOUS_MODE is off (`--asynchronous`).
 """
@@ -15,136 +14,142 @@ import math
 import os
 import random
 import re
+import shutil
 import sys
 import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from functools import partial
-from itertools import groupby
+from contextlib import closing, contextmanager
+from itertools import groupby, islice
 from pathlib import Path
 from typing import TextIO
 
-from tests.faults.false_health import PATIENCE, watch_health
-from tests.faults.faults import KINDS, NOTICED, RESTART, may_lose
+from tests.faults.false_health import PATIENCE
 from tests.faults.registers import find_not_linearizable
 from tests.faults.report import summary, table
-from tests.faults.rounds import HOSTS, SETTLING, Round
+from tests.faults.soaking.audit import check_restore
+from tests.faults.soaking.ledgers import SIZES, Ledgers
+from tests.faults.soaking.planned_round import PlannedRound
+from tests.faults.soaking.plans import OPTIONAL, draw_plans
 from tests.support.cluster import Cluster
 from tests.support.disks import disk_problem
-from tests.support.machine import fuse_problem
+from tests.support.machine import aborting_mounts_every, fuse_problem
 from tests.support.network import network_problem
 from tests.support.node import Node
 
-PAIRS = 8  # of simultaneous faults, per pass through all kinds
-QUIET = 1.5  # seconds of traffic before a fault, and after its repair
-LENGTHS = [(0.1, 3.0), (3.0, 12.0), (3.0, 12.0), (PATIENCE + 3, PATIENCE + 10)]  # of a fault, in seconds
 SHOWN = 3  # findings of each kind in a round
 LINES = 40  # of each node's output with them
-HISTORY = Path("build/soak-history.jsonl")
+ROUNDS = 40  # on one cluster at most, because its backup grows
+DISK = 2000  # megabytes of each node
+HANGING = 600.0  # seconds after which a round must be waiting for a LiteFS that has deadlocked
 
 
 class Soak:
-    """Plays rounds of faults. Each finding is followed by a new cluster, so that it does not affect later rounds.
+    """Plays rounds. Each finding is followed by a new cluster, so that it does not affect later rounds.
 
-    `history` gets all operations on the registers.
+    `options` are those of the command line. `history` gets all operations on the registers.
     """
 
-    def __init__(self, seed: int, history: TextIO, *, asgi: bool, is_synchronous: bool, regions: str) -> None:
-        self.rounds: list[Round] = []
-        self.verdicts: list[bool] = []  # of litefs_status, while writes failed
-        self._chance = random.Random(seed)
+    def __init__(self, options: argparse.Namespace, history: TextIO) -> None:
+        self.rounds: list[PlannedRound] = []
+        self._options = options
         self._history = history
-        self._asgi = asgi
-        self._regions = regions
-        self._is_synchronous = is_synchronous
-        self._draws = self._draw()
+        self._began = time.monotonic()
+        self._end: float = self._began + 60 * options.minutes
+        plans = draw_plans(options.seed, asgi=options.asgi, without=options.without)
+        self._plans = islice(plans, options.first - 1, None)
 
-    def run(self, minutes: float, *, stop: bool) -> None:
-        """Play rounds for that long, or until the first finding."""
-        end = time.monotonic() + 60 * minutes
-        is_over = False
-        while not is_over:
-            with self._start_cluster() as cluster:
-                has_findings = False
-                while not (has_findings or is_over):
-                    has_findings = self._play(cluster)
-                    is_over = time.monotonic() > end or (stop and has_findings)
+    def run(self) -> None:
+        while not self._is_over():
+            with self._start_cluster() as ledgers:
+                for number in range(1, ROUNDS + 1):
+                    if not self._play(ledgers, is_last=number == ROUNDS):
+                        break
+
+    def _is_over(self) -> bool:
+        if not self.rounds:
+            return False
+        if self._options.stop and self.rounds[-1].problems:
+            return True
+        return len(self.rounds) == self._options.rounds or time.monotonic() > self._end
 
     @contextmanager
-    def _start_cluster(self) -> Iterator[Cluster]:
-        options = {**HOSTS, "server": "uvicorn" if self._asgi else "gunicorn", "SYNCHRONOUS_MODE": self._is_synchronous}
+    def _start_cluster(self) -> Iterator[Ledgers]:
+        options = self._options
         with tempfile.TemporaryDirectory(prefix="litefs-soak-") as directory:
-            cluster = Cluster(Path(directory), len(self._regions), **options)
-            for node in cluster.nodes:
+            backup = Path(directory, "backup")
+            backup.mkdir()
+            cluster = Cluster(
+                Path(directory),
+                len(options.regions),
+                server="uvicorn" if options.asgi else "gunicorn",
                 # Fewer in all than there are visitors, so that waiting requests can block all of them.
-                node.server_options = [] if self._asgi else ["--threads=4"]
+                server_options=[] if options.asgi else ["--threads=4"],
+                django={"ROOT_URLCONF": "tests.support.project.ledger_views"},
+                SYNCHRONOUS_MODE=not options.asynchronous,
+                BACKUP=backup.as_uri(),
+                network=True,
+                clocks=True,
+                disks=DISK,
+            )
             cluster.start_services()
-            cluster.network.spread(self._regions)
-            with cluster:
-                yield cluster
+            cluster.network.spread(options.regions)
+            with closing(Ledgers(cluster)) as ledgers, cluster:
+                for database in SIZES:
+                    call = ledgers.create(cluster.primary, database)
+                    assert not call.error, f"{call}\n{cluster.output()}"
+                cluster.wait_equal(*SIZES)
+                yield ledgers
 
-    def _draw(self) -> Iterator[list[str]]:
-        """Yield the faults of each round: all kinds alone and PAIRS pairs, in random order, repeatedly."""
-        kinds = [kind for kind in KINDS if not self._asgi or kind != "kill: worker"]
-        while True:
-            draws = [[kind] for kind in kinds]
-            while len(draws) < len(kinds) + PAIRS:
-                pair = self._chance.sample([kind for kind in kinds if kind != RESTART], 2)
-                if pair[0].partition(":")[0] != pair[1].partition(":")[0]:
-                    draws.append(pair)
-            self._chance.shuffle(draws)
-            yield from draws
-
-    def _play(self, cluster: Cluster) -> bool:
-        """Play one round. Returns True if there was a finding."""
-        kinds = next(self._draws)
-        length = self._chance.uniform(*self._chance.choice(LENGTHS))
-        if "disk: hangs" in kinds:
-            length += self._chance.choice([0, NOTICED])
-        self.rounds.append(play := Round(cluster, kinds[0] if len(kinds) == 1 else "two at once", self._chance))
-        play.name = f"round{len(self.rounds)}"
-        # Without the primary and its standby, the others wait for one of them.
-        play.needs_ended = len(kinds) > 1
-        log_sizes = {node: node.log.stat().st_size for node in cluster.nodes}
-        # Open transactions block the registers, so every other round has none.
-        open_for = (QUIET + length) * (len(self.rounds) % 2)
-        try:
-            with play.playing(visitors=18, clients=6, pause=0.1, quiet=QUIET, open_for=open_for):
-                play.in_thread(partial(watch_health, play, self.verdicts))
-                self._cause(play, kinds, length)
-        except AssertionError as error:
-            play.problems.append(f"not repaired: {str(error).splitlines()[0]}")
-        play.problems += [f"slow to settle: {seconds:.1f} s" for seconds in play.settling if seconds > SETTLING]
+    def _play(self, ledgers: Ledgers, *, is_last: bool) -> bool:
+        """Play one round, and restore the backup after a cluster's last. Return True if the cluster plays another."""
+        play = PlannedRound(ledgers, next(self._plans))
+        self.rounds.append(play)
+        print(play.plan, flush=True)
+        log_sizes = {node: node.log.stat().st_size for node in play.cluster.nodes}
+        with aborting_mounts_every(HANGING, play.cluster.directory):
+            play.play()
+            is_last = is_last or self._is_over()
+            if is_last and not play.problems:
+                print("   restoring the backup", flush=True)
+                with play.reporting("not restored"):
+                    play.problems.extend(check_restore(ledgers))
         self._history.write(play.history)
-        self._tell(play, log_sizes)
-        return bool(play.problems)
+        settling = max(play.settling, default=math.nan)
+        figures = f"{len(play.visits)} requests, {len(play.lost)} lost, settled after {settling:.1f} s"
+        print(f"   {figures}; the machine's load is {os.getloadavg()[0]:.1f}", flush=True)
+        if play.problems:
+            self._tell(play, log_sizes)
+        return not (is_last or play.problems)
 
-    def _cause(self, play: Round, kinds: Sequence[str], length: float) -> None:
-        replicas = self._chance.sample(play.cluster.others(play.primary), 2)
-        faults = dict(zip(kinds, [play.primary, *replicas] if self._chance.random() < 0.7 else replicas, strict=False))
-        roles = {node: "primary" if node is play.primary else "replica" for node in faults.values()}
-        places = " and ".join(f"{kind} ({node.name}, {roles[node]})" for kind, node in faults.items())
-        print(f"{len(self.rounds)}. {places}, {length:.1f} s", flush=True)
-        for kind, node in faults.items():
-            play.may_lose |= not self._is_synchronous and may_lose(kind, is_primary=node is play.primary)
-            KINDS[kind](play, node)
-        time.sleep(length)
-
-    def _tell(self, found: Round, log_sizes: Mapping[Node, int]) -> None:
-        """Print the round's figures, and its findings with the nodes' output."""
-        settling, load = max(found.settling, default=math.nan), os.getloadavg()[0]
-        figures = f"{len(found.visits)} requests, {len(found.lost)} lost, settled after {settling:.1f} s"
-        print(f"   {figures}; the machine's load is {load:.1f}", flush=True)
-        if not found.problems:
-            return
-        print(f"   FOUND {summary(found.problems)}")
+    def _tell(self, found: PlannedRound, log_sizes: Mapping[Node, int]) -> None:
+        """Print the round's findings with the nodes' output."""
+        place = f"--seed {found.plan.seed}, round {found.plan.number}, after {time.monotonic() - self._began:.0f} s"
+        print(f"   FOUND {summary(found.problems)} ({place}); logs in {self._keep_logs(found)}")
         # Findings of one kind mostly have the same cause.
-        for _, alike in groupby(found.problems, key=lambda finding: finding.partition(":")[0]):
+        for _, alike in groupby(sorted(found.problems, key=_kind), key=_kind):
             print(*list(alike)[:SHOWN], sep="\n")
         for node, size in log_sizes.items():
             lines = node.log.read_bytes()[size:].decode(errors="replace").splitlines()
             print(f"--- {node.name}", *_distinct(lines)[:LINES], sep="\n", flush=True)
+
+    def _keep_logs(self, found: PlannedRound) -> Path:
+        prefix = f"soak-seed{found.plan.seed}-{found.name}-"
+        directory = Path(tempfile.mkdtemp(prefix=prefix, dir=self._options.output))
+        for node in found.cluster.nodes:
+            shutil.copy(node.log, directory)
+        records: dict[str, Sequence[object]] = {
+            "findings": [found.plan, *found.problems],
+            "visits": found.visits,
+            "calls": found.ledgers.calls,
+        }
+        for name, lines in records.items():
+            (directory / f"{name}.txt").write_text("".join(f"{line}\n" for line in lines))
+        return directory
+
+
+def _kind(finding: str) -> str:
+    return finding.partition(":")[0]
 
 
 def _distinct(lines: Sequence[str]) -> list[str]:
@@ -180,21 +185,28 @@ def main() -> int | str:
     parser.add_argument("--asynchronous", action="store_true", help="turn SYNCHRONOUS_MODE off: faults may lose writes")
     parser.add_argument("--regions", default="AAA", help="a node for each letter: B is 30 ms from A, and 90 ms from C")
     parser.add_argument("--stop", action="store_true", help="stop at the first finding")
+    parser.add_argument("--first", type=int, default=1, help="begin with this round of the seed")
+    parser.add_argument("--rounds", type=int, help="stop after so many rounds")
+    parser.add_argument("--without", nargs="+", default=[], choices=OPTIONAL, help="leave these out of all rounds")
+    parser.add_argument("--output", type=Path, default=Path("build"), help="the directory for the history and logs")
     options = parser.parse_args()
     if problem := fuse_problem() or network_problem() or disk_problem():
         return problem
     isolate()
-    asgi = random.Random(options.seed).random() < 0.5 if options.asgi is None else options.asgi
-    print(f"--seed {options.seed}, {'uvicorn' if asgi else 'gunicorn'}", flush=True)
-    HISTORY.parent.mkdir(exist_ok=True)
-    with HISTORY.open("w") as history:
-        soak = Soak(options.seed, history, asgi=asgi, is_synchronous=not options.asynchronous, regions=options.regions)
+    if options.asgi is None:
+        options.asgi = random.Random(options.seed).random() < 0.5
+    print(f"--seed {options.seed}, {'uvicorn' if options.asgi else 'gunicorn'}", flush=True)
+    options.output.mkdir(parents=True, exist_ok=True)
+    history_path = options.output / "soak-history.jsonl"
+    with history_path.open("w") as history:
+        soak = Soak(options, history)
         try:
-            soak.run(options.minutes, stop=options.stop)
+            soak.run()
         finally:
             print(f"\n--seed {options.seed}\n\n{table(soak.rounds)}", flush=True)
-    print(f"After {PATIENCE:g} s without a write, {sum(soak.verdicts)} of {len(soak.verdicts)} statuses were healthy.")
-    find_not_linearizable(HISTORY.read_text())  # prints a summary
+    verdicts = [verdict for play in soak.rounds for verdict in play.verdicts]
+    print(f"After {PATIENCE:g} s without a write, {sum(verdicts)} of {len(verdicts)} statuses were healthy.")
+    find_not_linearizable(history_path.read_text())  # prints a summary
     return int(any(found.problems for found in soak.rounds))
 
 

@@ -1,13 +1,26 @@
-"""Disks that can hang: ext4 on a loop device, which fsfreeze(8) freezes. Only root may mount them."""
+"""Disks that can hang or lose power: ext4 on a loop device. Only root may mount them."""
 
 from __future__ import annotations
 
+import ctypes
+import fcntl
 import os
+import random
 import shutil
+import struct
 import subprocess
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
+
+from tests.support.machine import wait_until
+
+_EXT4_IOC_SHUTDOWN = 0x8004587D
+_KEEP_JOURNAL = 1  # EXT4_GOING_FLAGS_LOGFLUSH: names and sizes reach the disk, but no data
+_KEEP_NOTHING = 2  # EXT4_GOING_FLAGS_NOLOGFLUSH
+_WRITE_AND_WAIT = 7  # all flags of sync_file_range(2)
+_PAGE = 4096
+_LIBC = ctypes.CDLL(None)
 
 
 def disk_problem() -> str | None:
@@ -53,3 +66,49 @@ def frozen(path: Path) -> Iterator[None]:
         yield
     finally:
         subprocess.run(["fsfreeze", "--unfreeze", path], check=True)
+
+
+def write_back(descriptor: int, offset: int = 0, length: int = 0) -> None:
+    """Write a file's dirty pages, by default all, as Linux does after some time. This syncs no metadata."""
+    _LIBC.sync_file_range(descriptor, ctypes.c_int64(offset), ctypes.c_int64(length), _WRITE_AND_WAIT)
+
+
+def lose_unsynced(path: Path, chance: random.Random) -> None:
+    """Cut the power of a `loop_disk`, after it may have written some pages. It fails until `mount_again`."""
+    _loop_device(path)
+    if chance.random() < 0.5:
+        _write_some_pages(path, chance)
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        fcntl.ioctl(descriptor, _EXT4_IOC_SHUTDOWN, struct.pack("I", chance.choice([_KEEP_JOURNAL, _KEEP_NOTHING])))
+    finally:
+        os.close(descriptor)
+
+
+def mount_again(path: Path) -> None:
+    """Drop the cache of a `loop_disk`, and replay its journal, as soon as no process uses it."""
+    device = _loop_device(path)
+
+    def unmount() -> bool:
+        return subprocess.run(["umount", path], capture_output=True, check=False).returncode == 0
+
+    with device.open("rb"):  # Linux detaches a loop device that nothing uses
+        wait_until(unmount, f"no process uses {path}")
+        subprocess.run(["mount", device, path], check=True)
+
+
+def _loop_device(path: Path) -> Path:
+    """Fail for any other directory than a `loop_disk`: the machine's own disk must never be shut down."""
+    source = subprocess.check_output(["findmnt", "--noheadings", "--output=SOURCE", "--mountpoint", path], text=True)
+    assert source.startswith("/dev/loop"), source
+    return Path(source.strip())
+
+
+def _write_some_pages(path: Path, chance: random.Random) -> None:
+    for directory, _, names in os.walk(path):
+        for name in names:
+            # A process that was just stopped can still finish a rename.
+            with suppress(FileNotFoundError), Path(directory, name).open("rb") as file:
+                offsets = range(0, os.fstat(file.fileno()).st_size, _PAGE)
+                for offset in chance.sample(offsets, min(len(offsets) // 3, 50)):
+                    write_back(file.fileno(), offset, _PAGE)

@@ -115,6 +115,10 @@ class Network(CleanedUp):
         distances = [(one, other, distance(regions[one - 1], regions[other - 1])) for one, other in pairs]
         self._change({"distances": distances, "jitter": jitter, "loss": loss})
 
+    def limit(self, host: int, rate: float | None) -> None:
+        """Let a host receive `rate` bytes a second. With 0, it also sends nothing. `heal` does not end this."""
+        self._change({"host": host, "rate": rate})
+
     def _change(self, change: dict[str, object]) -> None:
         assert self._switch is not None
         assert self._switch.stdin is not None

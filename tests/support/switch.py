@@ -5,6 +5,7 @@ delay them in each direction. (Some kernels lack netem.)
 
 It prints the file descriptors of the namespaces. Then it reads faults from stdin, one JSON object per line, and answers
 "done". Each line replaces the previous faults, or with the key "distances" the properties of the links without faults.
+A line with the key "rate" limits one host.
 """
 
 from __future__ import annotations
@@ -30,6 +31,8 @@ _TUNSETIFF = 0x400454CA
 _IFF_TUN_NO_PI = 0x0001 | 0x1000
 _DEVICE = "node"
 _IPV4 = 4
+_SMALL = 1500  # bytes of a packet that overtakes a download, as with fair queueing
+_QUEUE = 0.2  # seconds for which packets wait for a host with a limited rate
 
 
 def address(host: int) -> str:
@@ -49,6 +52,8 @@ class Switch:
         self._jitter = self._usual_loss = 0.0
         self._delayed: list[tuple[float, int, int, bytes]] = []
         self._sent = 0
+        self._rates: dict[int, float | None] = {}
+        self._busy_until: dict[int, float] = {}
         for host in range(1, count + 1):
             self._add(host)
 
@@ -69,6 +74,9 @@ class Switch:
 
     def change(self, faults: dict[str, Any]) -> None:
         """Replace the faults: `cut` directions as (origin, target), `delay` in seconds, `loss` from 0 to 1."""
+        if "rate" in faults:
+            self._rates[faults["host"]] = faults["rate"]
+            return
         if "distances" in faults:
             self._distances = {(origin, target): seconds for origin, target, seconds in faults["distances"]}
             self._jitter, self._usual_loss = faults["jitter"], faults["loss"]
@@ -107,9 +115,16 @@ class Switch:
         target = packet[19]  # the last byte of its destination
         if not 0 < target <= len(self._hosts) or (origin, target) in self._cut or random.random() < self._loss:
             return
-        if random.random() < self._usual_loss:
+        if random.random() < self._usual_loss or 0 in (self._rates.get(origin), self._rates.get(target)):
             return
         delay = self._delay + self._distances.get((origin, target), 0.0) / 2 * (1 + random.uniform(0, self._jitter))
+        rate = self._rates.get(target)
+        if rate and len(packet) > _SMALL:
+            queued = max(0.0, self._busy_until.get(target, 0.0) - time.monotonic())
+            if queued > _QUEUE:
+                return
+            self._busy_until[target] = time.monotonic() + queued + len(packet) / rate
+            delay += queued
         if not delay:
             self._write(target, packet)
             return

@@ -1,0 +1,115 @@
+"""The random combination of activities, faults and moment in each round. It depends only on the seed."""
+
+from __future__ import annotations
+
+import itertools
+import random
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum
+
+from tests.faults.false_health import PATIENCE
+from tests.faults.faults import KINDS, NOTICED, RESTART
+from tests.faults.soaking.activities import ACTIVITIES, MIGRATION
+from tests.faults.soaking.ledgers import TENANTS
+from tests.support.node import DATABASE
+
+POWER_CUT = "power: one node"
+BLACKOUT = "power: all nodes"
+SWITCHOVER = "role: switchover"
+SLOW_COPY = "slow-copy"
+PAGE_CACHE = "page-cache"
+OPTIONAL = (*ACTIVITIES, SLOW_COPY, PAGE_CACHE)
+
+_PAIRS = 8  # of simultaneous faults, per pass through all kinds
+_LENGTHS = [(0.1, 3.0), (3.0, 12.0), (3.0, 12.0), (PATIENCE + 3, PATIENCE + 10)]  # of a fault, in seconds
+# Their effect depends most on the moment, so every other round has one of them.
+_SUDDEN = ("network: one node cut off", "network: one node sends nothing", "kill: litefs", POWER_CUT, SWITCHOVER)
+
+
+class Moment(Enum):
+    ANY = "at a random time"
+    BEFORE = "just before the commit or command"
+    TRANSACTION_FILE = "while LiteFS stores the transaction"
+    DATABASE_FILE = "while LiteFS writes to the database"
+    AFTER = "just after the activities"
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    seed: int
+    number: int
+    faults: Sequence[str]
+    hits_primary: bool  # with the first fault
+    length: float
+    moment: Moment
+    activities: Mapping[str, str]  # by database
+    conditions: Sequence[str]  # SLOW_COPY and PAGE_CACHE
+    switches_before: bool
+    switches_after: bool
+    has_open_transactions: bool
+
+    def __str__(self) -> str:
+        target = "the primary" if self.hits_primary else "a replica"
+        steps = ["switchover"] if self.switches_before else []
+        steps += self.conditions
+        steps += [f"{activity} in {database}" for database, activity in self.activities.items()]
+        steps.append(f"{' and '.join(self.faults)} ({target}, {self.length:.1f} s, {self.moment.value})")
+        if self.switches_after:
+            steps.append("switchover")
+        return f"{self.number}. {'; '.join(steps)}"
+
+
+def draw_plans(seed: int, *, asgi: bool, without: Collection[str] = ()) -> Iterator[Plan]:
+    """`without` removes some of OPTIONAL from the plans."""
+    chance = random.Random(seed)
+    all_faults = _draw_faults(random.Random(f"faults {seed}"), asgi=asgi)
+    for number in itertools.count(1):
+        is_sudden = number % 2 == 1
+        # Activities excuse some errors and delays, so some rounds have none.
+        is_plain = not is_sudden and chance.random() < 0.5
+        faults = [chance.choice(_SUDDEN)] if is_sudden else next(all_faults)
+        activities = {} if is_plain else _draw_activities(chance)
+        shares = {SLOW_COPY: 0 if is_plain else 0.25, PAGE_CACHE: 0.5}
+        yield Plan(
+            seed,
+            number,
+            faults,
+            hits_primary=chance.random() < 0.75,
+            length=_draw_length(chance, faults, is_sudden=is_sudden),
+            moment=Moment.ANY if is_plain else chance.choices(list(Moment), [1, 3, 3, 2, 1])[0],
+            activities={database: name for database, name in activities.items() if name not in without},
+            conditions=[name for name, share in shares.items() if chance.random() < share and name not in without],
+            switches_before=not is_plain and chance.random() < 0.5,
+            switches_after=chance.random() < 0.5,
+            # They block the registers and the activities.
+            has_open_transactions=chance.random() < (0.7 if is_plain else 0.1),
+        )
+
+
+def _draw_activities(chance: random.Random) -> dict[str, str]:
+    """The default database has the visitors' rows, so nothing replaces it."""
+    return {
+        DATABASE: chance.choices([MIGRATION, "large-rows", "shrink"], [4, 2, 1])[0],
+        chance.choice(TENANTS): chance.choice([name for name in ACTIVITIES if name != MIGRATION]),
+    }
+
+
+def _draw_length(chance: random.Random, faults: Sequence[str], *, is_sudden: bool) -> float:
+    length = chance.uniform(1.0, 12.0) if is_sudden else chance.uniform(*chance.choice(_LENGTHS))
+    extension = chance.choice([0, NOTICED])
+    return length + extension if "disk: hangs" in faults else length
+
+
+def _draw_faults(chance: random.Random, *, asgi: bool) -> Iterator[list[str]]:
+    """Yield all kinds alone and some pairs, in random order, repeatedly."""
+    kinds = [kind for kind in (*KINDS, POWER_CUT) if not asgi or kind != "kill: worker"]
+    while True:
+        pairs: list[list[str]] = []
+        while len(pairs) < _PAIRS:
+            pair = chance.sample([kind for kind in kinds if kind != RESTART], 2)
+            if pair[0].partition(":")[0] != pair[1].partition(":")[0]:
+                pairs.append(pair)
+        draws = [[kind] for kind in (*kinds, BLACKOUT, BLACKOUT, BLACKOUT)] + pairs
+        chance.shuffle(draws)
+        yield from draws

@@ -1,0 +1,36 @@
+"""The soak test and its power cuts."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.support.disks import disk_problem
+from tests.support.machine import ROOT
+from tests.support.requirements import require
+
+_POWER_CUTS = """
+import os, pathlib, random, sys
+from tests.support.disks import loop_disk, lose_unsynced, mount_again
+
+disk = pathlib.Path(sys.argv[1])
+with loop_disk(disk):
+    for seed in range(5):
+        with open(disk / "file", "wb", buffering=0) as file:
+            file.write(b"s" * 100_000)
+            os.fsync(file.fileno())
+            file.write(b"u" * 100_000)
+        lose_unsynced(disk, random.Random(seed))
+        mount_again(disk)
+        content = (disk / "file").read_bytes()
+        assert content.count(b"s") == 100_000
+        assert content.count(b"u") < 100_000
+        (disk / "file").unlink()
+"""
+
+
+def test_a_power_cut_loses_only_unsynced_data(tmp_path: Path) -> None:
+    require(disk_problem())
+    # Another test's new mount namespace would keep a visible disk mounted.
+    subprocess.run(["unshare", "--mount", sys.executable, "-c", _POWER_CUTS, tmp_path / "disk"], cwd=ROOT, check=True)

@@ -1,0 +1,60 @@
+"""The URLs of the soak test: those of visits.py, and a ledger in any database on the mount."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from django.conf import settings
+from django.db import connections, transaction
+from django.http import HttpRequest, JsonResponse
+from django.urls import path
+
+from tests.support.project import ledger, visits
+
+
+def alias_of(database: str) -> str:
+    """Return the alias for a file name. Add a tenant's database at its first use."""
+    default = connections.settings["default"]
+    if database == Path(default["NAME"]).name:
+        return "default"
+    alias = Path(database).stem
+    if alias not in connections.settings:
+        # A new dictionary, because other threads iterate over the old one.
+        vars(connections)["settings"] = connections.settings | {alias: default | {"NAME": database}}
+    return alias
+
+
+def on_mount(name: str) -> Path:
+    return Path(str(settings.LITEFS["MOUNT_PATH"]), name)
+
+
+def read(database: str, tables: Sequence[str] = ledger.SMALL_TABLES, hold: float = 0.0) -> dict[str, Any]:
+    position = _position(database)
+    with connections[alias_of(database)].cursor() as cursor:
+        return {"version": ledger.read(cursor, tables, hold), "position": position}
+
+
+def transfer(database: str, name: str) -> dict[str, Any]:
+    alias = alias_of(database)
+    with transaction.atomic(alias), connections[alias].cursor() as cursor:
+        version = ledger.transfer(cursor, name)
+    return {"version": version, "position": _position(database)}
+
+
+def _position(database: str) -> str:
+    with suppress(OSError):  # LiteFS may be down
+        return on_mount(f"{database}-pos").read_text().strip()
+    return ""
+
+
+def view(request: HttpRequest) -> JsonResponse:
+    arguments = json.loads(request.GET["arguments"])
+    return JsonResponse(transfer(**arguments) if request.method == "POST" else read(**arguments))
+
+
+urlpatterns = [*visits.urlpatterns, path("ledger/", view)]
+handler500 = visits.server_error
