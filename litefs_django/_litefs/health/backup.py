@@ -76,8 +76,10 @@ def _report(facts: Facts, database: str, node: str, status: BackupStatus, uptime
     def since(moment: float | None) -> float:
         return max(0.0, now - moment) if moment else uptime
 
+    # Workers of 001e453a import this module late, and their SupervisorStatus lacks the field.
+    counts = (getattr(each, "backup_delays", {}).get(database) for each in facts.supervisors.values())
     # The status only covers the time since this node has started, or has become the primary.
-    delays = longest(each.backup_delays.get(database) for each in facts.supervisors.values()).limited_by(status, now)
+    delays = longest(counts).limited_by(status, now)
     behind = min(since(status.complete_at), uptime)  # the file may be older than this litefs_run
     failing_for = min(since(status.error_since), uptime)
     return BackupReport(
