@@ -6,6 +6,7 @@ import sys
 from collections.abc import Mapping
 from functools import lru_cache
 from pathlib import Path
+from traceback import walk_stack
 from typing import Any
 
 from django.conf import settings
@@ -22,11 +23,17 @@ from litefs_django._litefs.peers.peers import missing_extra
 
 ENGINE = "litefs_django.db.backends.sqlite3"
 
-# Modules that only a process that runs tests has imported.
-_TEST_RUNNERS = ("pytest_django", "django.core.management.commands.testserver")
+# For each test runner: its module, and a module and a function that are on the stack while it runs.
+_TESTSERVER = "django.core.management.commands.testserver"
+_TEST_RUNNERS = (
+    ("pytest_django", "_pytest.config", "_prepareconfig"),
+    ("pytest_django", "_pytest.main", "pytest_cmdline_main"),
+    (_TESTSERVER, _TESTSERVER, "handle"),
+)
 _SESSIONS_ELSEWHERE = [f"django.contrib.sessions.backends.{kind}" for kind in ("cache", "file", "signed_cookies")]
 
 _names_at_setup: dict[str, object] = {}
+_has_test_runner = False  # for the runner's other threads, whose stacks do not show it
 
 
 def uses_litefs(database: Mapping[str, Any]) -> bool:
@@ -83,7 +90,19 @@ def is_test_run() -> bool:
 
     pytest-django sets up the test environment only after it has imported the tests, which may load the application.
     """
-    return any(name in sys.modules for name in _TEST_RUNNERS) or _is_in_test_environment()
+    global _has_test_runner
+    if not _has_test_runner and _is_called_by_test_runner():
+        _has_test_runner = True
+    return _has_test_runner or _is_in_test_environment()
+
+
+def _is_called_by_test_runner() -> bool:
+    """Search the stack. An imported runner proves nothing: a page that lists all commands imports `testserver`."""
+    wanted = [(module, function) for runner, module, function in _TEST_RUNNERS if runner in sys.modules]
+    if not wanted:
+        return False
+    frames = (frame for frame, _ in walk_stack(sys._getframe()))
+    return any((frame.f_globals.get("__name__"), frame.f_code.co_name) in wanted for frame in frames)
 
 
 def _is_in_test_environment() -> bool:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import sys
 from glob import escape
+from importlib.util import find_spec
 
 from django.apps import apps
 from django.conf import settings
@@ -14,10 +14,10 @@ def patterns() -> list[str]:
     """Return fnmatch patterns for imagekit and sorl-thumbnail, which do not recreate a deleted thumbnail."""
     prefixes = {
         "imagekit": getattr(settings, "IMAGEKIT_CACHEFILE_DIR", "CACHE/images"),
-        "sorl.thumbnail": getattr(settings, "THUMBNAIL_PREFIX", "cache/"),
+        "sorl": getattr(settings, "THUMBNAIL_PREFIX", "cache/"),
     }
-    # A model can use imagekit's fields without its app.
-    return [f"{escape(str(prefix))}*" for name, prefix in prefixes.items() if name in sys.modules]
+    # A site can use imagekit without its app, and import it only inside a view.
+    return [f"{escape(str(prefix))}*" for name, prefix in prefixes.items() if find_spec(name)]
 
 
 def name_columns() -> list[tuple[type[Model], str]]:

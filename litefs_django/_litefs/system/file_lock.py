@@ -242,8 +242,12 @@ class _Queue:
 
 
 def has_green_threads() -> bool:
-    """Return True if gevent or eventlet is loaded. Then a blocking system call may stop all threads of the process."""
-    return "gevent.monkey" in sys.modules or "eventlet.patcher" in sys.modules
+    """Return True if gevent or eventlet has patched sleep(). Then a blocking system call may stop all threads."""
+    checks = (
+        getattr(sys.modules.get("gevent.monkey"), "is_module_patched", None),
+        getattr(sys.modules.get("eventlet.patcher"), "is_monkey_patched", None),
+    )
+    return any(is_patched("time") for is_patched in checks if is_patched)
 
 
 def _call_blocking(function: Callable[..., None], *args: int) -> None:

@@ -102,3 +102,27 @@ def test_site_with_settings_of_production(tmp_path: Path, received: tuple[str, l
     assert result.returncode == 0, result.stdout + result.stderr
     assert requests == []
     assert not list(tmp_path.glob("*sqlite3*"))
+
+
+IMPORTS_RUNNERS = """
+from concurrent.futures import ThreadPoolExecutor
+import django, django.test.utils, pytest_django
+from django.core.management.commands import testserver
+from litefs_django import is_primary
+django.setup()
+print(is_primary())
+
+def serve(name, *arguments, **options):
+    if name == "runserver":
+        print(is_primary(), ThreadPoolExecutor().submit(is_primary).result())
+
+testserver.call_command = serve
+django.core.management.call_command("testserver", "fixture", verbosity=0)
+"""
+
+
+def test_only_a_runner_that_runs_disables_litefs() -> None:
+    """The process inherits the variables of this pytest, too."""
+    environment = {**os.environ, "DJANGO_SETTINGS_MODULE": "tests.unit.settings"}
+    printed = subprocess.check_output([sys.executable, "-c", IMPORTS_RUNNERS], cwd=ROOT, env=environment, text=True)
+    assert printed.splitlines() == ["False", "True True"]

@@ -84,6 +84,14 @@ def test_unused() -> None:
     assert run("unused") == "thumbnails/a.txt\n"
 
 
+def test_thumbnails_of_a_package_that_is_not_imported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    storage.save("CACHE/images/a.png", ContentFile(b"a"))
+    MediaFile.objects.update(created=F("created") - timedelta(days=1))
+    (tmp_path / "imagekit.py").touch()
+    monkeypatch.syspath_prepend(tmp_path)
+    assert run("unused") == ""
+
+
 THREE_DATABASES = """
 import django
 from django.conf import settings
