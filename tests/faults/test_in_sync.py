@@ -66,7 +66,7 @@ def test_all_nodes_restart_and_one_was_away(start_cluster: MakeCluster) -> None:
     with delayed_litefs(first), delayed_litefs(second):
         for node in cluster.nodes:
             node.start()
-        assert f"Start {first.name} or {second.name}." in away.wait_for_line("This node cannot become the primary")
+        assert f"{first.name} or {second.name} has written" in away.wait_for_line("This node cannot become the primary")
     assert cluster.primary is not away
     assert_all_have(cluster, "new")
 
@@ -150,7 +150,7 @@ def test_a_damaged_primary_is_not_replaced_by_an_older_copy(make_cluster: MakeCl
     DAMAGE["flipped byte"](files(primary))
     primary.kill("litefs")
     replica.start()
-    wait_for_refusal(replica, "it lacks transactions")
+    wait_for_refusal(replica, f"may lack the last transactions that {primary.name} has written")
     wait_for_obstacle(primary, "There is no primary with an undamaged copy.")
     assert not (primary.data / "damaged").exists()
 

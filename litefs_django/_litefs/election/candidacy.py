@@ -223,10 +223,10 @@ class Candidacy:
         if record.final is not None and self._is_stopping():  # DESIGN.md, "All nodes stop"
             return None, ""
         if lost := self._member.lost_records:
-            return None, refusal_without_record(lost, name)
+            return None, refusal_without_record(lost)
         if record.allows(name, self.positions, self._received()):
             return record, ""
-        return None, record.refusal(name, self._member.peers) if self.positions is not None else ""
+        return None, record.refusal(name, self._member.peers, self._received()) if self.positions is not None else ""
 
     async def _refuse(self, reason: str, *, has_old_data: bool = True) -> None:
         """Log why this node cannot become the primary, once. Delay the answer the next times: LiteFS logs each."""

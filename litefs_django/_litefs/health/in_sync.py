@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from litefs_django._litefs.health.deploy_commands import with_command
 from litefs_django._litefs.health.facts import Facts
 from litefs_django._litefs.health.rules import Problem, Rule
+from litefs_django._litefs.peers.peers import NodeReport
 from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync
 
@@ -53,28 +54,52 @@ def alone_since(facts: Facts) -> datetime | None:
 def in_sync_problems(facts: Facts) -> Iterator[Problem]:
     """Yield a problem if the next failure would lose writes or stop them, or if the last one has."""
     lease, record = _read(facts)
-    refusals = {
-        name: each.lease.refusal for name, each in facts.supervisors.items() if each.lease and each.lease.refusal
-    }
+    refusals = {name: each.lease for name, each in facts.supervisors.items() if each.lease and each.lease.refusal}
     if refusing := _find_refusing(facts):
         message = f"{refusing} refuses all writes: no other node receives them, and SYNCHRONOUS_MODE is 'strict'."
         yield Rule.WRITES_REFUSED.problem(message, refusing)
     elif refusals:
-        for name, refusal in refusals.items():
-            yield Rule.NO_CANDIDATE.problem(f"{name} cannot become the primary: {refusal}.", name)
+        for name, status in refusals.items():
+            fix = _advise(facts, record) if status.has_old_data else ""
+            yield Rule.NO_CANDIDATE.problem(f"{name} cannot become the primary: {status.refusal}.", name, fix)
     elif lease is None or not (names := record.nodes):
         return
     elif lease.holder is None and not set(names).intersection(lease.reachable):
         yield Rule.NO_CANDIDATE.problem(
-            f"No node can become the primary: no node with the newest data can be reached ({', '.join(names)}).",
-            fix=with_command(
-                f"Start {' or '.join(names)}. If that data is lost for good, run `manage.py litefs_promote NODE "
-                "--accept-data-loss`, which continues with the data of another node.",
-                "restart NODE, or for lost data: litefs_deploy abandon-lost",
-            ),
+            "No node can become the primary: no node that surely has the newest data can be reached "
+            f"({', '.join(names)}).",
+            fix=_advise(facts, record),
         )
     elif lease.holder is not None and (message := _describe_risk(facts, record, lease.holder)):
         yield Rule.NO_STANDBY.problem(message)
+
+
+def _advise(facts: Facts, record: InSync) -> str:
+    """Return the fix if no node that runs is known to have the newest data."""
+    # A standby that has restarted cannot become the primary.
+    needed = [name for name in record.nodes if name not in record.receivers and name not in facts.answering]
+    start = " or ".join(needed) or "all nodes with their own disks"
+    best = _most_advanced(facts, record)
+    chosen = f"{best}, the most advanced node that answers" if best else "that node"
+    return with_command(
+        f"Start {start}. If that data is lost for good, run `manage.py litefs_promote {best or 'NODE'} "
+        f"--accept-data-loss`, which continues with the data of {chosen}.",
+        "restart NODE, or for lost data: litefs_deploy abandon-lost",
+    )
+
+
+def _most_advanced(facts: Facts, record: InSync) -> str | None:
+    """This need not be the standby: it confirms from memory, and a power cut loses that."""
+    able = _possible_primaries(facts, facts.lease) if facts.lease else []
+
+    def rank(report: NodeReport) -> tuple[bool, int, bool]:
+        # A node that was away may have high TXIDs of a history that the cluster has left.
+        has_followed = report.name not in record.out_of_sync_since
+        transactions = sum(position.txid for position in report.positions.values())
+        return has_followed, transactions, report.name in record.nodes
+
+    reports = [report for report in facts.reports if report.positions and report.name in able]
+    return max(reports, key=rank).name if reports else None
 
 
 def _describe_risk(facts: Facts, record: InSync, primary: str) -> str:

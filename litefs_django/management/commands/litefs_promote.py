@@ -23,7 +23,7 @@ class Command(LiteFSCommand):
         parser.add_argument(
             "--accept-data-loss",
             action="store_true",
-            help="Make NODE the primary although it lacks the newest data, because the machines that have it are lost.",
+            help="Make NODE the primary although it may lack the newest data, because other machines are lost.",
         )
         add_noinput_argument(parser, "Accept the loss without asking.")
 
@@ -57,7 +57,7 @@ def _check_loss(settings: LiteFSSettings, name: str, *, interactive: bool) -> No
     if status.primary is not None:
         raise CommandError(f"{status.primary.name} is the primary. Run litefs_promote without --accept-data-loss.")
     end = f"ends at {node.written_at:%Y-%m-%d %H:%M:%S} UTC" if node.written_at else "has an unknown age"
-    question = f"Continue with the data of {name}, which {end}, and give up what was written later on other nodes"
+    question = f"Continue with the data of {name}, which {end}, and give up anything written later on other nodes"
     if interactive and not confirm(question):
         hint = "" if sys.stdin.isatty() else " Use --noinput to continue without a question."
         raise CommandError(f"Nothing was changed.{hint}")

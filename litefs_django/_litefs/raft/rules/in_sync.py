@@ -100,27 +100,33 @@ class InSync:
             return has_reached(positions, parse_positions(self.settled))
         return self.final is not None and all(str(positions.get(name)) == it for name, it in self.final.items())
 
-    def refusal(self, node: str, connected: Collection[str] = ()) -> str:
-        """Return why `allows` has returned False, and the fix.
-
-        A `connected` node need not be started. If it is in `nodes`, its data is newer than that of others.
-        """
-        since = self.out_of_sync_since.get(node)
-        period = f" since {time.strftime('%Y-%m-%d %H:%M:%S', time.gmtime(since))} UTC" if since else ""
-        names = [name for name in self.nodes if name != node]
-        others = " or ".join([name for name in names if name not in connected] or names)
-        best = node if node in self.nodes else next((name for name in names if name in connected), node)
+    def refusal(self, node: str, connected: Collection[str] = (), received: Receipt | None = None) -> str:
+        """Return why `allows` has returned False, and the fix. A `connected` node need not be started."""
+        others = [name for name in self.nodes if name != node]
         if not others:
             return f"its disk lacks data that it had before. Restore the disk, or run {accept_data_loss(node)}"
+        # It does not help to start a standby: it has forgotten what it has confirmed.
+        needed = [name for name in others if name not in self.receivers] or others
+        absent = [name for name in needed if name not in connected]
+        names = " or ".join(needed)
+        fix = f"Start {' or '.join(absent)}" if absent else f"Wait for {names}, which is running, or see its log"
+        reason = self._describe_data(node, names, received)
+        return f"{reason}. {fix}. If that data is lost for good, run {accept_data_loss('NODE')}"
+
+    def _describe_data(self, node: str, writer: str, received: Receipt | None) -> str:
+        """Only `final` and `settled` prove that a node lacks anything. Otherwise, it often has all transactions."""
+        doubt = f"may lack the last transactions that {writer} has written"
+        if node in self.receivers:
+            if received is not None and received.id == self.receivers[node]:
+                return "it has not applied all transactions that it has received"
+            return f"it has restarted, and {doubt}"
         if node in self.nodes:
-            return (
-                f"it has restarted, and may lack the last transactions that {others} has written. Start {others}. If "
-                f"that data is lost for good, run {accept_data_loss(node)}"
-            )
-        return (
-            f"it lacks transactions that {others} has written{period}. Start {others}. If that data is lost for good, "
-            f"run {accept_data_loss(best)}"
-        )
+            return "its disk lacks data that it had before"
+        if self.final is not None:
+            return f"its data differs from what {writer} had when it stopped"
+        if since := self.out_of_sync_since.get(node):
+            return f"it fell behind at {time.strftime('%Y-%m-%d %H:%M:%S', time.gmtime(since))} UTC, and {doubt}"
+        return f"it {doubt}"
 
 
 NO_RECORD = InSync()
@@ -128,12 +134,12 @@ NO_RECORD = InSync()
 VERSIONS_OF_OTHERS = 10**9
 
 
-def refusal_without_record(lost: Sequence[str], node: str) -> str:
+def refusal_without_record(lost: Sequence[str]) -> str:
     """Return why a node cannot become the primary if it does not know the newest record (LocalMember)."""
     names = " and ".join(lost)
     return (
         f"{names} may have newer data, but cannot be reached or has a new disk. Start {names} with the old disk. If it "
-        f"is lost for good, run {accept_data_loss(node)}"
+        f"is lost for good, run {accept_data_loss('NODE')}"
     )
 
 

@@ -288,7 +288,7 @@ async def test_reason_of_a_refusal(lease: LeaseService, member: FakeMember, capl
     member.is_incomplete = False
     member.in_sync = InSync(nodes=("web2",))
     assert await lease.acquire("s1", "") is REFUSED
-    assert refusal() == ("it lacks transactions that web2 has written", True)
+    assert refusal() == ("it may lack the last transactions that web2 has written", True)
     member.in_sync, member.lost_records = NO_RECORD, ["web3"]
     assert await lease.acquire("s1", "") is REFUSED
     assert refusal() == ("web3 may have newer data, but cannot be reached or has a new disk", True)

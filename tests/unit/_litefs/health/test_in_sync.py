@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from datetime import UTC, datetime
 from typing import Any
 
 import pytest
 
 from litefs_django._litefs.config.parse import parse_settings
+from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.health.facts import Facts
 from litefs_django._litefs.health.in_sync import (
     alone_since,
@@ -17,6 +18,7 @@ from litefs_django._litefs.health.in_sync import (
     out_of_sync_times,
 )
 from litefs_django._litefs.health.supervisor_status import SupervisorStatus
+from litefs_django._litefs.peers.peers import NodeReport
 from litefs_django._litefs.raft.rules.in_sync import InSync
 from tests.support.machine import SECRET
 from tests.unit._litefs.raft.test_lease_status import FIRST, state_json
@@ -103,7 +105,7 @@ def test_refused_writes() -> None:
     ("holder", "expected"),
     [
         ("web1", "Only web2 is in sync, so no other node can take over if it fails."),
-        (None, "No node can become the primary: no node with the newest data can be reached (web2)."),
+        (None, "No node can become the primary: no node that surely has the newest data can be reached (web2)."),
     ],
 )
 def test_one_node_in_sync(holder: str | None, expected: str) -> None:
@@ -125,3 +127,17 @@ def test_a_node_that_only_reads_is_not_reported() -> None:
     nodes = {f"web{number}": {"ADDRESS": f"10.0.0.{number}", "PRIORITY": int(number < 3)} for number in (1, 2, 3)}
     record = InSync(nodes=("web1", "web2"), receivers={"web2": "07"}, out_of_sync_since={"web3": SINCE})
     assert out_of_sync_times(facts(3, supervisors(record), NODES=nodes)) == {"web1": None, "web2": None}
+
+
+@pytest.mark.parametrize(
+    ("txid", "away", "best"), [(4, {}, "web2"), (5, {}, "web2"), (6, {}, "web1"), (6, {"web1": SINCE}, "web2")]
+)
+def test_advice_after_a_power_cut(txid: int, away: dict[str, float], best: str) -> None:
+    """The primary web3 does not return. Its standby web2 has 5 transactions on its disk."""
+    found = supervisors(InSync(nodes=("web2", "web3"), receivers={"web2": "07"}, out_of_sync_since=away), holder=None)
+    found["web1"]["lease"] |= {"refusal": "it may lack transactions", "has_old_data": True}
+    txids = {"web1": txid, "web2": 5}
+    reports = [NodeReport(name=name, positions={"db": Position(last, "a" * 16)}) for name, last in txids.items()]
+    (problem,) = in_sync_problems(replace(facts(3, found), reports=reports))
+    assert problem.hint.startswith("Start web3. ")
+    assert f"litefs_promote {best} --accept-data-loss" in problem.hint

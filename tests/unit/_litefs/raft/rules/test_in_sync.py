@@ -12,7 +12,7 @@ import pytest
 from litefs_django._litefs.databases.positions import Position, parse_positions
 from litefs_django._litefs.raft.in_sync_tracker import MAX_LAG, FollowerWatch, InSyncFile, InSyncTracker
 from litefs_django._litefs.raft.local_member import LocalMember
-from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync, newest
+from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync, Receipt, newest
 from litefs_django._litefs.raft.rules.member_list import MemberList
 from tests.unit._litefs.raft.in_sync_model import MISTAKES, Limits, search
 
@@ -63,9 +63,23 @@ def test_after_an_orderly_stop_only_nodes_with_everything_may_become_the_primary
     assert granted.version > stopped.version > RECORD.version
 
 
-def test_refusal_names_the_node_to_start() -> None:
-    assert "has written since 1970-01-01 00:00:01 UTC. Start web1 or web2." in RECORD.refusal("web3")
-    assert "litefs_promote web3 --accept-data-loss" in RECORD.refusal("web3")
+WITH_STANDBYS = InSync(nodes=("web1", "web2", "web3"), receivers={"web2": "a", "web3": "b"})
+DOUBT = "may lack the last transactions that web1"
+
+
+@pytest.mark.parametrize(
+    ("record", "node", "expected"),
+    [
+        (WITH_STANDBYS, "web4", f"it {DOUBT} has written. Start web1."),
+        (WITH_STANDBYS, "web3", f"it has restarted, and {DOUBT} has written. Start web1."),
+        (WITH_STANDBYS, "web2", "it has not applied all transactions that it has received. Start web1."),
+        (RECORD, "web1", "its disk lacks data that it had before. Start web2."),
+        (RECORD, "web3", f"it fell behind at 1970-01-01 00:00:01 UTC, and {DOUBT} or web2 has written. Start web1 or"),
+        (RECORD.stopped("web1", SETTLED), "web2", "its data differs from what web1 had when it stopped. Start web1."),
+    ],
+)
+def test_refusal_says_only_what_is_known(record: InSync, node: str, expected: str) -> None:
+    assert record.refusal(node, received=Receipt("a", {})).startswith(expected)
 
 
 def test_newest_record_is_valid() -> None:
@@ -177,7 +191,6 @@ def test_record_after_synchronous_mode_was_switched_off(tmp_path: Path) -> None:
 
 
 def test_refusal_with_connected_nodes() -> None:
-    """They run already, and have newer data."""
     refusal = InSync(nodes=("web1", "web2")).refusal("web3", ["web2", "web4"])
     assert "Start web1. If" in refusal
-    assert "litefs_promote web2 --accept-data-loss" in refusal
+    assert "Wait for web1, which is running" in WITH_STANDBYS.refusal("web4", ["web1"])
