@@ -118,8 +118,9 @@ def test_nodes_upgrade_one_by_one_and_go_back(
     restart(first, released)
     check(cluster)
     wait_for_package(first, released)
-    cluster.promote(first)
+    first.succeed("litefs_promote")  # `Cluster.promote` waits for a standby, which the first release lacks
     check(cluster)
+    last.succeed("litefs_migrate", "--timeout=30")  # asks the old primary for evidence
 
 
 @releases_since(THIRD)

@@ -17,6 +17,7 @@ from django.db import OperationalError, connections
 from litefs_django import conf
 from litefs_django.checks.alerts import check_alert_urls
 from litefs_django.checks.base import is_litefs_mounted
+from litefs_django.db.evidence import confirmed_reads
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.site import check_texts
 from litefs_django.deploy.errors import DeployError
@@ -72,7 +73,8 @@ def check_alerts() -> list[str]:
 
 
 def databases_with_tables() -> list[str]:
-    return [alias for alias in conf.databases() if connections[alias].introspection.table_names()]
+    with confirmed_reads(conf.databases()):
+        return [alias for alias in conf.databases() if connections[alias].introspection.table_names()]
 
 
 _ALL: list[Callable[..., object]] = [

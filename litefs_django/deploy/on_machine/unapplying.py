@@ -28,6 +28,7 @@ from litefs_django._litefs.system.atomic_file import sync
 from litefs_django._litefs.system.file_lock import migration_lock_path
 from litefs_django._litefs.system.paths import exists
 from litefs_django.db.backends.sqlite3.writing.write_locks import open_lock
+from litefs_django.db.evidence import confirmed_reads
 from litefs_django.db.migrating import progress
 from litefs_django.db.migrating.steps import Hook, Steps, UncertainMigration, run_deferred_sql
 from litefs_django.deploy.errors import DeployError
@@ -40,7 +41,7 @@ _LOCK_TIMEOUT = 60.0  # seconds
 def copy_and_unapply(known: Collection[str], directory: Path) -> None:
     """Raise DeployError."""
     try:
-        with _migration_locks():
+        with _migration_locks(), confirmed_reads(conf.databases()):
             ways = [WayBack(connections[alias], known=known) for alias in conf.databases()]
             later = {way: found for way in ways if (found := way.later())}
             reasons = [it for way in later for it in way.unfinished_obstacles(unapplies_others=True)]

@@ -20,7 +20,9 @@ from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.errors import LiteFSApiError, MountError, SupervisorError
 from litefs_django._litefs.peers.control import PROMOTE_TIMEOUT, ask
 from litefs_django._litefs.peers.peers import Peers, peers_from_settings
+from litefs_django._litefs.system.supervised import is_supervised
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
+from litefs_django.db.evidence import Evidence, describe_doubt
 from litefs_django.db.migrating import progress
 from litefs_django.management.base import LiteFSCommand, command_errors
 from litefs_django.management.missing_migrations import find_missing_migrations
@@ -49,6 +51,8 @@ _RECORD_TIMEOUT = 10.0  # seconds to wait for the lock, which a deployed node ta
 
 class Command(LiteFSCommand):
     help = "Migrates the databases on LiteFS on the primary. On a replica waits until the migrations are replicated."
+
+    _may_be_lost = False  # True once an attempt has made or found changes that the cluster has not confirmed
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("--check", action="store_true", help="Only check: exit with 1 if a node lacks migrations.")
@@ -136,7 +140,12 @@ class Command(LiteFSCommand):
             # Just before the next attempt: it must not repeat an operation that has failed in another process.
             if failures := _failures(alias) - earlier_failures:
                 raise CommandError(f"The primary could not migrate. {max(failures)[1]}")
-        self.log(f"Database {alias!r} has all migrations.")
+        where = "" if self._needs_evidence() else " on this node"
+        self.log(f"Database {alias!r} has all migrations{where}.")
+
+    def _needs_evidence(self) -> bool:
+        """False before a node's server starts: it must serve reads also without a primary or a standby."""
+        return self._may_be_lost or not is_supervised()
 
     def _try_to_promote(self, alias: str) -> bool:
         """Ask for the primary role if waiting is useless. Return True after an attempt."""
@@ -162,6 +171,19 @@ class Command(LiteFSCommand):
         return True
 
     def _try_to_migrate(self, database: DatabaseWrapper) -> str:
+        """Return why the cluster may still lack migrations, "" if it has saved all."""
+        file = database.database_file
+        if self._may_be_lost and (doubt := Evidence(file).find_doubt()):
+            return describe_doubt(database.alias, doubt)
+        evidence = Evidence(file)
+        if reason := self._migrate_if_primary(database):
+            return reason
+        if self._needs_evidence() and (doubt := evidence.find_doubt()):
+            self._may_be_lost = True
+            return describe_doubt(database.alias, doubt)
+        return ""
+
+    def _migrate_if_primary(self, database: DatabaseWrapper) -> str:
         """Migrate if this node is the primary. Return why it still lacks migrations, "" if it has all."""
         if not _is_primary(database):
             return _missing_migrations(database)
@@ -179,6 +201,7 @@ class Command(LiteFSCommand):
         except Exception as error:
             can_write = connection.role.refresh() is Role.PRIMARY and not connection.role.litefs_has_stopped()
             if isinstance(error, DatabaseError) and not can_write:
+                self._may_be_lost = True
                 return f"the migration of database {database.alias!r} was interrupted: {error}"
             _discard_connection(database.alias)
             with suppress(DatabaseError):
@@ -206,8 +229,11 @@ class Command(LiteFSCommand):
         problems: list[str] = []
         local = []
         for database in databases:
+            evidence = Evidence(database.database_file)
             if reason := _missing_migrations(database):
                 problems.append(f"{cluster.this_name}: {reason}")
+            elif doubt := evidence.find_doubt():
+                problems.append(f"{cluster.this_name}: {describe_doubt(database.alias, doubt)}")
             if (txid := _txid(database)) is not None:
                 local.append(_LocalDatabase(database.database_file.path.name, txid, lacks_migrations=bool(reason)))
         unreachable = []

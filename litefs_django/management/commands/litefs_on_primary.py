@@ -10,7 +10,8 @@ from pathlib import Path
 from django.core.management import execute_from_command_line
 from django.core.management.base import CommandError, CommandParser
 
-from litefs_django import node
+from litefs_django import conf, node
+from litefs_django.db.evidence import confirmed_reads
 from litefs_django.management.base import LiteFSCommand
 from litefs_django.management.windows import refuse_litefs_on_windows
 
@@ -32,7 +33,17 @@ class Command(LiteFSCommand):
             if marker and not is_primary:
                 Path(marker).touch()
         if is_primary:
-            execute_from_command_line([sys.argv[0], name, *arguments])
+            with confirmed_reads(conf.databases()):
+                _run(name, arguments)
+
+
+def _run(name: str, arguments: list[str]) -> None:
+    """Return if the command succeeds, also by sys.exit()."""
+    try:
+        execute_from_command_line([sys.argv[0], name, *arguments])
+    except SystemExit as end:
+        if end.code not in (None, 0):
+            raise
 
 
 def _is_primary(command: str) -> bool:

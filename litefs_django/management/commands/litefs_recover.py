@@ -19,7 +19,9 @@ from litefs_django._litefs.databases.transaction_files import ltx_files, read_he
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.system.atomic_file import AtomicFile
 from litefs_django._litefs.system.paths import exists
+from litefs_django._litefs.system.supervised import is_supervised
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
+from litefs_django.db.evidence import Evidence, describe_doubt
 from litefs_django.management import copying
 from litefs_django.management.backup_options import database_names, find_url, offering_moments, open_store
 from litefs_django.management.base import LiteFSCommand, command_errors, require_settings
@@ -46,6 +48,9 @@ class Command(LiteFSCommand):
         self._moment = parse_moment(at).timestamp() if at is not None else None
         LiteFSMount(self._settings.mount_path).check_access()
         configured = {file: cast(DatabaseWrapper, connections[alias]) for alias, file in database_names().items()}
+        if not is_supervised():  # a node with data must serve reads also without a standby
+            for database in configured.values():
+                self._wait_until_saved(database)
         # Added databases come first. So tables in any other one show that they are complete, without the storage.
         with _errors_of("The site"):
             if not any(map(_has_tables, configured.values())):
@@ -138,11 +143,26 @@ class Command(LiteFSCommand):
     def _restore_or_wait(self, database: DatabaseWrapper, file: str) -> None:
         if not _is_primary(database):
             self.log(f"Waiting until the primary has restored {file}. It needs --restore, too.")
-        while not _has_tables(database):
-            if _is_primary(database):
+        while True:
+            evidence = Evidence(database.database_file)
+            if _has_tables(database):
+                if not evidence.find_doubt():
+                    return
+                self._wait_until_saved(database)
+            elif _is_primary(database):
                 self._restore(database, file)
             else:
                 time.sleep(_PAUSE)
+
+    def _wait_until_saved(self, database: DatabaseWrapper) -> None:
+        """Return once the cluster has this node's transactions, or has replaced them."""
+        logged = ""
+        while doubt := Evidence(database.database_file).find_doubt():
+            if doubt != logged:
+                logged = doubt
+                self.log(f"Waiting: {describe_doubt(database.alias, doubt)}")
+            time.sleep(_PAUSE)
+        database.close()
 
     def _restore(self, database: DatabaseWrapper, file: str) -> None:
         from litefs_django._litefs.backup.restore import restore
@@ -163,7 +183,8 @@ class Command(LiteFSCommand):
             except CommandError:
                 if _is_primary(database):
                     raise
-                return  # the next primary does it
+                self._wait_until_saved(database)
+                return  # unless it has the import, the next primary repeats it
         self.log(f"Restored {file} as it was after its last transaction at {format_moment(chosen.end.time / 1000)}.")
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from pathlib import Path
 
 import psutil
 import pytest
@@ -104,3 +105,34 @@ def test_dbshell_waits_when_it_ends(strict_pair: Cluster) -> None:
         done = primary.run_command("dbshell", "--", insert, "a mistake")
     assert done.returncode == 1
     assert "may be lost: no other node has received it" in done.stdout
+
+
+# None of these writes anything.
+COMMANDS = """
+import pytest
+from django.core.management import call_command
+from litefs_django.deploy.on_machine import tasks
+from litefs_django.deploy.on_machine.migrations import known_migrations
+
+for function, *arguments in (
+    (call_command, "litefs_files", "import", {empty!r}),
+    (call_command, "litefs_on_primary", "shell", "--command=raise SystemExit"),
+    (tasks.databases_with_tables,),
+    (tasks.unapply, known_migrations(), {empty!r}),
+):
+    with pytest.raises(Exception, match="on this node may be lost: no other node has received it"):
+        function(*arguments)
+"""
+
+
+@pytest.mark.slow
+def test_commands_that_find_their_work_done(
+    strict_pair: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    primary = strict_pair.primary
+    monkeypatch.setitem(primary.django, "MORE_APPS", ["litefs_django.files"])
+    with strict_pair.standby.paused("lease"):
+        assert register(primary, "POST", "7") == (500, None)
+        primary.succeed("shell", "--command", COMMANDS.format(empty=str(tmp_path)))
+    primary.wait_for(primary.has_standby, "the standby is back")
+    primary.succeed("litefs_on_primary", "litefs_files", "import", str(tmp_path))

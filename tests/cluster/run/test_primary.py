@@ -164,7 +164,7 @@ def test_litefs_killed_during_a_migration(node: Node, tmp_path: Path, is_killed:
     assert node.wait(60) == 0, node.output()
     if not is_killed:
         assert node.found("Waiting: the migration of database 'default' was interrupted: ")
-    assert node.found("migrate | Database 'default' has all migrations.")
+    assert node.found("migrate | Database 'default' has all migrations")
     assert node.found("Applying cluster.0001_initial... OK")
 
 

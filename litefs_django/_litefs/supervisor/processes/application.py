@@ -14,6 +14,7 @@ from litefs_django._litefs.supervisor.processes.children import Backoff, ChildPr
 from litefs_django._litefs.supervisor.processes.first_sync import format_elapsed
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.supervisor_config import Command, SupervisorConfig
+from litefs_django._litefs.system import supervised
 
 logger = logging.getLogger(__name__)
 
@@ -123,6 +124,7 @@ class ApplicationProcess:
                     name,
                     argv,
                     parent_death_signal=signal.SIGTERM,
+                    environment={supervised.VARIABLE: "1"},
                     is_logged=name != _APPLICATION,
                     descriptors=self._sockets if name == _APPLICATION else (),
                 )

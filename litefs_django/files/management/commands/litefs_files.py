@@ -16,6 +16,7 @@ from django.db import DataError, connections, router
 from django.db.models import FileField, Model
 from django.utils.timezone import now
 
+from litefs_django.db.evidence import confirmed_reads
 from litefs_django.files import thumbnails
 from litefs_django.files.directory_walk import walk
 from litefs_django.files.models import DELETED, MediaFile
@@ -51,7 +52,8 @@ class Command(BaseCommand):
 
     def handle(self, *, action: str, verbosity: int, **options: Any) -> None:
         if action == "unused":
-            self._find_unused(options["delete"], options["keep"], verbosity)
+            with confirmed_reads([router.db_for_write(MediaFile)] if options["delete"] else []):
+                self._find_unused(options["delete"], options["keep"], verbosity)
         elif action == "import":
             directory = options["directory"]
             if not directory:
@@ -68,8 +70,9 @@ class Command(BaseCommand):
     def _copy(self, source: Storage, target: Storage, names: Mapping[str, str | None], verbosity: int) -> None:
         """Copy the files that the target does not have yet. `names` maps each to a known problem, or to None."""
         copied, failed = 0, {}
+        written = [router.db_for_write(MediaFile)] if isinstance(target, DatabaseStorage) else []
         try:
-            with InterruptibleProgress(self.stdout, verbosity) as progress:
+            with confirmed_reads(written), InterruptibleProgress(self.stdout, verbosity) as progress:
                 for done, (name, problem) in enumerate(names.items()):
                     progress.step("Copying", done, len(names))
                     try:

@@ -1,0 +1,123 @@
+"""The evidence that the cluster has saved what a command has found in a database.
+
+A node shows transactions that the cluster may never get: those that wait for the standby, and those that it wrote
+while it was cut off. So a command that finds its work done needs the same evidence as a commit.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from django.db import connections
+
+from litefs_django._litefs.databases.positions import Position, has_reached
+from litefs_django._litefs.errors import LiteFSApiError, MountError
+from litefs_django._litefs.peers.peers import Peers, peers_from_settings
+from litefs_django.exceptions import CommitOutcomeUnknown
+
+if sys.platform != "win32":  # there, no database is on LiteFS
+    from litefs_django._litefs.health.supervisor_status import ask_status
+    from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
+    from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable
+    from litefs_django.db.backends.sqlite3.writing import standby_wait
+
+_TIMEOUT = 5.0  # seconds for other nodes; the primary replaces a standby that lags by 3
+_PAUSE = 0.05
+
+
+class _Doubt(Exception):
+    """The evidence is missing. The argument is the reason."""
+
+
+class Evidence:
+    """Create it before the reads, and call `find_doubt` after them."""
+
+    def __init__(self, file: DatabaseFile) -> None:
+        self._file = file
+        self._generation = file.node_file.generation()
+        self._history = file.node_file.history()
+        self._reads: standby_wait.UnconfirmedReads | None = None
+        self._followed: str | None = None
+        self._error = ""
+        try:
+            reads = standby_wait.UnconfirmedReads(file, file.received_file(self._generation))
+            if file.is_primary():
+                self._reads = reads
+            else:
+                self._followed = self._find_followed()
+        except (MountError, LiteFSUnavailable) as error:
+            self._error = str(error).rstrip(".")
+
+    def find_doubt(self) -> str:
+        """Return why the cluster may lose what was read; "" if it is saved. Waits for the standby."""
+        file = self._file
+        if file.settings.has_fixed_primary:  # there is only one history
+            return ""
+        if self._error:
+            return self._error
+        try:
+            position = file.mount.position(file.path.name)
+            if position is None or not position.txid:
+                return "LiteFS has stopped" if file.mount.device() is None else ""
+            if self._reads is not None:
+                standby_wait.wait(file, self._reads.are_received)
+            else:
+                self._confirm_replica(position)
+        except (_Doubt, standby_wait.NotOnStandby, LiteFSApiError, MountError) as error:
+            return str(error).rstrip(".")
+        return ""
+
+    def _find_followed(self) -> str | None:
+        """Return the primary's name. A former primary has no lag until it replicates (LiteFS, store.go, setLease)."""
+        mount = self._file.mount
+        return None if mount.lag() is None else mount.primary_name()
+
+    def _confirm_replica(self, position: Position) -> None:
+        file = self._file
+        peers = peers_from_settings(file.settings)
+        if self._followed is None or self._followed not in peers.urls:
+            raise _Doubt("this node replicates from no primary")
+        deadline = time.monotonic() + _TIMEOUT
+        for name in self._required_nodes(peers, self._followed) & peers.urls.keys():
+            while not has_reached(peers.client(name).positions(), {file.path.name: position}):
+                if time.monotonic() > deadline:
+                    raise _Doubt(f"{name} has not applied this node's last transaction")
+                time.sleep(_PAUSE)
+        is_same_copy = file.node_file.generation() == self._generation and file.node_file.history() == self._history
+        if not is_same_copy or self._find_followed() != self._followed:
+            raise _Doubt("this node's replication was interrupted")
+
+    def _required_nodes(self, peers: Peers, primary: str) -> set[str]:
+        """Return the nodes that have each acknowledged commit. Raise _Doubt if this node may have another history."""
+        settings = self._file.settings
+        if not peers.client(primary).info().is_primary:
+            raise _Doubt(f"{primary} is no longer the primary")
+        if not settings.has_lease_process:
+            return {primary}
+        status = ask_status(peers, primary, _TIMEOUT).lease
+        if status is None or status.state.lease is None or status.holder != primary:
+            raise _Doubt(f"{primary} has not confirmed that it holds the lease")
+        if self._history not in (0, status.state.lease.grant):  # the supervisors of early versions publish none
+            raise _Doubt(f"this node has not yet compared its transactions with those of {primary}")
+        if settings.synchronous_mode and status.in_sync is not None:
+            return {primary, *status.in_sync.nodes}
+        return {primary}
+
+
+@contextmanager
+def confirmed_reads(aliases: Iterable[str]) -> Iterator[None]:
+    """After the block, raise CommitOutcomeUnknown unless all that it has read from these databases is saved."""
+    databases: list[Any] = [connections[alias] for alias in aliases]
+    found = {each.alias: Evidence(each.database_file) for each in databases if getattr(each, "is_on_litefs", False)}
+    yield
+    for alias, evidence in found.items():
+        if doubt := evidence.find_doubt():
+            raise CommitOutcomeUnknown(describe_doubt(alias, doubt), alias)
+
+
+def describe_doubt(alias: str, doubt: str) -> str:
+    return f"The last change to database {alias!r} on this node may be lost: {doubt}."
