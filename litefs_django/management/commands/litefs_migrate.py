@@ -46,6 +46,7 @@ _LOG_INTERVAL = 10.0
 # Seconds in which --check expects another node to have the latest transaction. It normally takes milliseconds.
 _SYNC_TIMEOUT = 1.0
 _PROMOTION_DELAY = 2.0  # seconds between two questions whether the primary will migrate
+_DOUBT_TIMEOUT = 30.0  # seconds that a person waits for the evidence; a failover takes less
 _RECORD_TIMEOUT = 10.0  # seconds to wait for the lock, which a deployed node takes for each retry
 
 
@@ -53,6 +54,7 @@ class Command(LiteFSCommand):
     help = "Migrates the databases on LiteFS on the primary. On a replica waits until the migrations are replicated."
 
     _may_be_lost = False  # True once an attempt has made or found changes that the cluster has not confirmed
+    _in_doubt_since = math.inf
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("--check", action="store_true", help="Only check: exit with 1 if a node lacks migrations.")
@@ -131,6 +133,8 @@ class Command(LiteFSCommand):
             now = time.monotonic()
             if now > deadline:
                 raise CommandError(f"Timed out after {timeout:g} s: {reason}")
+            if now > self._in_doubt_since + _DOUBT_TIMEOUT and timeout == math.inf and not is_supervised():
+                raise CommandError(f"{reason} See litefs_status, and run this command again on the primary.")
             if reason != last_reason and now >= next_line:
                 last_reason, next_line = reason, now + _LOG_INTERVAL
                 self.log(f"Waiting: {reason}")
@@ -174,7 +178,9 @@ class Command(LiteFSCommand):
         """Return why the cluster may still lack migrations, "" if it has saved all."""
         file = database.database_file
         if self._may_be_lost and (doubt := Evidence(file).find_doubt()):
+            self._in_doubt_since = min(self._in_doubt_since, time.monotonic())
             return describe_doubt(database.alias, doubt)
+        self._in_doubt_since = math.inf
         evidence = Evidence(file)
         if reason := self._migrate_if_primary(database):
             return reason

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import subprocess
 import sys
@@ -60,3 +61,21 @@ def test_a_replica_logs_its_progress_every_ten_seconds(monkeypatch: pytest.Monke
         "Waiting: 10 migrations are missing.",
         "Database 'default' has all migrations.",
     ]
+
+
+@pytest.mark.parametrize(("timeout", "seconds"), [(math.inf, 30), (90, 90)])
+def test_a_node_that_stays_cut_off(monkeypatch: pytest.MonkeyPatch, timeout: float, seconds: int) -> None:
+    """The clock and the node are fakes. tests/faults/test_cut_off_commands.py has real ones."""
+    pauses: list[float] = []
+    monkeypatch.setattr(litefs_migrate, "time", SimpleNamespace(monotonic=lambda: sum(pauses), sleep=pauses.append))
+    monkeypatch.setattr(
+        litefs_migrate, "connections", {"default": SimpleNamespace(alias="default", database_file=None)}
+    )
+    monkeypatch.setattr(litefs_migrate, "_failures", lambda alias: set())
+    monkeypatch.setattr(litefs_migrate, "Evidence", lambda file: SimpleNamespace(find_doubt=lambda: "no primary"))
+    monkeypatch.setattr(litefs_migrate.Command, "_migrate_if_primary", lambda self, database: "")
+    command = litefs_migrate.Command()
+    command.verbosity = 0
+    with pytest.raises(CommandError, match="may be lost: no primary"):
+        command._migrate_or_wait("default", deadline=90, timeout=timeout, may_promote=False)
+    assert sum(pauses) == pytest.approx(seconds, abs=1)
