@@ -27,3 +27,4 @@ def watch_health(play: Round, verdicts: list[bool]) -> None:
                 # The fault may just have ended.
                 if play.note(play.new_visitor().tag(node)).outcome is not Outcome.ACKNOWLEDGED:
                     play.problems.append(f"wrongly healthy: on {healthy}, while writes through {node.name} fail")
+        play.stopping.wait(2.0)  # each report starts a process, which delays a node that is starting

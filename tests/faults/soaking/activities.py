@@ -30,9 +30,11 @@ class Attempt:
         return self.ledgers.command(self.node, "migrate", self.database, self.announce)
 
     def store_large_rows(self) -> Call:
-        for _ in range(self.chance.randrange(6)):
-            self._attach(1_000_000)
-        return self._attach(self.chance.choice([1, 5, 5, 20]) * 1_000_000, self.announce)
+        """Large rows cause checkpoints, which compete with readers for locks."""
+        with self.ledgers.crowded(self.node, self.database):
+            for _ in range(self.chance.randrange(6)):
+                self._attach(1_000_000)
+            return self._attach(self.chance.choice([1, 5, 5, 20]) * 1_000_000, self.announce)
 
     def shrink(self) -> Call:
         self._attach(3_000_000)

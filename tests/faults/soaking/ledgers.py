@@ -6,6 +6,9 @@ import itertools
 import random
 import threading
 from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from typing import Any
 
 from tests.faults.soaking.clients import Announce, Server, Worker
@@ -93,6 +96,24 @@ class Ledgers:
             self.open.discard(database)
             self._changed.wait_for(lambda: not self._users[database])
         return self.call(self.busy[node], "delete", database, announce)
+
+    @contextmanager
+    def crowded(self, node: Node, database: str) -> Iterator[None]:
+        """Let short reads of two processes overlap during the block."""
+        done = threading.Event()
+
+        def read(client: Server | Worker) -> None:
+            while not done.wait(random.uniform(0, 0.03)):
+                self.call(client, "read", database, hold=random.uniform(0, 0.03))
+
+        with ThreadPoolExecutor() as pool:
+            readers = [pool.submit(read, client) for client in (self.servers[node], self.busy[node])]
+            try:
+                yield
+            finally:
+                done.set()
+        for reader in readers:
+            reader.result()
 
     def visit(self, client: Server | Worker, chance: random.Random) -> None:
         """Use a random database once."""
