@@ -98,6 +98,8 @@ def _check_health(check: str, max_lag: float | None) -> HttpResponse:
         status, reason = found, found.error or _problem(check, found, max_lag)
         if node_file.is_stopping():
             reason = "This node is stopping."
+        elif not reason and not status.is_primary and node_file.is_stalled():
+            reason = "This node does not apply the primary's transactions."
         elif check == "readiness" and settings.has_lease_process and not node_file.is_voting():
             # If another node stopped now, there could be no majority.
             reason = "This node has just started, and does not vote yet."

@@ -103,6 +103,8 @@ def prepare(
         reload=reload,
         stop_timeout=settings.stop_timeout,
         drain_time=settings.drain_time,
+        max_lag=settings.max_lag,
+        max_replication_wait=settings.max_replication_wait,
     )
     return _write(config)
 

@@ -87,7 +87,7 @@ class Supervisor:
         for database in config.databases:
             write_counters.reset(write_counters.writes_path(config.run_path, database))
         reports = Reports()
-        health = NodeHealth(config, self._litefs, self._app, reports, self._received)
+        health = NodeHealth(config, self._litefs, self._app, reports, self._received, self._node_file)
         self._primary_history = PrimaryHistory(config.name, None if config.lease else lambda: health.failing_servers)
         survey = Survey(config, self._litefs, health)
         self._switchovers = SwitchoverCoordinator(survey, commit_locks, self._primary_commands)

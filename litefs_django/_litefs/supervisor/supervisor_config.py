@@ -65,6 +65,8 @@ class SupervisorConfig(ConfigFile):
     reload: Command = ()  # asks the supervisor for a reload if the project can start
     stop_timeout: float = 0.0
     drain_time: float = 0.0
+    max_lag: float = 10.0
+    max_replication_wait: float = 30.0
 
     @property
     def command_timeout(self) -> float:

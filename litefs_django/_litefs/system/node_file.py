@@ -16,11 +16,13 @@ read and written atomically:
                            has to be confirmed (Raft only)
     9  waiting since       time since which a transaction has been waiting for readers, NOT_WAITING, or 0 if unknown
     10 history             number of the last grant whose history the databases share; 0 if unknown (Raft only)
+    11 role changes        grows with each change of LiteFS's role; odd while it is the primary
+    12 stalled             1 while this replica applies none of the primary's transactions
 
 Times are CLOCK_BOOTTIME in ns. With Raft, the lease process writes words 3 to 5 and 8 to 10, and the deadline before
 LiteFS gets the lease. Otherwise the supervisor writes word 9, and with Consul also word 3.
 
-Word 10 is missing in files of older versions, whose supervisor may still be running during an upgrade.
+An older supervisor may still be running during an upgrade. 955c9b4 writes 10 words, and later ones up to 001e453a 11.
 """
 
 from __future__ import annotations
@@ -48,9 +50,9 @@ ACCESS_HINT = (
     'LITEFS["ALLOW_OTHER"] to True, and run litefs_run with that user\'s group.'
 )
 
-_WORDS = struct.Struct("=11Q")
+_WORDS = struct.Struct("=13Q")
 _FORMAT, _BEAT, _GENERATION, _DEADLINE, _LEASE_BEAT, _HOLDER, _ADDRESS, _STOPPING, _VOTING, _WAITING = range(10)
-_HISTORY = 10
+_HISTORY, _ROLE_CHANGES, _STALLED = range(10, 13)
 _IS_VOTING, _IS_UNCONFIRMED = 1, 2  # in the word "voting"
 _CONFIRMATION_INTERVAL = 0.002  # seconds
 
@@ -82,7 +84,7 @@ class NodeFileWriter:
         self.path = run_path / NAME
         host, _, port = litefs_address.partition(":")
         address = int(IPv4Address(host)) << 16 | int(port)
-        self._words = self._create(_WORDS.pack(FORMAT, boottime_ns(), boottime_ns() | 1, 0, 0, 0, address, 0, 0, 0, 0))
+        self._words = self._create(_WORDS.pack(FORMAT, boottime_ns(), boottime_ns() | 1, 0, 0, 0, address, *[0] * 6))
 
     def _create(self, content: bytes) -> memoryview:
         temporary = self.path.with_name(f".{NAME}.{os.getpid()}")
@@ -149,6 +151,15 @@ class NodeFileWriter:
     def set_deadline(self, deadline: float) -> None:
         """Write the same word as NodeFileLeaseWriter.set_deadline, with Consul."""
         self._words[_DEADLINE] = int(deadline * 1e9)
+
+    def set_role(self, *, is_primary: bool) -> None:
+        """Make the connections of the other role stale."""
+        if self._words[_ROLE_CHANGES] % 2 != is_primary:
+            self._words[_ROLE_CHANGES] += 1
+
+    def set_stalled(self, is_stalled: bool) -> None:
+        """With True, make the health checks return 503, except `liveness`."""
+        self._words[_STALLED] = is_stalled
 
     def mark_stopping(self) -> None:
         """Make the health checks return 503, except `liveness`."""
@@ -243,6 +254,16 @@ class NodeFile:
         self.generation()  # opens the current file
         words = self._words
         return 0 if words is None or len(words) <= _HISTORY else words[_HISTORY]
+
+    def role_changes(self) -> int:
+        """Return the number of changes of the role, or 0 if unknown. Call `generation` first, which opens the file."""
+        words = self._words
+        return 0 if words is None or len(words) <= _ROLE_CHANGES else words[_ROLE_CHANGES]
+
+    def is_stalled(self) -> bool:
+        """Return True while this replica applies none of the primary's transactions."""
+        words = None if self.generation() is None else self._words
+        return words is not None and len(words) > _STALLED and bool(words[_STALLED])
 
     def is_of_first_release(self) -> bool:
         """Return True if the supervisor is of a release without SYNCHRONOUS_MODE."""

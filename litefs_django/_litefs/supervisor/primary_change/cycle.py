@@ -86,6 +86,7 @@ class Cycle(Watch):
             deadlocked_for=health.deadlocked_for(),
             disk_fails=bool(health.disk.problem),
             write_fault=write_fault,
+            stall=health.stall.fault,
             has_successor=has_successor,
             is_undamaged=self._databases.result(has_successor is False and write_fault),
             own=cluster.own,

@@ -94,6 +94,7 @@ class Situation:
     deadlocked_for: float = 0.0  # seconds
     disk_fails: bool = False
     write_fault: str = ""
+    stall: str = ""  # a replica applies nothing, although a primary has more
     has_successor: bool | None = None  # another node may take over if LiteFS is killed
     is_undamaged: bool | None = None  # by a check since the write fault began
 
@@ -131,6 +132,8 @@ def decide(facts: Situation) -> Stay | HandOver | Restart:
         return Restart(f"LiteFS has not responded for {facts.deadlocked_for:.0f} s, restarting it")
     if facts.write_fault and (facts.has_successor or facts.is_undamaged):
         return Restart(f"{facts.write_fault}, restarting LiteFS", _TAKEOVER_TIME if facts.has_successor else 0.0)
+    if facts.stall and not facts.is_primary:
+        return Restart(f"{facts.stall}, restarting LiteFS")
     if not facts.is_primary or facts.others is None:
         return Stay()
     for defect in REASONS:

@@ -37,6 +37,9 @@ _STOPS = b"store closed"
 _UNMOUNTED = b"invalid argument"
 _FAILED_COMMIT = b"panic in handler"
 _HANDOFF = b"acquiring existing lease from handoff"  # no error: a switchover to this node
+# LiteFS logs these lines just before it becomes the primary, and just after it has stopped being one.
+_PROMOTED = b"primary lease acquired"
+_DEMOTED = b"exiting primary"
 
 
 class LiteFSProcess:
@@ -181,6 +184,7 @@ class LiteFSProcess:
 
     def _start(self) -> None:
         self._was_killed = False  # `kill` may have been called without a process
+        self._node_file.set_role(is_primary=False)
         environment = {"PATH": self._config.search_path}
         command, descriptors = self.repair.take_command(), []
         try:
@@ -226,6 +230,10 @@ class LiteFSProcess:
         is_stopping = _STOPS in line or (_UNMOUNTED in line and (litefs is None or litefs.is_stopping))
         if _HANDOFF in line:
             self.handoff_at = time.monotonic()
+        elif _PROMOTED in line:
+            self._node_file.set_role(is_primary=True)
+        elif _DEMOTED in line:
+            self._node_file.set_role(is_primary=False)
         elif _NOT_RECOVERED in line and not is_stopping:
             # The disk is full, and the last transactions are still in the WAL. LiteFS continues without them: the next
             # transactions would damage the database file. After a restart, LiteFS first writes the WAL into it.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import math
 import signal
 import time
 from collections.abc import Callable, Sequence
@@ -23,6 +24,7 @@ _SILENCE = 2.0  # seconds; a primary sends a message every second
 _INTERVAL = 0.2  # seconds
 _INTERVAL_UNTIL_MOUNTED = 0.01
 _FILES_INTERVAL = 1.0  # while the role and the primary stay the same
+_NEW_MESSAGE = 0.5  # seconds by which the time of the last message must change; reading it is not exact
 _SIGNALS = signal.valid_signals()
 
 
@@ -47,7 +49,8 @@ class MountReport:
     """State of the mount. `primary` is the node that a replica follows or last tried to follow.
 
     `has_primary` is False if this node is a replica that has not heard from a primary for two seconds. `time` is
-    time.monotonic() before the state was read: the role may have changed since then.
+    time.monotonic() before the state was read: the role may have changed since then. `heard_at` is the
+    last such time at which LiteFS had processed a new message of a primary. It does not depend on the primary's clock.
     """
 
     is_up: bool = False
@@ -56,6 +59,7 @@ class MountReport:
     is_primary: bool = False
     primary: str | None = None
     time: float = field(default=0.0, compare=False)
+    heard_at: float = field(default=-math.inf, compare=False)
 
 
 class MountWatch(Watch):
@@ -82,6 +86,7 @@ class MountWatch(Watch):
         self._on_change = on_change
         self._is_replaced = is_replaced
         self._files_read_at = 0.0
+        self._sent_at = self._heard_at = -math.inf
 
     def is_surely_replica(self) -> bool:
         """Return True if the mount says that this node is a replica. Blocks while LiteFS hangs."""
@@ -123,6 +128,9 @@ class MountWatch(Watch):
             if isinstance(cause := error.__cause__, OSError) and cause.errno in (errno.EMFILE, errno.ENFILE):
                 raise cause from None  # this process is out of descriptors; LiteFS may be fine
             return MountReport()
+        if lag is not None and abs(start - lag - self._sent_at) > _NEW_MESSAGE:
+            self._sent_at = start - lag
+            self._heard_at = start
         return MountReport(
             is_up=True,
             has_primary=is_primary or (lag is not None and lag < _SILENCE),
@@ -130,4 +138,5 @@ class MountWatch(Watch):
             is_primary=is_primary,
             primary=primary,
             time=start,
+            heard_at=self._heard_at,
         )

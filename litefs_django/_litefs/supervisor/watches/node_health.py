@@ -15,7 +15,9 @@ from litefs_django._litefs.supervisor.watches.damaged_database import DamageWatc
 from litefs_django._litefs.supervisor.watches.failing_disk import FailingDiskWatch
 from litefs_django._litefs.supervisor.watches.failing_writes import FailingWritesWatch
 from litefs_django._litefs.supervisor.watches.servers import OwnServerProbe, ServerProbe
+from litefs_django._litefs.supervisor.watches.stalled_replica import StalledReplicaWatch
 from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter, State
+from litefs_django._litefs.system.node_file import NodeFileWriter
 from litefs_django._litefs.system.threads import call_for_each
 
 # Seconds.
@@ -34,6 +36,7 @@ class NodeHealth:
         app: ApplicationProcess,
         reports: Reports,
         received: ReceivedFileWriter | None,
+        node_file: NodeFileWriter,
     ) -> None:
         self._config = config
         self._litefs = litefs
@@ -43,13 +46,14 @@ class NodeHealth:
         self.app = app
         self.disk = FailingDiskWatch(config.data_path)
         self.writes = [FailingWritesWatch(config, name, litefs, self.disk) for name in config.databases]
+        self.stall = StalledReplicaWatch(config, litefs, node_file.set_stalled)
         self.servers = {name: ServerProbe(config, name, litefs) for name in config.applications}
         self.server: OwnServerProbe | None = None
         if config.name in config.applications:
             self.servers[config.name] = self.server = OwnServerProbe(config, litefs, app, reports)
 
     def start(self) -> None:
-        for watch in (self._damage, self._api, self.disk.probe, *self.writes, *self.servers.values()):
+        for watch in (self._damage, self._api, self.disk.probe, self.stall, *self.writes, *self.servers.values()):
             watch.start()
 
     @property

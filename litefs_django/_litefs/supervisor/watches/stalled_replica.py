@@ -1,0 +1,126 @@
+"""Detects a replica that applies no transactions, whatever the cause (../../DESIGN.md, "A replica that stalls")."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+from litefs_django._litefs.databases.positions import Positions
+from litefs_django._litefs.errors import LiteFSApiError
+from litefs_django._litefs.replication import unreplicated
+from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
+from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django._litefs.supervisor.watch import Watch
+from litefs_django._litefs.system.threads import call_for_each
+
+logger = logging.getLogger(__name__)
+
+# Seconds.
+_SILENCE = 3.0  # a primary sends a message every second
+_ANSWER_TIMEOUT = 2.0
+_PRIMARY_TIMEOUT = 5.0  # without an answer, after which there is no primary
+_CANCELLATION = 10.0  # after MAX_REPLICATION_WAIT, in which the backend cancels its own reads
+_MAX_FACTOR = 16  # of the time before a restart, if restarts do not help
+
+# The files that change while a node receives or applies a large transaction, or saves its unreplicated ones.
+_WORK_FILES = ("dbs/*/ltx/*.tmp", "dbs/*/database", f"{unreplicated.DIRECTORY}/**/*")
+
+
+class StalledReplicaWatch(Watch):
+    """Calls `publish` with True while visitors should use other nodes."""
+
+    name = "stall-watch"
+
+    def __init__(self, config: SupervisorConfig, litefs: LiteFSProcess, publish: Callable[[bool], None]) -> None:
+        self._config = config
+        self._litefs = litefs
+        self._publish = publish
+        self._is_stalled = False
+        self._positions: Positions | None = None  # at which this node is behind
+        self._behind_since = 0.0
+        self._primary_seen_at = 0.0
+        self._work: object = None
+        self._worked_at = 0.0
+        self._factor = 1
+        self._fault = (0, "")  # with the generation of LiteFS
+
+    @property
+    def fault(self) -> str:
+        """The reason to restart the running LiteFS; "" if there is none."""
+        generation, reason = self._fault
+        return reason if generation == self._litefs.generation else ""
+
+    def check(self) -> None:
+        generation = self._litefs.generation
+        report = self._litefs.mount_report
+        if not report.is_up:
+            return
+        if report.is_primary or time.monotonic() < report.heard_at + _SILENCE:
+            self._end_stall()
+            return
+        wanted = self._ask_primary()
+        try:
+            positions = self._config.peers.client(self._config.name, _ANSWER_TIMEOUT).positions()
+        except LiteFSApiError:
+            return
+        now = time.monotonic()
+        if wanted is None:
+            # Without a primary, old data is the best there is. A restart could lose what this node has confirmed.
+            if now > self._primary_seen_at + _PRIMARY_TIMEOUT:
+                self._end_stall()
+            return
+        self._primary_seen_at = now
+        if wanted.items() <= positions.items():
+            self._end_stall()
+        elif positions != self._positions:
+            self._positions = positions
+            self._behind_since = self._worked_at = now
+        else:
+            self._handle_stall(generation, now)
+
+    def _handle_stall(self, generation: int, now: float) -> None:
+        reason = f"this replica has applied no transaction for {now - self._behind_since:.0f} s"
+        if now > self._behind_since + self._config.max_lag and not self._is_stalled:
+            logger.warning("%s, failing the readiness check", reason)
+            self._is_stalled = True
+            self._publish(True)
+        work = (generation, self._read_work_files())
+        if work != self._work:
+            self._work = work
+            self._worked_at = now
+        elif now > self._worked_at + (self._config.max_replication_wait + _CANCELLATION) * self._factor:
+            self._fault = (generation, reason)
+            self._factor = min(2 * self._factor, _MAX_FACTOR)
+
+    def _end_stall(self) -> None:
+        self._positions = None
+        self._factor = 1
+        self._fault = (0, "")
+        if self._is_stalled:
+            logger.info("this replica is no longer behind a primary, passing the readiness check")
+            self._is_stalled = False
+            self._publish(False)
+
+    def _ask_primary(self) -> Positions | None:
+        """Return the primary's positions; None if no primary answers."""
+
+        def ask(name: str) -> Positions | None:
+            client = self._config.peers.client(name, _ANSWER_TIMEOUT)
+            try:
+                return client.positions() if client.info().is_primary else None
+            except LiteFSApiError:
+                return None
+
+        answers = call_for_each(self._config.others, ask, _ANSWER_TIMEOUT)
+        return next((positions for positions in answers.values() if positions is not None), None)
+
+    def _read_work_files(self) -> set[tuple[int, int]]:
+        found = set()
+        for pattern in _WORK_FILES:
+            for path in self._config.data_path.glob(pattern):
+                with suppress(FileNotFoundError):  # LiteFS has renamed it
+                    status = path.stat()
+                    found.add((status.st_size, status.st_mtime_ns))
+        return found

@@ -1,0 +1,40 @@
+"""A replica that applies no transactions leaves the visitors, and repairs itself."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.support.fixtures import LONG_LEASE, MakeCluster, StartPython
+from tests.support.variants import exhaustive
+from tests.support.visitor import Visitor
+
+# The backend cannot cancel the read of another program.
+READ_FOREVER = """
+import signal, sqlite3
+from django.db import connection
+reader = sqlite3.connect(connection.database_file.path)
+reader.execute("BEGIN")
+reader.execute("SELECT * FROM sqlite_master").fetchall()
+print("reading", flush=True)
+signal.pause()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("election", ["raft", exhaustive("static")])
+def test_a_lock_that_is_never_released(start_cluster: MakeCluster, start_python: StartPython, election: str) -> None:
+    options: dict[str, Any] = {"LEASE_TTL": LONG_LEASE} if election == "raft" else {}
+    cluster = start_cluster(2, election=election, server="gunicorn", MAX_LAG=1, MAX_REPLICATION_WAIT=1, **options)
+    replica = cluster.replica
+    reader = start_python(replica, READ_FOREVER)
+    assert reader.stdout is not None
+    assert reader.stdout.readline() == "reading\n"
+    with replica.remounting():
+        write = Visitor().write(cluster.primary)
+        cluster.wait_for(replica.node_file.is_stalled, "the replica has stalled")
+        assert not replica.is_ready()
+        assert cluster.primary.is_ready()
+    cluster.wait_for(replica.is_ready, "the replica is ready")
+    assert replica.tags() == [write.name]
