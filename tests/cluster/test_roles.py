@@ -12,7 +12,7 @@ from threading import Event
 from typing import Any
 
 import pytest
-from django.db import transaction
+from django.db import OperationalError, transaction
 
 from litefs_django.db.backends.sqlite3 import pool, role_tracking
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
@@ -238,9 +238,9 @@ def test_a_block_begun_on_a_replica_cannot_write_after_the_promotion(cluster: Cl
 
 @pytest.mark.slow
 def test_a_transaction_by_hand_can_be_run_again_after_the_promotion(cluster: Cluster, there: DatabaseWrapper) -> None:
-    promote(cluster, there)
     with there.cursor() as cursor:
         cursor.execute("BEGIN")
+        promote(cluster, there)
         assert cursor.execute("SELECT count(*) FROM cluster_author").fetchone() == (AUTHORS,)
         with pytest.raises(NotPrimaryError, match="run it again"):
             cursor.execute(INSERT)
@@ -368,6 +368,30 @@ def test_role_changes_under_load_lose_nothing(cluster: Cluster, start_python: St
 
 
 # New and reused connections.
+
+
+def test_no_connection_outlives_a_change(cluster: Cluster, here: DatabaseWrapper, there: DatabaseWrapper) -> None:
+    """Both nodes are back in their first role when the connections are used again."""
+    idle = [here.connection, there.connection]
+    promote(cluster, there)
+    promote(cluster, here)
+    cluster.wait_for(lambda: all(each.is_closed for each in idle), "the idle connections are closed")
+    create(here)
+    cluster.wait_equal()
+    assert new_names(there) == {"new"}
+
+
+def test_a_transaction_does_not_continue_when_the_role_returns(
+    cluster: Cluster, here: DatabaseWrapper, there: DatabaseWrapper
+) -> None:
+    """BEGIN takes no lock, so LiteFS may have replaced the database."""
+    executed("BEGIN")(here)
+    promote(cluster, there)
+    promote(cluster, here)
+    with pytest.raises(OperationalError, match="changed its role during this transaction"):
+        create(here)
+    here.rollback()
+    assert new_names(here) == set()
 
 
 @pytest.mark.parametrize("sql", ["PRAGMA optimize", INSERT])

@@ -68,6 +68,11 @@ def selected(connection: DatabaseWrapper) -> Any:
     return cursor
 
 
+def query(connection: DatabaseWrapper, sql: str) -> list[Any]:
+    with connection.cursor() as cursor:
+        return list(cursor.execute(sql).fetchall())
+
+
 def executed(sql: str) -> Statement:
     """Return a statement for a Django cursor, without fetching."""
 

@@ -22,6 +22,7 @@ from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.errors import LiteFSError, MountError
 from litefs_django._litefs.peers.control import ask
+from litefs_django._litefs.peers.litefs_api import LiteFSClient
 from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
 from litefs_django._litefs.system.node_file import _DEADLINE, NodeFile, is_litefs_up
 from tests.support.applications import IDLE, python, web_server
@@ -161,6 +162,12 @@ class Node(Processes, Endpoint):
         old = self.node_file.generation()
         yield
         self.wait_for(lambda: (new := self.node_file.generation()) != old and is_litefs_up(new), "LiteFS is back")
+
+    def empty_wal(self) -> None:
+        """Make LiteFS do what it does at each change of the role, and each time it reconnects. Not with Raft."""
+        litefs = LiteFSClient(f"http://127.0.0.1:{self.http_port}", timeout=30)
+        litefs.lock_database(DATABASE, 1)
+        litefs.unlock_database(DATABASE, 1)
 
     def unmount(self) -> None:
         while str(self.mount) in mount_points():

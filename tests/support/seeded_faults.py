@@ -42,7 +42,7 @@ FAULTS = [
     ),
     Fault(
         "COMMIT does not take the commit lock",
-        "lambda: self.locks.take_commit_lock(role.litefs_has_stopped)",
+        "lambda: self.locks.take_commit_lock(role.is_unusable)",
         "lambda: False",
         "backend/primary",
     ),

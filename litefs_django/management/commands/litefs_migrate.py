@@ -205,7 +205,7 @@ class Command(LiteFSCommand):
             self._call_migrate(database.alias, migrate)
             delete_failures(database)
         except Exception as error:
-            can_write = connection.role.refresh() is Role.PRIMARY and not connection.role.litefs_has_stopped()
+            can_write = connection.role.refresh() is Role.PRIMARY and not connection.role.is_unusable()
             if isinstance(error, DatabaseError) and not can_write:
                 self._may_be_lost = True
                 return f"the migration of database {database.alias!r} was interrupted: {error}"

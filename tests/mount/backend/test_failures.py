@@ -83,7 +83,7 @@ def test_litefs_stops_while_django_checks_the_connection_between_requests(
 ) -> None:
     """The moment cannot be hit from outside, so that the first answer is faked."""
     answers = itertools.chain([False], itertools.repeat(True))
-    monkeypatch.setattr(connection.connection.role, "litefs_has_stopped", lambda: next(answers))
+    monkeypatch.setattr(connection.connection.role, "is_unusable", lambda: next(answers))
     supervisor.kill()
     connection.close_if_unusable_or_obsolete()
     assert connection.connection is None
@@ -377,7 +377,7 @@ def test_rows_that_are_fetched_one_by_one_without_a_supervisor(
             pytest.raises((OperationalError, LiteFSUnavailable), match="LiteFS on node 'node1' has stopped"),
         ):
             list(rows)
-        assert opened[kind].connection.role.litefs_has_stopped()
+        assert opened[kind].connection.role.is_unusable()
 
 
 @pytest.mark.parametrize("path_of", [writer_lock_path, commit_lock_path])

@@ -9,7 +9,6 @@ from contextlib import closing
 
 import pytest
 
-from litefs_django._litefs.peers.litefs_api import LiteFSClient
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.writing.wal_index import WalIndex
 from litefs_django.exceptions import CommitOutcomeUnknown
@@ -39,7 +38,7 @@ def connection(node: Node, django_connection: DjangoConnections) -> DatabaseWrap
 
 def test_the_first_write_after_litefs_has_emptied_the_wal(node: Node, connection: DatabaseWrapper) -> None:
     """If Linux still has the old size, about one in 15 of these writes is damaged."""
-    litefs, wal = LiteFSClient(f"http://127.0.0.1:{node.http_port}", timeout=30), node.database(f"{DATABASE}-wal")
+    wal = node.database(f"{DATABASE}-wal")
     command = [sys.executable, "-c", ASK_FOR_SIZE, str(node.data / "dbs" / DATABASE / "wal"), str(wal)]
     executed("CREATE TABLE numbers (number)")(connection)
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as other:
@@ -48,8 +47,7 @@ def test_the_first_write_after_litefs_has_emptied_the_wal(node: Node, connection
         try:
             for number in range(150):
                 wal.read_bytes()  # into the kernel's cache
-                litefs.lock_database(DATABASE, 1)  # empties the WAL, as each change of the role does
-                litefs.unlock_database(DATABASE, 1)
+                node.empty_wal()
                 before = node.position()
                 other.stdin.write(b"\n")
                 executed(f"INSERT INTO numbers VALUES ({number})")(connection)

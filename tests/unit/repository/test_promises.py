@@ -27,8 +27,9 @@ def test_each_promise_is_listed(page: str, heading: str) -> None:
     assert [promise for promise in promises if f"| {promise} " not in PROMISES] == []
 
 
-def test_ci_runs_the_listed_tests() -> None:
-    tests = re.findall(r"`(\S+)::(\w+)`", PROMISES)
+@pytest.mark.parametrize("page", ["tests/README.md", "litefs_django/db/backends/sqlite3/DESIGN.md"])
+def test_ci_runs_the_listed_tests(page: str) -> None:
+    tests = re.findall(r"`(\S+)::(\w+)`", (ROOT / page).read_text())
     assert tests
     for file, name in tests:
         head, *definitions = (ROOT / "tests" / file).read_text().split("\n\n\n")

@@ -12,7 +12,6 @@ from __future__ import annotations
 import inspect
 import sqlite3
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -158,9 +157,14 @@ class DatabaseWrapper(InterruptibleWrapper):
         A migration drops each table that it changes. With the checks on, this deletes rows of other tables (ON DELETE
         CASCADE).
         """
-        with suppress(sqlite3.Error):  # an authorizer can refuse the PRAGMA
-            if not sqlite3.Cursor(old).execute("PRAGMA foreign_keys").fetchone()[0]:
-                self._checks_foreign_keys = False
+        if not old.checks_foreign_keys():
+            self._checks_foreign_keys = False
+
+    def ensure_connection(self) -> None:
+        super().ensure_connection()
+        # Callers may use any method of the connection, so it must be open.
+        if self._is_guarded and self.connection.is_abandoned and not self.in_atomic_block:
+            self.reopen()
 
     def _close(self) -> None:
         entry, self._pool_entry = self._pool_entry, None
@@ -188,7 +192,7 @@ class DatabaseWrapper(InterruptibleWrapper):
     def close_if_unusable_or_obsolete(self) -> None:
         # A variable for the connection would keep it out of the pool.
         is_idle = self.connection is not None and not self.in_atomic_block and self.is_on_litefs
-        if is_idle and (self.connection.is_inherited or self.connection.role.litefs_has_stopped()):
+        if is_idle and (self.connection.is_inherited or self.connection.role.is_unusable()):
             self.close()
         try:
             super().close_if_unusable_or_obsolete()
@@ -203,6 +207,7 @@ class DatabaseWrapper(InterruptibleWrapper):
         the old one stays, since it holds the autocommit mode.
         """
         old, autocommit = self.connection, self.autocommit
+        old.is_reserved = False
         self._keep_foreign_keys_off(old)
         try:
             with self.wrap_database_errors:
@@ -262,7 +267,7 @@ class DatabaseWrapper(InterruptibleWrapper):
         # atomic() calls this before it begins, which is the last moment to open a new connection.
         connection = self.connection
         may_reopen = connection is not None and self.is_on_litefs and not self.in_atomic_block
-        if may_reopen and not connection.in_transaction and connection.role.litefs_has_stopped():
+        if may_reopen and not connection.in_transaction and connection.role.is_unusable():
             self.reopen()
         autocommit: bool = super().get_autocommit()
         return autocommit
@@ -272,11 +277,23 @@ class DatabaseWrapper(InterruptibleWrapper):
             super()._start_transaction_under_autocommit()  # type: ignore[misc]
             return
         self.ensure_connection()
+        self.connection.is_reserved = True
+        try:
+            self._begin_block()
+        except BaseException:
+            if self.connection is not None:
+                self.connection.is_reserved = False
+            raise
+        self.connection.is_reserved = True  # it may be a new connection
+
+    def _begin_block(self) -> None:
         mode, is_view = self.transaction_mode, self._begins_read_only_view()
         try:
             with self.wrap_database_errors:
                 if is_view or not self.connection.is_writable:  # BEGIN IMMEDIATE checks the role itself
                     self.connection.role.check()
+                if is_view:
+                    self.connection.raise_if_replaced()
         except OperationalError as error:
             if not was_not_run(error):
                 raise
@@ -298,7 +315,7 @@ class DatabaseWrapper(InterruptibleWrapper):
 
     def _rollback(self) -> None:
         connection = self.connection
-        if not self.is_on_litefs or connection is None or not connection.role.litefs_has_stopped():
+        if not self.is_on_litefs or connection is None or not connection.role.is_unusable():
             # Atomic handles a rollback that fails.
             with current_request.without_forwarding():
                 super()._rollback()  # type: ignore[misc]

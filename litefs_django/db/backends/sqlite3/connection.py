@@ -12,16 +12,18 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import closing, suppress
+from functools import partial
 from typing import Any, TypeVar
 from weakref import proxy
 
 from django.db.backends.sqlite3 import _functions
 
 from litefs_django import current_request
-from litefs_django._litefs.system.interrupts import run_locked, run_with_cleanup
+from litefs_django._litefs.system.interrupts import run_if_free, run_locked, run_with_cleanup
 from litefs_django.db.backends.sqlite3.connection_state import Counters, Setup
 from litefs_django.db.backends.sqlite3.cursor import DjangoCursor, GuardedCursor
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
+from litefs_django.db.backends.sqlite3.error_handling import is_storage_error
 from litefs_django.db.backends.sqlite3.reading.announced_rows import wait_until_applied
 from litefs_django.db.backends.sqlite3.reading.long_reads import OpenReads
 from litefs_django.db.backends.sqlite3.reading.read_lock import shared_read_lock
@@ -35,6 +37,7 @@ from litefs_django.db.backends.sqlite3.writing.transaction import Transaction
 T = TypeVar("T")
 
 _create_cursor: Any = sqlite3.Connection.cursor
+_IN_TRANSACTION: Any = sqlite3.Connection.in_transaction
 _ISOLATION_LEVEL: Any = sqlite3.Connection.isolation_level
 
 _WRITES = (StatementKind.DML, StatementKind.WRITE)
@@ -59,6 +62,12 @@ class GuardedConnection(sqlite3.Connection):
     """A connection to a database on LiteFS. DESIGN.md describes its parts."""
 
     find_queue: Callable[[], GroupQueue] | None = None  # None if its statements join no group
+    is_closed = False
+    is_abandoned = False  # True if it was closed because it is stale. It then behaves like any stale connection.
+    is_reserved = True  # until Django sets the autocommit mode: after opening, and at the end of atomic()
+    stays_open = False  # True if some code uses it without its locks, so that no other thread may close it
+    _checked_foreign_keys = True  # before it was abandoned
+    _checked_period: object = None  # of the read lock
 
     def __init__(
         self,
@@ -67,6 +76,7 @@ class GuardedConnection(sqlite3.Connection):
         is_writable: bool,
         device: int,
         generation: int | None,
+        role_changes: int,
         **kwargs: Any,
     ) -> None:
         references = sys.getrefcount(self)
@@ -74,7 +84,7 @@ class GuardedConnection(sqlite3.Connection):
         self.is_writable = is_writable  # True if it was opened on the primary; never changes
         self.one_at_a_time = threading.RLock()  # threads that share a connection share its locks, too
         self._process = os.getpid()
-        self.role = RoleTracker(self, database_file, is_writable, device, generation)
+        self.role = RoleTracker(self, database_file, is_writable, device, generation, role_changes)
         self.read_lock = shared_read_lock(database_file.path, device, database_file.node_file)
         self.reads = OpenReads(self, database_file)
         self.transaction = Transaction(self, self.role, kwargs["timeout"])
@@ -92,6 +102,10 @@ class GuardedConnection(sqlite3.Connection):
         return self._process != os.getpid()
 
     @property
+    def in_transaction(self) -> bool:
+        return not self.is_abandoned and _IN_TRANSACTION.__get__(self)
+
+    @property
     def total_changes(self) -> int:
         return self.counters.total_changes()
 
@@ -102,10 +116,13 @@ class GuardedConnection(sqlite3.Connection):
         return result
 
     def _run(self, kind: StatementKind, statement: Callable[[], T]) -> T:
+        if self.is_abandoned:
+            self.role.raise_if_stale()
         if kind is not StatementKind.WRITE and not self.in_transaction:
             if not self.is_writable:
                 self.read_lock.pause()
                 wait_until_applied(self.database_file)
+            self.raise_if_replaced()  # in the transaction, Django could not open a new connection
             self.reads.begin_transaction()
         request = current_request.get() if self.setup.is_complete else None  # no request causes setup writes
         if request is not None and request.may_have_run and kind in _WRITES and self.is_writable:
@@ -126,6 +143,23 @@ class GuardedConnection(sqlite3.Connection):
         elif not self.is_writable:
             wait_until_applied(self.database_file)
 
+    def raise_if_replaced(self) -> None:
+        """Do the same as `RoleTracker.raise_if_replaced`, unless a lock has kept LiteFS out since the last call."""
+        period = self.read_lock.period
+        if period is None or period is not self._checked_period:
+            try:
+                run_locked(self.reads.statement_lock, self.role.raise_if_replaced)
+            except sqlite3.DatabaseError as error:
+                self.raise_if_index_is_outdated(error)
+                raise
+            self._checked_period = period
+
+    def raise_if_index_is_outdated(self, error: sqlite3.Error) -> None:
+        """Raise as `RoleTracker.raise_if_stale` if an old header of the WAL index has caused this error of a read."""
+        if is_storage_error(error) and self.transaction.wal_index.discard_if_outdated():
+            self.role.mark_unusable("has changed the database")
+            self.role.raise_if_stale()
+
     def record_read(self) -> None:
         """Let the response to the current request wait until the standby has what the request reads."""
         request, file = current_request.get(), self.database_file
@@ -137,10 +171,17 @@ class GuardedConnection(sqlite3.Connection):
             request.reads[file.alias] = UnconfirmedReads(file, self.role.received_file)
 
     def django_cursor(self) -> DjangoCursor:
-        cursor: DjangoCursor = _create_cursor(self, DjangoCursor)
+        try:
+            cursor: DjangoCursor = _create_cursor(self, DjangoCursor)
+        except sqlite3.ProgrammingError:
+            if not self.is_abandoned:
+                raise
+            cursor = DjangoCursor(self)  # its first statement makes Django open a new connection
         return cursor
 
     def cursor(self, factory: Any = None) -> Any:
+        if self.is_abandoned:
+            self.role.raise_if_stale()
         cursor = super().cursor(factory or GuardedCursor)
         if not isinstance(cursor, GuardedCursor):
             raise sqlite3.NotSupportedError(f"{factory} is not supported: its writes would bypass the checks.")
@@ -183,6 +224,30 @@ class GuardedConnection(sqlite3.Connection):
         # Python crashes if another thread runs a statement now.
         run_locked(self.reads.statement_lock, run_with_cleanup, self._close_with_cursors, lambda: None)
 
+    def close_if_idle(self) -> None:
+        """Close a stale connection from any thread, unless its own thread is using it."""
+        run_if_free(self.one_at_a_time, lambda: run_if_free(self.reads.statement_lock, self._abandon_if_idle))
+
+    def _abandon_if_idle(self) -> None:
+        if self.is_closed or self.stays_open or self.is_reserved or not self.setup.is_complete or self.in_transaction:
+            return
+        is_deleted = self.role.changes.file.is_deleted()
+        if self.reads.cursors and not is_deleted:  # they may have rows to fetch
+            return
+        self._checked_foreign_keys = self.checks_foreign_keys()
+        self.role.mark_unusable("has deleted the database" if is_deleted else "has changed its role or the database")
+        self.is_abandoned = True
+        run_with_cleanup(self._close_with_cursors, lambda: None)
+
+    def checks_foreign_keys(self) -> bool:
+        def read() -> bool:
+            return sqlite3.Cursor(self).execute("PRAGMA foreign_keys").fetchall() != [(0,)]
+
+        try:
+            return run_locked(self.reads.statement_lock, read)
+        except sqlite3.Error:  # it is closed, or an authorizer refuses the PRAGMA
+            return self._checked_foreign_keys
+
     def _close_with_cursors(self) -> None:
         # SQLite keeps its transaction and its locks until the last cursor is gone, and a traceback can keep one.
         for each in self.reads.cursors.copy():
@@ -199,8 +264,12 @@ class GuardedConnection(sqlite3.Connection):
                 self.transaction.wal_index.try_to_repair()
         finally:
             self.transaction.wal_index.close()
+            self.role.changes.stop()
             with closing(self.transaction.locks):
                 super().close()
+            # Only now may another thread open a new database of this name.
+            self.role.changes.file.close()
+            self.is_closed = True
 
     def __del__(self) -> None:
         # Without `statement_lock`: after a fork, a thread that does not exist may hold it.
@@ -226,9 +295,14 @@ class GuardedConnection(sqlite3.Connection):
         if level is None:
             # sqlite3 would commit here, without the guards.
             self.commit()
-        _ISOLATION_LEVEL.__set__(self, level)
+        run_locked(self.reads.statement_lock, _ISOLATION_LEVEL.__set__, self, level)
+        self.is_reserved = False
 
     def backup(self, target: sqlite3.Connection, **kwargs: Any) -> None:
+        run_locked(self.one_at_a_time, partial(self._backup, target, **kwargs))
+
+    def _backup(self, target: sqlite3.Connection, **kwargs: Any) -> None:
+        self.raise_if_replaced()
         if isinstance(target, GuardedConnection):
             target.role.raise_if_stale()
             if target.is_writable and target.in_transaction:
@@ -252,6 +326,8 @@ class GuardedConnection(sqlite3.Connection):
 
     def blobopen(self, *args: Any, readonly: bool = False, **kwargs: Any) -> sqlite3.Blob:
         self.setup.is_custom = True  # an open blob keeps a read transaction open
+        self.stays_open = True
+        self.raise_if_replaced()
         self.counters.apply()
         open_blob = super().blobopen
         if readonly or not self.is_writable:
@@ -268,7 +344,7 @@ def _customizing(method: Any) -> Any:
         is_from_django = sys._getframe(1).f_globals is vars(_functions)
         connection.setup.is_custom |= not is_from_django
         connection.counters.apply()
-        return method(connection, *args, **kwargs)
+        return run_locked(connection.reads.statement_lock, partial(method, connection, *args, **kwargs))
 
     return customize
 

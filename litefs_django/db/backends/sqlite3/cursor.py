@@ -29,7 +29,8 @@ logger = logging.getLogger("litefs_django.db")
 
 # PRAGMAs that SQLite itself skips if the database is busy.
 _OPTIONAL = {"optimize", "wal_checkpoint"}
-
+# Errors that do not depend on the content of the database. Checking it would fail in the same way.
+_NOT_READ = {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_PROTOCOL, sqlite3.SQLITE_INTERRUPT}
 
 _DESCRIPTION: Any = sqlite3.Cursor.description
 
@@ -49,8 +50,9 @@ class GuardedCursor(sqlite3.Cursor):
     def execute(self, sql: str, parameters: Any = (), /) -> GuardedCursor:
         connection = self.connection
         role, reads = connection.role, connection.reads
-        # No method call: it takes half a microsecond, and each read runs this check.
-        if role.has_changed or role.generation != role.node_file.generation():
+        # Faster than `raise_if_stale` alone, and each read runs this check.
+        node = role.node_file
+        if role.has_changed or role.generation != node.generation() or role.role_changes < node.role_changes():
             role.raise_if_stale()
         if reads.is_canceling:
             reads.wait_for_cancellation()  # otherwise the watcher could also cancel the retry of a read
@@ -78,12 +80,25 @@ class GuardedCursor(sqlite3.Cursor):
 
     def _read(self, sql: str, parameters: Any) -> None:
         connection = self.connection
+        if connection.is_abandoned:
+            connection.role.raise_if_stale()
         if connection.reads.canceled_transaction is not None:
             connection.reads.raise_if_canceled()
         if connection.counters.pending:
             connection.counters.apply()
-        super().execute(sql, parameters)
+        try:
+            super().execute(sql, parameters)
+        except sqlite3.DatabaseError as error:
+            if getattr(error, "sqlite_errorcode", 0) & 0xFF not in _NOT_READ:
+                connection.raise_if_index_is_outdated(error)
+                connection.raise_if_replaced()
+            raise
         self._shown = {}
+        try:
+            connection.raise_if_replaced()
+        except sqlite3.Error:
+            self._end_statement()
+            raise
 
     def _end_statement(self) -> bool:
         """End a statement that has rows to fetch, which commits it outside of a transaction. False if there is none."""

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
 from functools import lru_cache
@@ -30,6 +30,8 @@ from litefs_django.exceptions import NotPrimaryError
 _node_file = lru_cache(maxsize=None)(NodeFile)
 # The last TXID that this process has seen of each database.
 _last_txids: dict[Path, int] = {}
+# The last results of `find_descriptor`. Searching takes long in a server with many sockets.
+_last_descriptors: dict[tuple[Path, str], int | None] = {}
 
 
 @lru_cache(maxsize=16)
@@ -71,16 +73,27 @@ class DatabaseFile:
         descriptor of it (https://sqlite.org/howtocorrupt.html, section 2.2). Another process could then remove the WAL
         that this one still uses. The descriptor stays open as long as any connection that has the database open now.
         """
-        return next(self.find_descriptors(suffix, device), None)
+        descriptor = _last_descriptors.get((self.path, suffix))
+        if descriptor is None or not self._is_descriptor(descriptor, suffix, device):
+            descriptor = next(self.find_descriptors(suffix, device), None)
+            _last_descriptors[self.path, suffix] = descriptor
+        return descriptor
 
     def find_descriptors(self, suffix: str, device: int) -> Iterator[int]:
         """Yield all such descriptors. Each connection has its own one of the "-wal" file."""
         for descriptor in map(int, os.listdir("/proc/self/fd")):
-            with suppress(OSError):  # another thread has closed it, or its LiteFS has stopped
-                # Only the name, because MOUNT_PATH may contain symbolic links.
-                name = Path(os.readlink(f"/proc/self/fd/{descriptor}")).name
-                if name == self.path.name + suffix and os.fstat(descriptor).st_dev == device:
-                    yield descriptor
+            if self._is_descriptor(descriptor, suffix, device):
+                yield descriptor
+
+    def _is_descriptor(self, descriptor: int, suffix: str, device: int) -> bool:
+        try:
+            # Only the name, because MOUNT_PATH may contain symbolic links.
+            if Path(os.readlink(f"/proc/self/fd/{descriptor}")).name != self.path.name + suffix:
+                return False
+            is_readable = not fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_PATH
+            return is_readable and os.fstat(descriptor).st_dev == device
+        except OSError:  # another thread has closed it, or its LiteFS has stopped
+            return False
 
     def role(self, device: int) -> Role:
         """Return this node's role now. Costs one stat. `device` is the st_dev of the mount."""

@@ -15,12 +15,14 @@ from typing import Any
 from django.db.backends.sqlite3._functions import register as register_functions  # type: ignore[import-untyped]
 
 from litefs_django._litefs.errors import MountError
+from litefs_django._litefs.system.interrupts import run_locked
 from litefs_django._litefs.system.mount_table import litefs_devices
 from litefs_django._litefs.system.node_file import ACCESS_HINT, is_litefs_up
 from litefs_django.db.backends.sqlite3.connection import GuardedConnection
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile, Role
 from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable, is_storage_error
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
+from litefs_django.db.backends.sqlite3.watcher import as_deleted_error, get_watcher
 from litefs_django.db.backends.sqlite3.writing import group_queue
 from litefs_django.db.backends.sqlite3.writing.group_connection import GroupConnection
 
@@ -28,8 +30,8 @@ from litefs_django.db.backends.sqlite3.writing.group_connection import GroupConn
 _SHM_SIZE = 32768
 
 
-class _ReadOnlyIndex(LiteFSUnavailable):
-    """SQLite has opened the -shm file read-only."""
+class _UnusableIndex(LiteFSUnavailable):
+    """SQLite has opened the -shm file read-only, or the file had an old header. The next connection may work."""
 
 
 def opening_parameters(database_file: DatabaseFile) -> dict[str, Any]:
@@ -47,6 +49,8 @@ def opening_parameters(database_file: DatabaseFile) -> dict[str, Any]:
         node = database_file.settings.cluster.this_name
         raise LiteFSUnavailable(f"LiteFS is down on node {node!r}; litefs_run is restarting it.")
     device = _mounted_device(database_file, generation)
+    get_watcher(database_file.settings).close_deleted(database_file, device)
+    role_changes = database_file.node_file.role_changes()
     try:
         status = os.stat(database_file.path)
         role = database_file.role_by(status, device)
@@ -62,7 +66,13 @@ def opening_parameters(database_file: DatabaseFile) -> dict[str, Any]:
     except OSError as error:
         raise _as_no_answer_error(database_file, error) from error
     factory = partial(
-        _connect, is_empty, database_file=database_file, is_writable=is_primary, device=device, generation=generation
+        _connect,
+        is_empty,
+        database_file=database_file,
+        is_writable=is_primary,
+        device=device,
+        generation=generation,
+        role_changes=role_changes,
     )
     return {"database": database_file.uri("rw" if is_primary else "ro"), "uri": True, "factory": factory}
 
@@ -80,6 +90,7 @@ def _open_for_groups(database_file: DatabaseFile, options: dict[str, Any], *prag
         register_functions(connection)
         for pragma in pragmas:
             connection.execute(pragma).close()
+        connection.stays_open = True
         connection.setup.end_options()
         return GroupConnection(connection.transaction, connection.counters)
     except BaseException:
@@ -91,7 +102,7 @@ def _connect(is_empty: bool, *args: Any, **kwargs: Any) -> GuardedConnection:
     database_file: DatabaseFile = kwargs["database_file"]
     try:
         for _ in range(3):
-            with suppress(_ReadOnlyIndex):
+            with suppress(_UnusableIndex):
                 return _prepare(GuardedConnection(*args, **kwargs), is_empty=is_empty)
             time.sleep(0.05)  # for other threads to close their new connections, too
         return _prepare(GuardedConnection(*args, **kwargs), is_empty=is_empty)
@@ -110,24 +121,47 @@ def _connect(is_empty: bool, *args: Any, **kwargs: Any) -> GuardedConnection:
 def _prepare(connection: GuardedConnection, *, is_empty: bool) -> GuardedConnection:
     database_file = connection.database_file
     try:
-        if not connection.read_lock.is_open:
-            _open_shm(connection, database_file)
-            connection.transaction.wal_index.store_size()
-            if connection.is_writable:
-                connection.transaction.wal_index.try_to_repair()
-        if is_empty:
-            # LiteFS replicates a new database from the moment it is in WAL mode. SQLite commits after the last row.
-            sql = "PRAGMA journal_mode = WAL"
-            connection.run(StatementKind.WRITE, lambda: sqlite3.Cursor(connection).execute(sql).fetchall())
-        _complete_shm(f"{database_file.path}-shm")
-        if connection.is_writable:
-            # LiteFS syncs the WAL in each commit, so SQLite does not have to (v0.5.14, db.go: CommitWAL).
-            sqlite3.Cursor(connection).execute("PRAGMA synchronous = NORMAL")
-            connection.transaction.spill_guard.limit()
-    except BaseException:
-        connection.close()
+        watcher = get_watcher(database_file.settings)
+        watcher.add(connection)
+        if watcher.has_deleted(database_file, connection.role.device):  # since `opening_parameters`
+            raise as_deleted_error(database_file.path)
+        run_locked(connection.one_at_a_time, _run_first_statements, connection, is_empty)
+    except BaseException as error:
+        try:
+            if is_storage_error(error) and connection.transaction.wal_index.discard_if_outdated():
+                raise _UnusableIndex(f"{database_file.path}-shm was outdated. Try again.") from error
+        finally:
+            connection.close()
         raise
     return connection
+
+
+def _run_first_statements(connection: GuardedConnection, is_empty: bool) -> None:
+    database_file = connection.database_file
+    wal_index = connection.transaction.wal_index
+    if connection.read_lock.is_open:
+        _read_header(connection)
+    else:
+        _open_shm(connection, database_file)
+        wal_index.store_size()
+        if connection.is_writable:
+            wal_index.try_to_repair()
+    if is_empty:
+        # LiteFS replicates a new database from the moment it is in WAL mode. SQLite commits after the last row.
+        sql = "PRAGMA journal_mode = WAL"
+        connection.run(StatementKind.WRITE, lambda: sqlite3.Cursor(connection).execute(sql).fetchall())
+        _read_header(connection)
+    _complete_shm(f"{database_file.path}-shm")
+    connection.role.changes.start(wal_index.find_index(), is_writable=connection.is_writable)
+    if connection.is_writable:
+        # LiteFS syncs the WAL in each commit, so SQLite does not have to (v0.5.14, db.go: CommitWAL).
+        sqlite3.Cursor(connection).execute("PRAGMA synchronous = NORMAL")
+        connection.transaction.spill_guard.limit()
+
+
+def _read_header(connection: GuardedConnection) -> None:
+    """Make SQLite open the WAL and its index. It does not load the schema yet."""
+    sqlite3.Cursor(connection).execute("PRAGMA schema_version").fetchone()
 
 
 def _open_shm(connection: GuardedConnection, database_file: DatabaseFile) -> None:
@@ -135,7 +169,7 @@ def _open_shm(connection: GuardedConnection, database_file: DatabaseFile) -> Non
 
     SQLite opens it by its path at the first read, and creates a plain file if LiteFS has stopped by then.
     """
-    sqlite3.Cursor(connection).execute("SELECT 1 FROM sqlite_master LIMIT 1").fetchone()
+    _read_header(connection)
     if database_file.role(connection.role.device) is Role.GONE:
         if database_file.mount.device() is None:
             Path(f"{database_file.path}-shm").unlink(missing_ok=True)
@@ -146,7 +180,7 @@ def _open_shm(connection: GuardedConnection, database_file: DatabaseFile) -> Non
     index = connection.transaction.wal_index.find_index()
     is_read_only = index is not None and fcntl.fcntl(index, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDONLY
     if is_read_only and os.access(f"{database_file.path}-shm", os.W_OK):
-        raise _ReadOnlyIndex(f"LiteFS changed {database_file.path}-shm while it was being opened. Try again.")
+        raise _UnusableIndex(f"LiteFS changed {database_file.path}-shm while it was being opened. Try again.")
 
 
 def _remove_plain_wal(path: Path, device: int) -> None:

@@ -14,7 +14,7 @@ from collections.abc import Hashable
 from contextlib import suppress
 from typing import NamedTuple
 
-from litefs_django._litefs.system.interrupts import run_with_cleanup
+from litefs_django._litefs.system.interrupts import run_locked, run_with_cleanup
 from litefs_django.db.backends.sqlite3.connection import GuardedConnection
 from litefs_django.db.backends.sqlite3.reading.read_lock import is_serving
 from litefs_django.db.backends.sqlite3.writing.transaction import State
@@ -41,7 +41,7 @@ def register(connection: GuardedConnection, key: Hashable) -> Entry | None:
     """Return the entry of a new connection, or None if it will not be reused."""
     if is_serving() and connection.role.generation is not None and not connection.setup.is_custom:
         with suppress(sqlite3.Error):
-            return Entry(connection, key, *_read_schema(connection))
+            return Entry(connection, key, *run_locked(connection.reads.statement_lock, _read_schema, connection))
     return None
 
 
@@ -58,7 +58,7 @@ def keep(entry: Entry) -> bool:
     try:
         if connection.in_transaction or connection.transaction.state not in (State.READ_ONLY, State.WRITABLE):
             return False
-        connection.setup.undo_receivers()
+        run_locked(connection.reads.statement_lock, connection.setup.undo_receivers)
         connection.counters.reset()
     except sqlite3.Error:  # it is closed
         return False
@@ -76,13 +76,22 @@ def take(key: Hashable) -> Entry | None:
         while True:
             entry = entries.pop()
             with suppress(sqlite3.Error):
-                entry.connection.role.check()
-                entry.connection.prepare_read()
-                if _read_schema(entry.connection, entry.has_statistics)[1] == entry.schema:
+                if run_locked(entry.connection.reads.statement_lock, _is_like_new, entry):
                     entry.connection.reads.thread = threading.get_ident()
                     return entry
             entry.connection.close()
     return None
+
+
+def _is_like_new(entry: Entry) -> bool:
+    """Return False if the schema or its statistics have changed. Raise sqlite3.Error if the connection is stale."""
+    connection = entry.connection
+    connection.role.check()
+    connection.prepare_read()
+    schema = _read_schema(connection, entry.has_statistics)[1]
+    connection.raise_if_replaced()
+    connection.is_reserved = True
+    return schema == entry.schema
 
 
 def _read_schema(connection: GuardedConnection, has_statistics: bool | None = None) -> tuple[bool, object]:

@@ -1,4 +1,4 @@
-"""Detects that a connection's LiteFS has stopped, or that the role of this node has changed."""
+"""Decides when a connection is stale: none outlives its LiteFS, a change of the role, a snapshot or a deletion."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 
 from litefs_django._litefs.synchronous.received_file import ReceivedFile
 from litefs_django._litefs.system.node_file import boottime_ns, is_litefs_up
+from litefs_django.db.backends.sqlite3.changes import ChangeDetector
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile, Role
 from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable, StaleConnection
 
@@ -23,9 +24,10 @@ _confirmed_at: dict[Path, int] = {}
 
 @dataclass(eq=False)
 class RoleTracker:
-    """The mount and the role that a connection was opened with.
+    """The mount, the role and the database that a connection was opened with.
 
-    A connection whose mount has gone stays unusable, even if a new mount looks the same.
+    After a change of the role, an open transaction can still read. After any other change the connection is unusable,
+    even if the new mount or database looks the same.
     """
 
     connection: sqlite3.Connection
@@ -33,11 +35,16 @@ class RoleTracker:
     is_writable: bool  # True if this node was the primary
     device: int  # the mount's st_dev
     generation: int | None  # the supervisor's number for the mount; None without a supervisor
+    role_changes: int  # from the node file, before the role was read
     has_changed: bool = False
+    _cause = "has stopped"  # completes "LiteFS ..." once the connection is unusable
 
     def __post_init__(self) -> None:
         self.node_file = self.database_file.node_file
         self.writes_file = self.database_file.writes_file(self.generation)
+        self.changes = ChangeDetector(self.connection, self.database_file)
+        if self.role_changes % 2 != self.is_writable:
+            self.role_changes += 1  # the supervisor has not counted the last change yet
 
     @property
     def received_file(self) -> ReceivedFile:
@@ -69,8 +76,12 @@ class RoleTracker:
         if role is Role.GONE:
             self.raise_if_stale()
 
-    def litefs_has_stopped(self) -> bool:
-        """True if the LiteFS that this connection was opened on has stopped. Django must open a new connection then."""
+    def mark_unusable(self, cause: str) -> None:
+        self._cause = cause
+        self.generation = _STOPPED
+
+    def is_unusable(self) -> bool:
+        """True if LiteFS has stopped, or no longer has this connection's database. Django must open a new one then."""
         if self.generation == _STOPPED:
             return True
         current = self.node_file.generation()
@@ -81,28 +92,68 @@ class RoleTracker:
             self.generation = current
         return current != self.generation
 
-    def raise_if_stale(self) -> None:
-        """Raise StaleConnection if LiteFS has stopped or this node's role has changed.
+    def is_stale(self) -> bool:
+        """True if the running LiteFS has made the connection stale. Uses no SQLite, so any thread can call this."""
+        if self.changes.file.is_deleted():
+            return True
+        if self.generation not in (_STOPPED, self.node_file.generation()):
+            return False
+        if self.has_changed or self.node_file.role_changes() > self.role_changes:
+            return True
+        try:
+            return not self.is_writable and self.changes.has_jumped()
+        except (OSError, ValueError):  # LiteFS has stopped, or the connection's thread has closed the descriptors
+            return False
 
-        Inside a transaction raise LiteFSUnavailable if LiteFS has stopped, and ignore the role: reads go on, and the
-        next write checks it.
+    def raise_if_stale(self) -> None:
+        """Raise StaleConnection if the connection is unusable, or this node's role has changed.
+
+        Inside a transaction raise LiteFSUnavailable if it is unusable, and ignore the role: reads go on, and the next
+        write checks it.
         """
-        if self.litefs_has_stopped():
+        role_changes = self.node_file.role_changes() - self.role_changes
+        if role_changes > 0:
+            self.has_changed = True
+        if role_changes > 1 and self.is_writable:
+            self.mark_unusable("has changed its role")
+        if self.is_unusable():
             if self.connection.in_transaction:
-                raise self.as_unavailable("stopped during this transaction")
-            raise StaleConnection("LiteFS has stopped.")
+                raise self.as_unavailable(f"{self._cause.removeprefix('has ')} during this transaction")
+            raise StaleConnection(f"LiteFS {self._cause}.")
         if self.has_changed and not self.connection.in_transaction:
             raise StaleConnection("This node's role has changed.")
 
+    def raise_if_replaced(self) -> None:
+        """Raise as `raise_if_stale` if what SQLite remembers may belong to another database.
+
+        Call this after a read has begun, because LiteFS may replace the database while SQLite waits for its lock.
+        """
+        try:
+            if self.changes.file.is_deleted():
+                self.mark_unusable("has deleted the database")
+            elif not self.is_writable:
+                if self.changes.is_replaced():
+                    self.mark_unusable("has replaced the database")
+            elif self.changes.has_new_log() and self._has_left_role():
+                self.mark_unusable("has changed its role")
+        except OSError:
+            self.mark_unusable("has stopped")
+        if self.generation == _STOPPED:
+            self.has_changed = True
+            self.raise_if_stale()
+
+    def _has_left_role(self) -> bool:
+        return self.refresh() is not Role.PRIMARY or self.node_file.role_changes() > self.role_changes
+
     def check(self) -> None:
         """Raise StaleConnection if LiteFS has stopped or this node's role has changed. Costs one stat."""
-        if not self.litefs_has_stopped():
+        if not self.is_unusable():
             self.refresh()
         self.raise_if_stale()
 
     def raise_if_unavailable(self, error: sqlite3.Error) -> None:
         """Raise LiteFSUnavailable if `error`, from anything but a COMMIT, came because LiteFS has stopped."""
-        if self.refresh() is Role.GONE:
+        if not isinstance(error, (StaleConnection, LiteFSUnavailable)) and self.refresh() is Role.GONE:
             raise self.as_unavailable(f"has stopped (SQLite: {error})") from error
 
     def as_unavailable(self, what: str) -> LiteFSUnavailable:

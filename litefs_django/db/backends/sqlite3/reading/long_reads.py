@@ -4,8 +4,8 @@ LiteFS applies a replicated transaction, connects to a primary and changes its r
 machine reads from the database (v0.5.14: db.go, TryAcquireWriteLock; store.go, monitorLease). Until then it retries.
 Reads on the primary do not block replication.
 
-Each process has a thread that watches its connections. It asks LiteFS once per second if replication is blocked, but
-only while a read has been open for more than a second.
+The thread of `watcher.py` asks LiteFS once per second if replication is blocked, but only while a read has been open
+for more than a second.
 """
 
 from __future__ import annotations
@@ -29,13 +29,12 @@ import django
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.system.node_file import NodeFile
-from litefs_django._litefs.system.threads import Loop
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.exceptions import ReadCanceled
 
 logger = logging.getLogger("litefs_django.db")
 
-_INTERVAL = 1.0  # seconds between checks, and the age at which a read counts as long
+_LONG = 1.0  # seconds after which a read counts as long
 
 # Directories of Django, this app and Python.
 _LIBRARIES = tuple(
@@ -70,7 +69,6 @@ class OpenReads:
         cursors = self.cursors
         self.forget_cursor: Callable[[ref[Any]], object] = lambda cursor: cursors.pop(cursor, None)
         self.thread = threading.get_ident()
-        _watch(self)
 
     def begin_transaction(self) -> None:
         self.last_transaction = time.monotonic(), _place(sys._getframe(1))
@@ -99,7 +97,7 @@ class OpenReads:
 
     def long_read(self) -> str | None:
         """Return a description of this connection's oldest read, or None if it is younger than a second."""
-        before = time.monotonic() - _INTERVAL
+        before = time.monotonic() - _LONG
         if self.was_in_transaction and self.canceled_transaction is not self.last_transaction:
             began, place = self.last_transaction
             return f"The transaction began at {place}." if began < before else None
@@ -155,7 +153,7 @@ class OpenReads:
 def _place(frame: FrameType | None) -> str:
     """Return file and line of the innermost call in the project's own code."""
     place = "an unknown place"
-    while frame is not None:
+    while isinstance(frame, FrameType):  # in Python 3.11, `f_back` of a running thread can be another object
         place = f"{frame.f_code.co_filename}:{frame.f_lineno}"
         if not frame.f_code.co_filename.startswith(_LIBRARIES):
             break
@@ -163,27 +161,21 @@ def _place(frame: FrameType | None) -> str:
     return place
 
 
-class _Watcher:
+class LongReads:
     """Cancels the reads of this process on one node."""
 
     def __init__(self, settings: LiteFSSettings) -> None:
-        self.connections: set[ref[OpenReads]] = set()
         self._settings = settings
         self._node_file = NodeFile(settings.run_path)
         self._blocked_since: float | None = None
-        self.loop: Loop | None = None
 
-    def start(self) -> None:
-        """Start the thread. Another caller, or one that was interrupted, may start one too. Only `loop` continues."""
-        loop: Loop = Loop("long-reads", lambda: self.check() if self.loop in (loop, None) else loop.stop(), _INTERVAL)
-        with suppress(RuntimeError):  # the interpreter is shutting down
-            self.loop = loop.start()
-
-    def check(self) -> None:
+    def check(self, connections: list[OpenReads]) -> None:
+        if self._settings.max_replication_wait == math.inf:
+            return
         reads = []
-        for each in list(self.connections):
+        for connection in connections:
             with suppress(sqlite3.ProgrammingError):  # it is closed
-                if (connection := each()) is not None and (read := connection.long_read()):
+                if read := connection.long_read():
                     reads.append((connection, read))
         if not reads or not self._is_replication_blocked():
             self._blocked_since = None
@@ -211,19 +203,3 @@ class _Watcher:
             return LiteFSClient(ConfigGenerator(self._settings).local_url).waits_for_readers()
         except LiteFSApiError:
             return False
-
-
-# By process id, because threads do not survive a fork, and by RUN_PATH.
-_watchers: dict[tuple[int, Path], _Watcher] = {}
-
-
-def _watch(connection: OpenReads) -> None:
-    settings = connection.database_file.settings
-    if settings.max_replication_wait == math.inf:
-        return
-    key = os.getpid(), settings.run_path
-    watcher = _watchers.get(key) or _watchers.setdefault(key, _Watcher(settings))
-    if watcher.loop is None:
-        watcher.start()
-    connections = watcher.connections
-    connections.add(ref(connection, connections.discard))

@@ -31,6 +31,7 @@ from django.dispatch import receiver
 from litefs_django._litefs.databases.mount import WRITABLE
 from litefs_django._litefs.system.interrupts import run_if_free, run_locked, run_with_cleanup, start_thread
 from litefs_django._litefs.system.node_file import NOT_WAITING, NodeFile, boottime_ns
+from litefs_django.db.backends.sqlite3.changes import FileHandle
 
 logger = logging.getLogger("litefs_django.db")
 
@@ -47,13 +48,18 @@ _opening = threading.RLock()
 
 
 class ReadLock:
-    """The read lock that this process shares for one database on one mount."""
+    """The read lock that this process shares for one database on one mount.
+
+    `period` is a new object each time the lock is taken, and None without the lock. LiteFS changes no page meanwhile.
+    """
 
     def __init__(self, path: Path, node_file: NodeFile) -> None:
         self._path = path
         self._node_file = node_file
         self._expires_at = 0  # boottime_ns()
         self._connection: sqlite3.Connection | None = None
+        self._file: FileHandle | None = None
+        self.period: object = None
         self._asleep = threading.Lock()  # released to wake the thread; a signal's exception can break Event.set()
         self._asleep.acquire()
         self.mutex = threading.RLock()  # held while the connection is used: after LiteFS was killed, that can take 10 s
@@ -90,15 +96,20 @@ class ReadLock:
                 run_if_free(_opening, self._open)  # unless another thread forks, or opens one
             if self._connection is None:
                 return
+            self.period = None
             if self._connection.in_transaction:
                 self._connection.execute("COMMIT")
             # A connection of a former primary can still read, so only the file shows the role.
             if not is_gap and (self._node_file.waiting_since() or os.stat(self._path).st_mode & WRITABLE):
                 self._connection.execute("BEGIN")
             self._connection.execute("SELECT 1 FROM sqlite_master LIMIT 1").fetchone()
+            if self._connection.in_transaction:
+                self.period = object()
 
     def _open(self) -> None:
         """Open the connection and start its thread. Without that thread, an idle process would keep the lock."""
+        self.close()  # an earlier attempt may have left its handle
+        self._file = FileHandle(self._path)
         uri = f"file:{quote(str(self._path))}?mode=ro"
         connection = sqlite3.connect(uri, uri=True, timeout=0, isolation_level=None, check_same_thread=False)
         with suppress(RuntimeError):  # too many threads or processes
@@ -118,15 +129,27 @@ class ReadLock:
 
     def _commit(self, connection: sqlite3.Connection) -> None:
         self._expires_at = 0
+        self.period = None
         if connection.in_transaction:
             connection.execute("COMMIT")
 
     def close(self) -> None:
         """Close the additional connection. Call this with `mutex`."""
+        self.period = None
         connection, self._connection, self._expires_at = self._connection, None, 0
         if connection is not None:
             connection.close()
             self._wake()  # ends the thread
+        if self._file is not None:
+            self._file.close()
+
+    def is_deleted(self) -> bool:
+        """True if the additional connection has a deleted database open."""
+        return self._file is not None and self._file.is_deleted()
+
+    def close_if_deleted(self) -> None:
+        if self.is_deleted():
+            run_if_free(self.mutex, self.close)
 
     def _remaining(self) -> float:
         return max(0, self._expires_at - boottime_ns()) / 1e9
@@ -186,6 +209,11 @@ _locks: dict[tuple[int, Path, int], ReadLock] = {}
 def shared_read_lock(path: Path, device: int, node_file: NodeFile) -> ReadLock:
     key = (os.getpid(), path, device)
     return _locks.get(key) or _locks.setdefault(key, ReadLock(path, node_file))
+
+
+def open_locks() -> list[ReadLock]:
+    """Return the locks of this process whose additional connection is open."""
+    return [lock for (process, *_), lock in list(_locks.items()) if lock.is_open and process == os.getpid()]
 
 
 _closed_for_fork: list[ReadLock] = []

@@ -30,6 +30,7 @@ from litefs_django.db.backends.sqlite3.database_file import Role
 from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable, StaleConnection, WriteRejected
 from litefs_django.db.backends.sqlite3.role_tracking import RoleTracker
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
+from litefs_django.db.backends.sqlite3.writing import stray_locks
 from litefs_django.db.backends.sqlite3.writing.confirmation import Confirmation, Requests
 from litefs_django.db.backends.sqlite3.writing.failures import check_first_write, translate_error
 from litefs_django.db.backends.sqlite3.writing.large_transactions import SpillGuard
@@ -77,7 +78,7 @@ class Transaction:
             return State.WRITING
         if self.confirmation.pending is not None:
             return State.WAITING_FOR_STANDBY
-        if self._role.has_changed or self._role.litefs_has_stopped():
+        if self._role.has_changed or self._role.is_unusable():
             return State.STALE
         return State.WRITABLE if self._role.is_writable else State.READ_ONLY
 
@@ -114,6 +115,7 @@ class Transaction:
             return statement()
         finally:
             self._role.writes_file.end_statement()
+            stray_locks.note_write(self._role.database_file, self._role.device)
 
     def _run_on_primary(self, kind: StatementKind, statement: Callable[[], T], requests: Requests) -> T:
         if not self.connection.in_transaction:
@@ -192,7 +194,7 @@ class Transaction:
             return statement()
         self._execute(self.spill_guard.prepare_commit)
         began = time.monotonic()
-        has_waited = self._explain_timeout(lambda: self.locks.take_commit_lock(role.litefs_has_stopped))
+        has_waited = self._explain_timeout(lambda: self.locks.take_commit_lock(role.is_unusable))
         if has_waited or role.node_file.generation() is None or not role.database_file.has_valid_lease():
             # The supervisor may have had the lock. COMMIT on a LiteFS that it has stopped has an unknown outcome.
             role.require_primary()
@@ -241,10 +243,11 @@ class Transaction:
         current_request.raise_if_forwarding()
         try:
             waited = self._explain_timeout(
-                lambda: self.locks.take_writer_lock(self._role.litefs_has_stopped, with_commit_lock=with_commit_lock)
+                lambda: self.locks.take_writer_lock(self._role.is_unusable, with_commit_lock=with_commit_lock)
             )
             if not (may_skip_check and self._role.was_just_primary()):
                 self._role.require_primary()
+            self._role.raise_if_replaced()
             close_with_thread(self)
             return self._repair_wal_index(waited)
         except BaseException:

@@ -27,8 +27,11 @@ _VERSION, _COMMITS, _PAGES, _CHECKSUM = 0, 2, 5, 10
 _SALT = slice(32, 40)  # bytes of the header
 _KNOWN_VERSION = 3007000  # since SQLite 3.7.0
 _FRAMES = struct.Struct("=16xI76xI")  # the frames that are committed, and those that are copied into the database
+_SIZES = struct.Struct("=14xHII")  # page size (1 for 65536), committed frames, pages of the database
+_READ_MARK = slice(104, 108)  # the first of four, each with the last frame that its readers see
+_UNUSED_MARK = b"\xff" * 4
 _WRITE_LOCK, _RECOVERY_LOCK = 120, 122  # bytes of the file
-_LOCK = struct.Struct("hhqqi4x")  # struct flock
+LOCK = struct.Struct("hhqqi4x")  # struct flock
 _PAUSE = 0.01  # seconds between two checks of a lock
 
 
@@ -59,8 +62,15 @@ class WalIndex:
         if (files := self._open()) is None:
             return
         index, log = files
-        frames, copied = _FRAMES.unpack(_read(index, _FRAMES.size))
+        content = _read(index, _READ_MARK.stop)
+        frames, copied = _FRAMES.unpack_from(content)
+        if frames and not wal.read_header(log) and self.discard_if_outdated():
+            self._run_in_transaction(timeout, lambda connection: None)  # SQLite rebuilds the index
+            frames = copied = 0
         self._prepare_log(index, log, is_empty=not frames)
+        if content[_READ_MARK] == _UNUSED_MARK:
+            # A writer needs a mark, but SQLite cannot set one while LiteFS sends a copy. 0 is right for any reader.
+            os.pwrite(index, bytes(4), _READ_MARK.start)
         # If such a program died while this connection waits for it, LiteFS would not reject the write in a new log.
         is_at_risk = frames == copied and _is_locked(index, _WRITE_LOCK)
         if not is_at_risk and not wal.has_commit_after(log, committed_frames(index)):
@@ -92,6 +102,31 @@ class WalIndex:
         if identity != self._prepared:
             _extend_to_mapping(index)
             self._prepared = identity
+
+    def discard_if_outdated(self) -> bool:
+        """Make SQLite rebuild an index that does not fit the files, and return True. Otherwise return False.
+
+        If Linux writes the index back while LiteFS updates it, the old header can replace the new one.
+        """
+        index = self.find_index()
+        if index is None:
+            return False
+        try:
+            header = _read(index, _HEADER.size)
+            # LiteFS changes the files first, and has the write lock until it has updated the header.
+            if self._fits_files(header) or _is_locked(index, _WRITE_LOCK) or _read(index, _HEADER.size) != header:
+                return False
+            _invalidate(index, time.monotonic())
+        except (sqlite3.Error, OSError):  # LiteFS has stopped, or is exporting the database
+            return False
+        return True
+
+    def _fits_files(self, header: bytes) -> bool:
+        path = self._database_file.path
+        page_size, frames, pages = _SIZES.unpack_from(header)
+        if frames:
+            return os.stat(f"{path}-wal").st_size > 0
+        return not pages or os.stat(path).st_size <= pages * (65536 if page_size == 1 else page_size)
 
     def count_commits(self) -> int | None:
         """Return the index's counter of commits and of LiteFS's changes; None without WAL mode. Raise OSError."""
@@ -201,11 +236,11 @@ def _invalidate(index: int, deadline: float) -> None:
             raise sqlite3.OperationalError("database is locked")
         time.sleep(_PAUSE)
     header = _read_header(index)
-    header[_CHECKSUM] ^= 1
+    header[_CHECKSUM] = wal.checksum(header[:_CHECKSUM])[0] ^ 1  # also if another process has just done this
     _write_header(index, header, copies=(0,))
 
 
 def _is_locked(index: int, byte: int) -> bool:
     """Return True if another process, or LiteFS, has locked this byte."""
-    found = fcntl.fcntl(index, fcntl.F_GETLK, _LOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, byte, 1, 0))
-    return bool(_LOCK.unpack(found)[0] != fcntl.F_UNLCK)
+    found = fcntl.fcntl(index, fcntl.F_GETLK, LOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, byte, 1, 0))
+    return bool(LOCK.unpack(found)[0] != fcntl.F_UNLCK)

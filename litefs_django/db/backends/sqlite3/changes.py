@@ -1,0 +1,177 @@
+"""Detects the changes of LiteFS that SQLite does not notice (DESIGN.md, "What remembers the old database").
+
+LiteFS changes a database only while it has all locks, and updates its position and the WAL index before it releases
+them. So a check after the start of a read sees each change that the read sees, with any kind of lease.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import struct
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from litefs_django._litefs.system.interrupts import run_with_cleanup
+from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
+
+_HEADER = struct.Struct("=8xI4xI12x8s")  # of the WAL index: changes, frames and salt
+_POSITION_SIZE = 34  # bytes; Linux asks LiteFS for the file's size before any longer read
+# A BLOB, so that the connection's text_factory has no effect.
+_SCHEMA = "SELECT CAST(group_concat(rootpage || ' ' || coalesce(sql, name)) AS BLOB) FROM main.sqlite_master"
+
+
+class FileHandle:
+    """Refers to the file that has this path now. Unlike an open file, it can be closed without releasing any lock."""
+
+    def __init__(self, path: Path) -> None:
+        self._descriptor: int | None = os.open(path, os.O_PATH)
+
+    def is_deleted(self) -> bool:
+        """True even if a new file has the name. LiteFS gives both the same inode number, so os.stat() cannot tell."""
+        try:
+            return os.readlink(f"/proc/self/fd/{self._descriptor}").endswith(" (deleted)")
+        except FileNotFoundError:  # it is closed
+            return False
+
+    def close(self) -> None:
+        descriptor = self._descriptor
+        self._descriptor = None
+        if descriptor is not None:
+            os.close(descriptor)
+
+
+class _State(NamedTuple):
+    """LiteFS's position, and the header of the WAL index. Without WAL mode, the header's fields are zero."""
+
+    position: bytes
+    changes: int
+    frames: int
+    salt: bytes
+
+    @property
+    def txid(self) -> int:
+        return int(self.position[:16], 16)
+
+
+class _Caches(NamedTuple):
+    """Identifies the pages and the schema that SQLite has cached."""
+
+    data_version: int  # changes when SQLite drops its pages
+    schema_version: int  # SQLite reads the schema again if this differs
+    schema: int  # a hash
+
+
+# The last position at which this process has read each database's schema, and the schema's hash.
+_schemas: dict[Path, tuple[bytes, int]] = {}
+
+
+class ChangeDetector:
+    """Compares a database with the one that a connection has last seen. Create it before SQLite opens the file.
+
+    The methods raise OSError if LiteFS has stopped. While nothing changes, they only read Linux's cache.
+    """
+
+    def __init__(self, connection: sqlite3.Connection, database_file: DatabaseFile) -> None:
+        self.file = FileHandle(database_file.path)
+        self._connection = connection
+        self._path = database_file.path
+        self._index: int | None = None  # SQLite's own descriptor
+        self._position: int | None = None
+        self._seen: _State | None = None
+        self._caches: _Caches | None = None
+
+    def start(self, index: int | None, *, is_writable: bool) -> None:
+        """Call this before SQLite reads the schema. `index` is the descriptor of the -shm file, if there is one."""
+        self._index = index
+        if index is None or not is_writable:
+            self._position = os.open(f"{self._path}-pos", os.O_RDONLY)
+        if is_writable:
+            self._seen = _State(b"", 0, 0, b"")  # no real state, because the role may have changed already
+        else:
+            self._compare_caches()
+
+    def stop(self) -> None:
+        """Call this before SQLite closes the connection, and close `file` afterwards."""
+        descriptor = self._position
+        self._seen = self._index = self._position = None
+        if descriptor is not None:
+            with suppress(OSError):  # LiteFS has stopped
+                os.close(descriptor)
+
+    def has_new_log(self) -> bool:
+        """True if the WAL was emptied since the last call. LiteFS empties it before it follows another primary."""
+        seen = self._seen
+        if seen is None:
+            return False
+        self._seen = state = self._read_state()
+        if seen.frames and state.frames:
+            return state.salt != seen.salt
+        return state != seen
+
+    def has_jumped(self) -> bool:
+        """True if single transactions cannot have led to the replica's position. Takes no lock, and is thread-safe."""
+        seen = self._seen
+        if seen is None:
+            return False
+        state = self._read_state()
+        if seen.frames or state.frames or not state.position or state.position == seen.position:
+            return False
+        transactions = state.txid - seen.txid
+        # LiteFS counts a change in the index for each transaction, just after it has set the position.
+        is_too_far = self._index is not None and transactions > state.changes - seen.changes + 1
+        return transactions <= 0 or is_too_far
+
+    def is_replaced(self) -> bool:
+        """True if a replica has received a snapshot, or SQLite has kept old pages. May raise sqlite3.Error."""
+        if self._seen is None or self._read_state() == self._seen:
+            return False
+        return self.has_jumped() or not self._compare_caches()
+
+    def _read_state(self) -> _State:
+        position = self._position
+        index = self._index
+        text = b"" if position is None else os.pread(position, _POSITION_SIZE, 0)
+        header = b"" if index is None else os.pread(index, _HEADER.size, 0)
+        return _State(text, *_HEADER.unpack(header.ljust(_HEADER.size, b"\0")))
+
+    def _compare_caches(self) -> bool:
+        """Return True if SQLite's caches have followed the database. The next comparison then starts from here."""
+        lock = sqlite3.Cursor(self._connection)
+        try:
+            state, caches = run_with_cleanup(lock.close, self._read_caches, lock)
+        except sqlite3.DatabaseError as error:
+            if getattr(error, "sqlite_errorcode", 0) != sqlite3.SQLITE_AUTH:
+                raise
+            state = self._read_state()  # the site's authorizer forbids these queries
+            caches = None
+        if self._seen and self._caches and caches:
+            # With frames in the WAL, this node is the primary, whose position also changes during a read.
+            has_moved = state.position != self._seen.position and not state.frames and not self._seen.frames
+            if has_moved and caches.data_version == self._caches.data_version:
+                return False
+            if caches.schema != self._caches.schema and caches.schema_version <= self._caches.schema_version:
+                return False
+        self._seen = state
+        self._caches = caches
+        return True
+
+    def _read_caches(self, lock: sqlite3.Cursor) -> tuple[_State, _Caches | None]:
+        lock.execute("PRAGMA main.data_version")  # keeps the read lock until its row is fetched
+        state = self._read_state()
+        schema = self._read_schema(state)
+        schema_version = sqlite3.Cursor(self._connection).execute("PRAGMA main.schema_version").fetchone()
+        data_version = lock.fetchone()
+        if data_version is None or schema_version is None:  # the site's authorizer ignores PRAGMAs
+            return state, None
+        return state, _Caches(data_version[0], schema_version[0], schema)
+
+    def _read_schema(self, state: _State) -> int:
+        """Return the schema's hash. If the schema has a new version, SQLite also loads it."""
+        if self._caches and not state.frames and _schemas.get(self._path) == (state.position, self._caches.schema):
+            return self._caches.schema
+        schema = hash(sqlite3.Cursor(self._connection).execute(_SCHEMA).fetchone())
+        if not state.frames:
+            _schemas[self._path] = (state.position, schema)
+        return schema
