@@ -1,1 +1,1 @@
-"""The programs that root runs on a machine. Each call sends their text through ssh."""
+"""The programs that root runs or installs on a machine. Each call sends their text through ssh."""

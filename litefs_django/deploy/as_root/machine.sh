@@ -27,7 +27,10 @@ quietly() { local output; output=$("$@" 2>&1 < /dev/null) || fail "$(tail -n 60 
 write() {
     [[ " ${*:2} " = *" -m "* ]] || set -- "$@" -m 644 # the install of uutils accepts only one mode
     install -D "${@:2}" /dev/null "$1.new"; cat > "$1.new"; sync "$1.new"; mv -T "$1.new" "$1"
+    sync "${1%/*}"
 }
+# Stores what other programs have written. A plain sync would also wait for LiteFS's mount, and for a backup's NFS.
+sync_disks() { sync --file-system /etc /usr /var/lib "$SITE" "$STATE"; }
 # The mv of uutils does not replace a link to a directory.
 replace_link() { ln -sfn "$1" "$2.new"; /usr/bin/python3 -ISc 'import os, sys; os.replace(*sys.argv[1:])' "$2.new" "$2"; }
 set_link() { if [ -n "$2" ]; then replace_link "releases/$2" "$SITE/$1"; else rm -f "$SITE/$1"; fi; }
@@ -242,7 +245,7 @@ claim() {
 
 write_secrets() { write "$CONFIG/secrets" -m 640 -g litefs-site; }
 write_next_secret() { write "$CONFIG/next_secret" -m 600; }
-remove_next_secret() { rm -f "$CONFIG/next_secret"; }
+remove_next_secret() { rm -f "$CONFIG/next_secret"; sync "$CONFIG"; }
 
 update_package_lists() {
     dpkg --configure --pending &> /dev/null < /dev/null || true
@@ -255,6 +258,7 @@ install_packages() {
     if ! states=$(dpkg-query --show --showformat='${db:Status-Status}\n' "$@" 2> /dev/null) || grep -qvx installed <<< "$states"; then
         update_package_lists
         quietly apt-get install --yes --no-upgrade --no-install-recommends --option DPkg::Lock::Timeout=600 "$@"
+        sync_disks # dpkg does not sync what the scripts of a package write
     fi
 }
 
@@ -280,6 +284,7 @@ install_litefs() {
     write "$SITE/litefs-$1/part" -m 755
     "$SITE/litefs-$1/part" version > /dev/null
     mv "$SITE/litefs-$1/part" "$SITE/litefs-$1/litefs"
+    sync "$SITE/litefs-$1"
 }
 
 # install_release ID VENV < ARCHIVE
@@ -310,11 +315,14 @@ install_release() {
     site_files link "$1"
     [ ! -e "$release/$(node_name)/Caddyfile" ] || quietly "$release/run" "$release/build"
     copy_linked_static "$release/static"
+    # Python does not sync a .pyc file that it writes later, and fails to import a truncated one.
+    "$release/run" python -I -m compileall -qq "$release/site" &> /dev/null < /dev/null || true
     files=$(site_files list "$1")
     write "$release/files.json" -m 640 -g litefs-site <<< "$files"
-    rm -f "$release/unused"
     sync --file-system "$release"
+    rm -f "$release/unused"
     touch "$release/installed"
+    sync "$release"
 }
 
 # install_venv RELEASE VENV
@@ -339,11 +347,24 @@ install_certificates() {
     write /etc/caddy/litefs-authority.pem <<< "$2"
 }
 
-# Checks the files of a release that `configure` would install.
+# install_caddy_repair < PROGRAM. The unit has a file of its own, which a deploy of an earlier version leaves alone.
+install_caddy_repair() {
+    update - "$CONFIG/repair-caddy"
+    update <(printf '%s\n' '[Unit]' StartLimitIntervalSec=0 '[Service]' \
+        "ExecStartPre=-/usr/bin/python3 -IS $CONFIG/repair-caddy $CADDY --starting") \
+        "$UNITS/caddy.service.d/litefs-repair.conf" units_changed
+    [ -z "$(repair_caddy)" ] || touch "$CONFIG"/caddy_{repaired,changed}
+}
+
+# Also syncs and copies new certificates. Caddy may work although this fails, for example on a full disk.
+repair_caddy() { [ ! -e "$CONFIG/repair-caddy" ] || as_caddy /usr/bin/python3 -IS "$CONFIG/repair-caddy" "$CADDY" || true; }
+
+# check_configuration ID < caddy_repair.py: checks the files of a release that `configure` would install.
 check_configuration() {
     local files
     files=$SITE/releases/$1/$(node_name)
     [ -e "$files/Caddyfile" ] || return 0
+    install_caddy_repair # the check reads the local authority
     set_link next "$1"
     if ! cmp -s "$files/Caddyfile" /etc/caddy/Caddyfile || ! cmp -s "$files/public.Caddyfile" /etc/caddy/public.Caddyfile; then
         HOME=/var/lib/caddy quietly as_caddy caddy validate --adapter caddyfile --config "$files/Caddyfile"
@@ -366,7 +387,7 @@ configure() {
     for file in "$files"/litefs-site*; do update "$file" "$UNITS/${file##*/}" units_changed; done
     if [ -e "$files/Caddyfile" ]; then
         update <(printf '[Service]\nRestart=always\nRestartSec=1\n') "$UNITS/caddy.service.d/litefs-site.conf" units_changed
-        [ -e /etc/caddy/Caddyfile.before-litefs ] || cp /etc/caddy/Caddyfile /etc/caddy/Caddyfile.before-litefs
+        [ -e /etc/caddy/Caddyfile.before-litefs ] || write /etc/caddy/Caddyfile.before-litefs < /etc/caddy/Caddyfile
         update "$files/Caddyfile" /etc/caddy/Caddyfile caddy_changed
     fi
     if [ -e "$CONFIG/units_changed" ]; then
@@ -402,10 +423,12 @@ update() {
 reload_caddy() {
     if [ -e "$CONFIG/caddy_changed" ] || ! systemctl --quiet is-active caddy; then
         systemctl --quiet enable caddy
+        systemctl reset-failed caddy 2> /dev/null || true # fails if the unit is not loaded
         # The package's own configuration has no socket through which it could be replaced.
-        { [ -S /var/lib/caddy/admin.socket ] && delaying_visitors systemctl reload caddy 2> /dev/null; } ||
-            quietly systemctl restart caddy
-        rm -f "$CONFIG/caddy_changed"
+        # After a reload, Caddy would still use the name of a damaged account.
+        { [[ -S /var/lib/caddy/admin.socket && ! -e $CONFIG/caddy_repaired ]] &&
+            delaying_visitors systemctl reload caddy 2> /dev/null; } || quietly systemctl restart caddy
+        rm -f "$CONFIG"/caddy_{repaired,changed}
     fi
 }
 
@@ -471,6 +494,7 @@ order_again() {
     local domains
     [ ! -e "$DEPLOY/token" ] && systemctl --quiet is-enabled litefs-site && systemctl --quiet is-active caddy || return 0
     forget_account_urls # for renewals, too
+    repair_caddy
     # A new domain is not public before the last step of its deploy.
     mapfile -t domains < <(grep -oP 'https://\K[^\s,]+' /etc/caddy/public.Caddyfile | grep -xFf <(xargs -n 1 < "$CONFIG/domains"))
     if [ -z "$(without_certificate "${domains[@]}")" ]; then
@@ -488,7 +512,7 @@ install_order_timer() {
         echo 'set -euo pipefail'
         declare -p PATH CADDY CONFIG DEPLOY
         declare -f as_caddy content delaying_visitors forget_account_urls order_again orders_within prepare_order \
-            without_certificate
+            repair_caddy without_certificate
         echo order_again
     ) "$CONFIG/order-certificates"
     update <(printf '%s\n' '[Unit]' 'Description=Order missing certificates' '[Service]' Type=oneshot TimeoutStartSec=5min \
@@ -573,6 +597,7 @@ remove_dns() {
     [ ! -e "$UNITS/litefs-site-dns.service" ] || systemctl --quiet disable --now litefs-site-dns
     rm -f "$UNITS/litefs-site-dns.service" "$CONFIG"/dns.json* "$DNS"/*.installed
     rm -rf "$DNS"
+    sync "$UNITS" "$CONFIG"
 }
 
 # Switching
@@ -598,6 +623,7 @@ start_timers() {
     for file in "$SITE/current/$(node_name)"/*.timer; do
         if [ -e "$UNITS/${file##*/}" ] && systemctl --quiet is-enabled litefs-site; then
             systemctl --quiet enable --now "${file##*/}"
+            sync "$UNITS"/*.wants
         fi
     done
 }
@@ -656,6 +682,7 @@ import_restored() {
 restart() {
     date +%s > "$DEPLOY/since"
     systemctl --quiet enable litefs-site
+    sync "$UNITS"/*.wants
     quietly systemctl restart litefs-site
     start_timers
 }
@@ -673,6 +700,7 @@ stop() {
     local file
     for file in "$UNITS"/litefs-site-scheduled-*.timer; do [ ! -e "$file" ] || systemctl --quiet disable --now "${file##*/}"; done
     systemctl --quiet disable litefs-site
+    sync --file-system "$UNITS"
     end_node
 }
 
@@ -716,6 +744,7 @@ turn_visitors_away() { touch "$DEPLOY/hold-visitors"; }
 upgrade() {
     quietly apt-get --yes --with-new-pkgs --option DPkg::Lock::Timeout=600 --option Dpkg::Options::=--force-confdef \
         --option Dpkg::Options::=--force-confold upgrade
+    sync_disks
 }
 
 # The node stops first: it needs Caddy to hand its role over.
@@ -776,7 +805,7 @@ remove_release() {
         rm -rf "$SITE/releases/.removed"
 }
 
-# Removes the releases that are not in use, and their virtual environments.
+# Removes the releases that are not in use, and their virtual environments. Then makes the deploy durable.
 clean() {
     local path used
     rm -f "$SITE/next"
@@ -792,6 +821,8 @@ clean() {
     for path in "$SITE"/venvs/*/; do
         grep -qxF "${path%/}" <<< "$used" || rm -rf "${path%/}.installed" "$path"
     done
+    repair_caddy > /dev/null
+    sync_disks
     survey
 }
 

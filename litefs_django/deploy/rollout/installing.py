@@ -21,6 +21,8 @@ from litefs_django.deploy.packing.machine_list import copy_without_machines
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout import written_files
 
+CADDY_REPAIR = Path(__file__).parents[1] / "as_root/caddy_repair.py"
+
 _PACKAGES = ("ca-certificates", "curl", "python3-venv")
 _FOR_DATA_NODES = ("caddy", "fuse3", "nftables")
 
@@ -116,7 +118,7 @@ def _install_release(machine: Machine, release: Release, archive: Path) -> None:
 def _check_configuration(machine: Machine, release: Release) -> None:
     if not machine.is_witness and not machine.ask("has_certificates"):
         machine.change("install_certificates", *machine.task(release.id, "certificates"))
-    machine.change("check_configuration", release.id)
+    machine.change("check_configuration", release.id, data=CADDY_REPAIR.read_bytes())
     machine.read_facts()
 
 

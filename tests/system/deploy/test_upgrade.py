@@ -9,12 +9,15 @@ from pathlib import Path
 import pytest
 
 from tests.released import FOURTH, THIRD, since, unpack
+from tests.support.machine import wait_until
 from tests.support.variants import exhaustive, releases_since
 from tests.system.deploy.machines import COMPUTER, Machines
 from tests.system.deploy.project import DOMAIN, Project, received, request, visitors
 from tests.system.deploy.saved_site import GO, MODELS, WAITING_OPERATION, page, primary
 
 STATE = "/var/lib/litefs-site"
+CADDY = "/var/lib/caddy/.local/share/caddy"
+EMPTY_CERTIFICATES = f"truncate -s 0 {CADDY}/certificates/*/*/*"  # as after a power cut
 MEDIA = 'MEDIA_ROOT, MEDIA_URL = BASE_DIR / "media", "media/"'
 STORAGE = """
 INSTALLED_APPS = [*INSTALLED_APPS, "litefs_django.files"]
@@ -59,9 +62,13 @@ def test_upgrade_and_rollback(project: Project, machines: Machines, release: str
         project.next_release()
         project.deploy()
         assert {page(machines, number)["release"] for number in numbers} == {2}
+        as_site(machines, 1, "ls __pycache__/manage.*.pyc")  # compiled and synced, although nothing imports it
+        machines.run(1, f"ls {CADDY}/litefs-copies/certificates/*/*/*.crt")
         project.deploy("rollback")
         assert {page(machines, number)["release"] for number in numbers} == {1}
     assert visits.failures == []
+    machines.run(1, f"{EMPTY_CERTIFICATES}; systemctl restart caddy")  # the repair outlasts the rollback
+    wait_until(lambda: request(machines, 1)[0] == 200, "it serves")
 
 
 @pytest.mark.exhaustive
@@ -117,6 +124,15 @@ def test_files_are_rescued(project: Project, machines: Machines, numbers: list[i
     assert machines.run(1, f"cat {STATE}/rescued/{older}/site/note.txt") == "earlier"
     assert machines.run(last, f"cat {STATE}/rescued/{new}/site/note.txt") == "later"
     assert (project.path / "litefs_settings.py").read_text() == settings
+
+
+@pytest.mark.exhaustive
+def test_deploy_repairs_a_caddy_that_systemd_has_given_up(project: Project, machines: Machines) -> None:
+    deploy_with(FOURTH, project, 1)
+    machines.run(1, f"{EMPTY_CERTIFICATES}; truncate -s 0 {CADDY}/acme/*/users/*/*; ! systemctl restart caddy")
+    machines.wait_for(1, "systemctl start caddy; systemctl is-failed caddy")
+    project.variables = {}
+    assert project.deploy().endswith("Healthy.\n")
 
 
 @pytest.mark.exhaustive

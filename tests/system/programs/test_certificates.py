@@ -56,6 +56,10 @@ TIMER = "bash /srv/config/order-certificates"
 class Network(Machines):
     caddy = Path("/usr/bin/caddy")
 
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory, directory)
+        self._caddies: dict[int, subprocess.Popen[bytes]] = {}
+
     def add(self, number: int, count: int) -> None:
         """Start one of `count` machines with a new disk, as a deploy leaves it before its last step."""
         stack = self.running[number] = ExitStack()
@@ -66,9 +70,21 @@ class Network(Machines):
         self.shell(number, f"ip link set eth0 address 02:00:00:00:00:0{number} up")
         self.shell(number, f"ip address add {address(number)}/24 dev eth0; cd {disk}; {MOUNTS}")
         self.shell(number, f"mount --bind {self.caddy} /usr/bin/caddy")
-        with (disk / "srv/log").open("w") as log:
-            stack.callback(stack.enter_context(subprocess.Popen([*self.enter(pid), *CADDY.split()], stderr=log)).kill)
+        self.start_caddy(number)
+
+    def start_caddy(self, number: int) -> None:
+        pid = self._networks[number]
+        with (self.directory / f"machine{pid}/srv/log").open("w") as log:
+            process = self.running[number].enter_context(
+                subprocess.Popen([*self.enter(pid), *CADDY.split()], stderr=log)
+            )
+        self.running[number].callback(process.kill)
+        self._caddies[number] = process
         self.wait_for_log(number, "serving initial configuration")
+
+    def kill_caddy(self, number: int) -> None:
+        self._caddies[number].kill()
+        self._caddies[number].wait()
 
     def _files(self, number: int, count: int) -> dict[str, str]:
         hosts, name = {each: f"web{each}{layout.HOST_SUFFIX}" for each in range(1, count + 1)}, f"web{number}"
@@ -120,7 +136,7 @@ def network(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.
     script = f"{machine_module._SCRIPT.read_text()}\nCONFIG=/srv/config\n"
     write(tmp_path, {"litefs_deploy/public.Caddyfile": AUTHORITIES, "script": script})
     monkeypatch.setattr(machine_module, "_SCRIPT", tmp_path / "script")
-    with Network(tmp_path, tmp_path) as network:
+    with Network(tmp_path) as network:
         if version := getattr(request, "param", ""):
             require_program("micromamba")
             network.caddy = conda_package(f"caddy={version}") / "caddy"

@@ -1,0 +1,112 @@
+"""The real Caddy starts, and serves, with the files that a power cut can leave.
+
+The test runs the commands of the unit itself. tests/system/deploy/test_upgrade.py uses systemd.
+"""
+
+from __future__ import annotations
+
+import shlex
+
+import pytest
+
+from litefs_django.deploy.machines.machine import Machine
+from litefs_django.deploy.rollout.installing import CADDY_REPAIR
+from tests.support.machine import wait_until
+from tests.support.variants import exhaustive
+from tests.system.deploy.project import DOMAIN, count_certificates
+from tests.system.programs.test_certificates import TIMER, Network
+from tests.system.programs.test_certificates import network as network
+
+STORAGE = "/var/lib/caddy/.local/share/caddy"
+UNIT = "/etc/systemd/system/caddy.service.d/litefs-repair.conf"
+CERTIFICATE = f"certificates/*/{DOMAIN}/*"
+AUTHORITY = "pki/authorities/local"
+NEW_KEY = "openssl ecparam -name prime256v1 -genkey -noout -out"
+EMPTY_ALL = "rm -rf litefs-copies; find . -type f -exec truncate -s 0 {} +"
+EMPTY_LOCK = f"mkdir -p locks; touch locks/issue_cert_{DOMAIN}.lock"
+
+
+def as_caddy(network: Network, script: str) -> str:
+    return network.shell(
+        1, f"cd {STORAGE}; setpriv --reuid=caddy --regid=caddy --clear-groups sh -ec {shlex.quote(script)}"
+    )
+
+
+def install_repair() -> None:
+    Machine("web1", "1", is_witness=False).call("install_caddy_repair", data=CADDY_REPAIR)
+
+
+def restart_after(network: Network, damage: str) -> None:
+    network.kill_caddy(1)
+    as_caddy(network, f"{damage}; $(sed -n 's/^ExecStartPre=-//p' {UNIT})")
+    network.start_caddy(1)
+
+
+def wait_until_trusted(network: Network) -> None:
+    wait_until(lambda: network.is_trusted(1), "it has a certificate", context=lambda: network.log(1))
+
+
+def test_renewal_needs_no_new_order(network: Network) -> None:
+    network.add(1, 1)
+    install_repair()
+    network.deploy()
+    network.shell(1, TIMER)
+    for damage in (
+        f"truncate -s 0 {CERTIFICATE}",
+        f"truncate -s -100 {CERTIFICATE}.crt",
+        f"{NEW_KEY} {CERTIFICATE}.key",
+        f"shred --exact --zero -n 0 {CERTIFICATE}.json",
+        f"rm {CERTIFICATE}.crt",
+    ):
+        restart_after(network, damage)
+        assert network.is_trusted(1), damage
+    assert count_certificates(network) == 1
+    assert as_caddy(network, "find litefs-copies -perm /077") == ""
+
+    restart_after(network, "rm -r certificates")  # as the manual says for a stolen key
+    assert as_caddy(network, "find litefs-copies/certificates -type f") == ""
+
+
+@pytest.mark.parametrize("network", ["", exhaustive("2.11")], indirect=True)
+def test_first_order(network: Network) -> None:
+    network.add(1, 1)
+    install_repair()
+    network.deploy()
+    restart_after(network, f"{EMPTY_ALL}; {EMPTY_LOCK}")
+    wait_until_trusted(network)
+
+
+def test_caddy_that_runs_with_a_damaged_account(network: Network) -> None:
+    """An earlier version has deployed this machine."""
+    network.add(1, 1)
+    network.deploy()
+    network.kill_caddy(1)
+    as_caddy(network, f"rm -r certificates; {EMPTY_ALL}")
+    network.start_caddy(1)
+    network.wait_for_log(1, '"level":"error"')
+    install_repair()
+    Machine("web1", "1", is_witness=False).call("reload_caddy", may_fail=True)
+    network.shell(1, "test -e /srv/restarted")
+    network.kill_caddy(1)
+    network.start_caddy(1)
+    wait_until_trusted(network)
+
+
+def test_local_authority(network: Network) -> None:
+    def root_after(damage: str) -> str:
+        restart_after(network, damage)
+        visit = f"curl -s --noproxy '*' --cacert {AUTHORITY}/root.crt --resolve own.test:443:127.0.0.1 https://own.test"
+        wait_until(
+            lambda: as_caddy(network, f"{visit} || true") == "hello", "it serves", context=lambda: network.log(1)
+        )
+        return as_caddy(network, f"cat {AUTHORITY}/root.crt")
+
+    network.add(1, 1)
+    install_repair()
+    network.shell(1, r"printf 'own.test {\ntls internal\nrespond hello\n}\n' > /etc/caddy/public.Caddyfile")
+    network.shell(1, r"sed -i 's/^\tgrace_period/\tskip_install_trust\n&/' /etc/caddy/Caddyfile")
+    network.shell(1, f"install -d -o caddy {STORAGE}")
+    root = root_after("true")
+    assert root_after(f"truncate -s 0 {AUTHORITY}/intermediate.key") == root
+    assert root_after(f"truncate -s 0 {AUTHORITY}/root.crt") == root
+    assert root_after(f"rm -r litefs-copies; truncate -s 0 {AUTHORITY}/root.key") != root
