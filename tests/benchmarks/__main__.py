@@ -12,7 +12,7 @@ import django
 
 NAMES = (
     "backup caches commits deployed distances failover forwarding full_load idle large losses metrics migrations pages "
-    "queues reads relay replicas sizes strangers synchronous uploads writers"
+    "queues reads relay replicas sizes strangers synchronous uploads versions writers"
 )
 
 

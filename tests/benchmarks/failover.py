@@ -19,7 +19,7 @@ from typing import Any
 
 from litefs_django._litefs.peers.control import ask
 from tests.benchmarks.sides import running
-from tests.released import THIRD
+from tests.released import LAST
 from tests.support.cluster import Cluster
 from tests.support.node import Node
 from tests.support.writers import Writers
@@ -81,7 +81,7 @@ def run() -> list[dict[str, Any]]:
     """One line for each event and side."""
     figures = []
     for name, event, targets in EVENTS:
-        sides: list[Side] = [(RAFT, {}, ROUNDS), (f"Raft, version {THIRD}", {"release": THIRD}, ROUNDS)]
+        sides: list[Side] = [(RAFT, {}, ROUNDS), (f"Raft, version {LAST}", {"release": LAST}, ROUNDS)]
         if event not in (lose_standby, pause_standby):
             sides += [
                 (ASYNCHRONOUS, {"SYNCHRONOUS_MODE": False}, ROUNDS),

@@ -1,0 +1,19 @@
+"""A page that does little else than its queries, beside the views for `Visitor`."""
+
+from __future__ import annotations
+
+from django.db import transaction
+from django.http import HttpRequest, JsonResponse
+from django.urls import path
+
+import litefs_django
+from tests.support.project import visits
+from tests.support.project.models import Tag
+
+
+def page(request: HttpRequest) -> JsonResponse:
+    names = [tag.name for number in range(10) for tag in Tag.objects.filter(pk=number + 1)]
+    return JsonResponse({"names": names, "package": litefs_django.__path__[0]})
+
+
+urlpatterns = [path("page/", page), path("atomic/", transaction.atomic(page)), *visits.urlpatterns]
