@@ -16,8 +16,10 @@ from django.db import OperationalError, transaction
 
 from litefs_django.db.backends.sqlite3 import pool, role_tracking
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
+from litefs_django.db.backends.sqlite3.changes import ChangeDetector
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.backends.sqlite3.reading import read_lock
+from litefs_django.db.backends.sqlite3.writing.wal_index import WalIndex
 from litefs_django.db.backends.sqlite3.writing.write_locks import WriteLocks
 from litefs_django.exceptions import NotPrimaryError
 from tests.support.cluster import Cluster
@@ -379,6 +381,25 @@ def test_no_connection_outlives_a_change(cluster: Cluster, here: DatabaseWrapper
     create(here)
     cluster.wait_equal()
     assert new_names(there) == {"new"}
+
+
+@pytest.mark.parametrize("step", [(WalIndex, "repair"), (ChangeDetector, "start")], ids=["begin", "opening"])
+def test_a_block_that_reads_is_not_refused_after_the_last_check(
+    cluster: Cluster, here: DatabaseWrapper, monkeypatch: pytest.MonkeyPatch, step: tuple[type, str]
+) -> None:
+    original = getattr(*step)
+
+    def demote_afterwards(*args: Any, **kwargs: Any) -> None:
+        monkeypatch.undo()
+        original(*args, **kwargs)
+        cluster.hand_off(cluster.replica)
+        cluster.wait_settled()
+
+    here.close()
+    pool.close_unused()
+    monkeypatch.setattr(*step, demote_afterwards)
+    in_atomic(here, used)
+    assert not here.connection.is_writable
 
 
 def test_a_transaction_does_not_continue_when_the_role_returns(

@@ -8,18 +8,21 @@ import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from django.db import OperationalError, transaction
 
+from litefs_django._litefs.system.node_file import NodeFileLeaseWriter
 from litefs_django.db.backends.sqlite3 import pool
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.connection import GuardedConnection
 from litefs_django.db.backends.sqlite3.reading import read_lock
-from litefs_django.db.backends.sqlite3.watcher import Watcher
+from litefs_django.db.backends.sqlite3.watcher import Watcher, get_watcher
 from tests.support.cluster import Cluster
 from tests.support.connections import DjangoConnections, run_python
 from tests.support.library import query, raw
+from tests.support.machine import wait_until
 from tests.support.node import Node
 from tests.support.supervisor import Supervisor
 
@@ -125,6 +128,54 @@ def test_a_snapshot_closes_idle_connections(pair: Cluster, django_connection: Dj
     assert not connection.get_autocommit()
 
 
+# Changes of the role. `tests/cluster/test_roles.py` has real ones, but cannot delay the supervisor's count.
+
+
+def lose_and_regain_role(supervisor: Supervisor, connection: DatabaseWrapper) -> None:
+    for is_primary in (True, False, True):
+        supervisor.node_file.set_role(is_primary=is_primary)
+    get_watcher(connection.get_litefs_settings()).check()
+    wait_until(lambda: connection.connection.is_closed, "the connection is closed")
+
+
+@pytest.mark.parametrize("autocommit", [True, False])
+def test_a_closed_connection_rolls_back(node: Node, django_connection: DjangoConnections, autocommit: bool) -> None:
+    with Supervisor(node) as supervisor:
+        connection = django_connection(node)
+        query(connection, table("a"))
+        with raw(connection).blobopen("a", "name", 1, readonly=True) as blob:
+            assert blob.read() == b"a"
+        connection.set_autocommit(autocommit)
+        lose_and_regain_role(supervisor, connection)
+        connection.rollback()
+        assert query(connection, "SELECT * FROM a") == [("a",)]
+        assert connection.get_autocommit() is autocommit
+
+
+def test_a_closed_connection_keeps_its_hooks(node: Node, django_connection: DjangoConnections) -> None:
+    with Supervisor(node) as supervisor:
+        connection = django_connection(node)
+        connection.settings_dict["AUTOCOMMIT"] = False
+        hook = Mock()
+        with transaction.atomic(connection.alias):
+            connection.on_commit(hook)
+        connection.commit()
+        lose_and_regain_role(supervisor, connection)
+        connection.set_autocommit(True)
+        hook.assert_called_once_with()
+
+
+def test_a_role_that_the_supervisor_has_not_counted(node: Node, django_connection: DjangoConnections) -> None:
+    with Supervisor(node):
+        connection = django_connection(node)
+        query(connection, table("a"))
+        first = raw(connection)
+        node.empty_wal()
+        NodeFileLeaseWriter(node.run_path).set_history(3)
+        query(connection, "INSERT INTO a VALUES ('new')")
+        assert raw(connection) is not first
+
+
 # Transactions.
 
 
@@ -132,7 +183,11 @@ def deny_pragmas(action: int, *arguments: Any) -> int:
     return sqlite3.SQLITE_DENY if action == sqlite3.SQLITE_PRAGMA else sqlite3.SQLITE_OK
 
 
-@pytest.mark.parametrize("authorizer", [None, deny_pragmas])
+def deny_a_function(action: int, *arguments: Any) -> int:
+    return sqlite3.SQLITE_DENY if "group_concat" in arguments else sqlite3.SQLITE_OK
+
+
+@pytest.mark.parametrize("authorizer", [None, deny_pragmas, deny_a_function])
 def test_transactions_keep_the_connection(pair: Cluster, django_connection: DjangoConnections, authorizer: Any) -> None:
     write(pair.primary, "PRAGMA journal_mode = WAL", table("a"))
     pair.wait_equal()

@@ -2,19 +2,31 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection, HTTPResponse
+from threading import Event
 
 import pytest
 
 from litefs_django.db.backends.sqlite3.watcher import Watcher
 from tests.support.connections import DjangoConnections
-from tests.support.library import Statement, create, create_in_atomic, make_library, new_names, query, selected
+from tests.support.library import (
+    Statement,
+    create,
+    create_in_atomic,
+    in_atomic,
+    make_library,
+    new_names,
+    query,
+    selected,
+)
 from tests.support.node import DATABASE, Node
 
 # Holds the last of the four read locks, as a reader does that has found the others taken.
@@ -77,3 +89,24 @@ def test_stray_locks_are_released(
     assert read_locks(node).count("shared") == before.count("shared")
     cursor.close()
     node.empty_wal()
+
+
+def test_stray_locks_while_writers_queue(node: Node, django_connection: DjangoConnections) -> None:
+    is_done = Event()
+
+    def write() -> None:
+        own = django_connection(node)
+        while not is_done.is_set():
+            in_atomic(own, lambda _: is_done.wait(0.02))
+
+    connection = django_connection(node)
+    make_library(connection)
+    fcntl.lockf(connection.connection.transaction.wal_index.find_index(), fcntl.LOCK_EX | fcntl.LOCK_NB, 1, 126)
+    with ThreadPoolExecutor(3) as pool:
+        writers = [pool.submit(write) for _ in range(3)]
+        try:
+            node.wait_for(lambda: "exclusive" not in read_locks(node), "the lock is released", timeout=30)
+        finally:
+            is_done.set()
+    for writer in writers:
+        writer.result()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import os
+import re
 import signal
 import time
 from collections.abc import Callable, Iterator
@@ -38,8 +39,8 @@ _UNMOUNTED = b"invalid argument"
 _FAILED_COMMIT = b"panic in handler"
 _HANDOFF = b"acquiring existing lease from handoff"  # no error: a switchover to this node
 # LiteFS logs these lines just before it becomes the primary, and just after it has stopped being one.
-_PROMOTED = b"primary lease acquired"
-_DEMOTED = b"exiting primary"
+_PROMOTED = re.compile(rb"msg\W+[0-9A-F]{16}: primary lease acquired")
+_DEMOTED = re.compile(rb"msg\W+[0-9A-F]{16}: exiting primary")
 
 
 class LiteFSProcess:
@@ -230,9 +231,9 @@ class LiteFSProcess:
         is_stopping = _STOPS in line or (_UNMOUNTED in line and (litefs is None or litefs.is_stopping))
         if _HANDOFF in line:
             self.handoff_at = time.monotonic()
-        elif _PROMOTED in line:
+        elif _PROMOTED.search(line):
             self._node_file.set_role(is_primary=True)
-        elif _DEMOTED in line:
+        elif _DEMOTED.search(line):
             self._node_file.set_role(is_primary=False)
         elif _NOT_RECOVERED in line and not is_stopping:
             # The disk is full, and the last transactions are still in the WAL. LiteFS continues without them: the next

@@ -53,6 +53,7 @@ class StalledReplicaWatch(Watch):
         return reason if generation == self._litefs.generation else ""
 
     def check(self) -> None:
+        self._fault = (0, "")
         generation = self._litefs.generation
         report = self._litefs.mount_report
         if not report.is_up:
@@ -97,7 +98,6 @@ class StalledReplicaWatch(Watch):
     def _end_stall(self) -> None:
         self._positions = None
         self._factor = 1
-        self._fault = (0, "")
         if self._is_stalled:
             logger.info("this replica is no longer behind a primary, passing the readiness check")
             self._is_stalled = False

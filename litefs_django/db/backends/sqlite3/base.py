@@ -112,17 +112,25 @@ class DatabaseWrapper(InterruptibleWrapper):
         if entry := pool.take(key) if is_plain else None:
             connection = entry.connection
         else:
-            try:
-                # Monitoring tools replace sqlite3.connect() to return a proxy, which the guarded cursors cannot use.
-                connection = inspect.unwrap(super().get_new_connection(conn_params | opening.opening_parameters(file)))
-            except StaleConnection as error:  # from Django's first statements on a connection
-                raise LiteFSUnavailable("LiteFS stopped while the connection was being opened.") from error
+            connection = self._open_guarded(conn_params)
             connection.setup.end_options()
             entry = pool.register(connection, key) if is_plain else None
         self._pool_entry, connection.find_queue = entry, None
         if is_plain and self.settings_dict["OPTIONS"].get("group_commit", True):
             connection.find_queue = partial(opening.find_queue, file, conn_params, connection.setup.pragmas)
         return connection
+
+    def _open_guarded(self, conn_params: dict[str, Any], *, may_repeat: bool = True) -> Any:
+        from litefs_django.db.backends.sqlite3.opening import opening_parameters
+
+        try:
+            connection = super().get_new_connection(conn_params | opening_parameters(self.database_file))
+        except StaleConnection as error:  # from Django's first statements on a connection
+            if may_repeat:
+                return self._open_guarded(conn_params, may_repeat=False)
+            raise LiteFSUnavailable("LiteFS stopped or changed while the connection was being opened.") from error
+        # Monitoring tools replace sqlite3.connect() to return a proxy, which the guarded cursors cannot use.
+        return inspect.unwrap(connection)
 
     def init_connection_state(self) -> None:
         super().init_connection_state()
@@ -209,6 +217,9 @@ class DatabaseWrapper(InterruptibleWrapper):
         old, autocommit = self.connection, self.autocommit
         old.is_reserved = False
         self._keep_foreign_keys_off(old)
+        # After commit(), its hooks wait for set_autocommit(True). connect() would run them too early, or drop them.
+        committed_hooks = self.run_on_commit if self.run_commit_hooks_on_set_autocommit_on else []
+        self.run_commit_hooks_on_set_autocommit_on = False
         try:
             with self.wrap_database_errors:
                 self.connect()
@@ -217,6 +228,13 @@ class DatabaseWrapper(InterruptibleWrapper):
         except BaseException:
             self.connection, self.autocommit = old, autocommit
             raise
+        finally:
+            if committed_hooks:
+                self.run_on_commit = committed_hooks
+                self.run_commit_hooks_on_set_autocommit_on = True
+        # A receiver of connection_created may be running. It continues on the new connection.
+        self.connection.setup.is_complete = old.setup.is_complete
+        old.setup.is_complete = True
         # A transaction on the old connection can no longer be committed.
         old.transaction.locks.release_writer_lock()
 

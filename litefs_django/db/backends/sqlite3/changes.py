@@ -18,6 +18,7 @@ from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 
 _HEADER = struct.Struct("=8xI4xI12x8s")  # of the WAL index: changes, frames and salt
 _POSITION_SIZE = 34  # bytes; Linux asks LiteFS for the file's size before any longer read
+_NOT_AUTHORIZED = (sqlite3.SQLITE_AUTH, sqlite3.SQLITE_ERROR)  # the second is for SQL functions
 # A BLOB, so that the connection's text_factory has no effect.
 _SCHEMA = "SELECT CAST(group_concat(rootpage || ' ' || coalesce(sql, name)) AS BLOB) FROM main.sqlite_master"
 
@@ -142,7 +143,7 @@ class ChangeDetector:
         try:
             state, caches = run_with_cleanup(lock.close, self._read_caches, lock)
         except sqlite3.DatabaseError as error:
-            if getattr(error, "sqlite_errorcode", 0) != sqlite3.SQLITE_AUTH:
+            if getattr(error, "sqlite_errorcode", 0) not in _NOT_AUTHORIZED:
                 raise
             state = self._read_state()  # the site's authorizer forbids these queries
             caches = None

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import partial
 from typing import Any, TypeVar
-from weakref import proxy
+from weakref import proxy, ref
 
 from django.db.backends.sqlite3 import _functions
 
@@ -67,6 +67,7 @@ class GuardedConnection(sqlite3.Connection):
     is_reserved = True  # until Django sets the autocommit mode: after opening, and at the end of atomic()
     stays_open = False  # True if some code uses it without its locks, so that no other thread may close it
     _checked_foreign_keys = True  # before it was abandoned
+    _isolation_level: Any = None  # the same
     _checked_period: object = None  # of the read lock
 
     def __init__(
@@ -84,6 +85,7 @@ class GuardedConnection(sqlite3.Connection):
         self.is_writable = is_writable  # True if it was opened on the primary; never changes
         self.one_at_a_time = threading.RLock()  # threads that share a connection share its locks, too
         self._process = os.getpid()
+        self._blobs: list[ref[sqlite3.Blob]] = []
         self.role = RoleTracker(self, database_file, is_writable, device, generation, role_changes)
         self.read_lock = shared_read_lock(database_file.path, device, database_file.node_file)
         self.reads = OpenReads(self, database_file)
@@ -122,7 +124,8 @@ class GuardedConnection(sqlite3.Connection):
             if not self.is_writable:
                 self.read_lock.pause()
                 wait_until_applied(self.database_file)
-            self.raise_if_replaced()  # in the transaction, Django could not open a new connection
+            if not self.is_writable or kind in (StatementKind.BEGIN, StatementKind.SAVEPOINT):  # no writer lock
+                self.raise_if_replaced()  # in the transaction, Django could not open a new connection
             self.reads.begin_transaction()
         request = current_request.get() if self.setup.is_complete else None  # no request causes setup writes
         if request is not None and request.may_have_run and kind in _WRITES and self.is_writable:
@@ -231,10 +234,13 @@ class GuardedConnection(sqlite3.Connection):
     def _abandon_if_idle(self) -> None:
         if self.is_closed or self.stays_open or self.is_reserved or not self.setup.is_complete or self.in_transaction:
             return
+        if any(map(_is_open, self._blobs)):
+            return
         is_deleted = self.role.changes.file.is_deleted()
         if self.reads.cursors and not is_deleted:  # they may have rows to fetch
             return
         self._checked_foreign_keys = self.checks_foreign_keys()
+        self._isolation_level = self.isolation_level
         self.role.mark_unusable("has deleted the database" if is_deleted else "has changed its role or the database")
         self.is_abandoned = True
         run_with_cleanup(self._close_with_cursors, lambda: None)
@@ -288,15 +294,21 @@ class GuardedConnection(sqlite3.Connection):
     @property
     def isolation_level(self) -> Any:
         """As sqlite3's: None is autocommit; "" begins a transaction before DML."""
-        return super().isolation_level
+        return self._isolation_level if self.is_abandoned else super().isolation_level
 
     @isolation_level.setter
     def isolation_level(self, level: Any) -> None:
         if level is None:
             # sqlite3 would commit here, without the guards.
             self.commit()
-        run_locked(self.reads.statement_lock, _ISOLATION_LEVEL.__set__, self, level)
+        run_locked(self.reads.statement_lock, self._set_isolation_level, level)
         self.is_reserved = False
+
+    def _set_isolation_level(self, level: Any) -> None:
+        if self.is_abandoned:
+            self._isolation_level = level
+        else:
+            _ISOLATION_LEVEL.__set__(self, level)
 
     def backup(self, target: sqlite3.Connection, **kwargs: Any) -> None:
         run_locked(self.one_at_a_time, partial(self._backup, target, **kwargs))
@@ -324,9 +336,16 @@ class GuardedConnection(sqlite3.Connection):
             extend(extended, pages)
             extended.backup(target)
 
-    def blobopen(self, *args: Any, readonly: bool = False, **kwargs: Any) -> sqlite3.Blob:
+    def blobopen(self, *args: Any, **kwargs: Any) -> sqlite3.Blob:
+        def open_and_remember() -> sqlite3.Blob:
+            blob = self._open_blob(*args, **kwargs)
+            self._blobs = [*filter(_is_open, self._blobs), ref(blob)]
+            return blob
+
+        return run_locked(self.one_at_a_time, open_and_remember)
+
+    def _open_blob(self, *args: Any, readonly: bool = False, **kwargs: Any) -> sqlite3.Blob:
         self.setup.is_custom = True  # an open blob keeps a read transaction open
-        self.stays_open = True
         self.raise_if_replaced()
         self.counters.apply()
         open_blob = super().blobopen
@@ -335,6 +354,14 @@ class GuardedConnection(sqlite3.Connection):
         if not self.in_transaction:
             raise sqlite3.NotSupportedError("Open a blob for writing inside transaction.atomic().")
         return self.run(StatementKind.WRITE, lambda: open_blob(*args, readonly=False, **kwargs))
+
+
+def _is_open(reference: ref[sqlite3.Blob]) -> bool:
+    blob = reference()
+    try:
+        return blob is not None and blob.tell() >= 0
+    except sqlite3.ProgrammingError:
+        return False
 
 
 def _customizing(method: Any) -> Any:

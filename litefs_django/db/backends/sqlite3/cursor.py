@@ -52,7 +52,9 @@ class GuardedCursor(sqlite3.Cursor):
         role, reads = connection.role, connection.reads
         # Faster than `raise_if_stale` alone, and each read runs this check.
         node = role.node_file
-        if role.has_changed or role.generation != node.generation() or role.role_changes < node.role_changes():
+        if role.has_changed or role.generation != node.generation():
+            role.raise_if_stale()
+        if role.role_changes < node.role_changes() and connection.setup.is_complete:
             role.raise_if_stale()
         if reads.is_canceling:
             reads.wait_for_cancellation()  # otherwise the watcher could also cancel the retry of a read
@@ -178,6 +180,7 @@ class GuardedCursor(sqlite3.Cursor):
     def executescript(self, script: str, /) -> GuardedCursor:
         connection = self.connection
         connection.commit()
+        connection.role.raise_if_stale()
         super().executescript("")  # fails if the cursor is closed
         isolation_level = connection.isolation_level
 

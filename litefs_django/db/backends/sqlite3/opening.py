@@ -125,7 +125,7 @@ def _prepare(connection: GuardedConnection, *, is_empty: bool) -> GuardedConnect
         watcher.add(connection)
         if watcher.has_deleted(database_file, connection.role.device):  # since `opening_parameters`
             raise as_deleted_error(database_file.path)
-        run_locked(connection.one_at_a_time, _run_first_statements, connection, is_empty)
+        run_locked(connection.reads.statement_lock, _run_first_statements, connection, is_empty)
     except BaseException as error:
         try:
             if is_storage_error(error) and connection.transaction.wal_index.discard_if_outdated():

@@ -42,6 +42,7 @@ class RoleTracker:
     def __post_init__(self) -> None:
         self.node_file = self.database_file.node_file
         self.writes_file = self.database_file.writes_file(self.generation)
+        self._history = self.node_file.history()
         self.changes = ChangeDetector(self.connection, self.database_file)
         if self.role_changes % 2 != self.is_writable:
             self.role_changes += 1  # the supervisor has not counted the last change yet
@@ -98,6 +99,8 @@ class RoleTracker:
             return True
         if self.generation not in (_STOPPED, self.node_file.generation()):
             return False
+        if self.is_writable and self.database_file.settings.leader_election == "consul":
+            self.refresh()  # `_has_left_role` has no history to compare
         if self.has_changed or self.node_file.role_changes() > self.role_changes:
             return True
         try:
@@ -143,7 +146,10 @@ class RoleTracker:
             self.raise_if_stale()
 
     def _has_left_role(self) -> bool:
-        return self.refresh() is not Role.PRIMARY or self.node_file.role_changes() > self.role_changes
+        """True if this node is a replica, or has been one. The count alone is late if the supervisor's log blocks."""
+        if self.refresh() is not Role.PRIMARY:
+            return True
+        return self.node_file.role_changes() > self.role_changes or self.node_file.history() != self._history
 
     def check(self) -> None:
         """Raise StaleConnection if LiteFS has stopped or this node's role has changed. Costs one stat."""

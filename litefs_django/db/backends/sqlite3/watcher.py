@@ -9,11 +9,12 @@ import os
 import sqlite3
 import threading
 import time
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from weakref import ref
 
 from litefs_django._litefs.config.settings import LiteFSSettings
+from litefs_django._litefs.system.file_lock import writer_lock_path
 from litefs_django._litefs.system.interrupts import run_locked
 from litefs_django._litefs.system.threads import Loop
 from litefs_django.db.backends.sqlite3.connection import GuardedConnection
@@ -22,6 +23,7 @@ from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable
 from litefs_django.db.backends.sqlite3.reading import read_lock
 from litefs_django.db.backends.sqlite3.reading.long_reads import LongReads
 from litefs_django.db.backends.sqlite3.writing import stray_locks
+from litefs_django.db.backends.sqlite3.writing.write_locks import open_lock
 
 # Seconds.
 _INTERVAL = 1.0
@@ -72,14 +74,15 @@ class Watcher:
         for lock in read_lock.open_locks():
             lock.close_if_deleted()
         for file, device in stray_locks.find(self._mount_path):
-            run_locked(self.mutex, self._release_stray_locks, file, device)
+            with closing(open_lock(file, writer_lock_path)) as writer_lock:
+                if writer_lock.acquire(_INTERVAL):
+                    run_locked(self.mutex, self._release_stray_locks, file, device)
         self._long_reads.check([each.reads for each in self._open_connections()])
 
     def _release_stray_locks(self, file: DatabaseFile, device: int) -> None:
-        """Pause all connections to the database, so that none takes a lock meanwhile. If one is busy, do nothing."""
+        """Pause all readers of the database, so that none takes a lock meanwhile. If one is busy, do nothing."""
         connections = [each for each in self._open_connections(file.path) if each.role.device == device]
-        locks = [each.one_at_a_time for each in connections]
-        locks += [each.reads.statement_lock for each in connections]
+        locks = [each.reads.statement_lock for each in connections]
         locks.append(read_lock.shared_read_lock(file.path, device, file.node_file).mutex)
         deadline = time.monotonic() + _STATEMENT_TIMEOUT
         with ExitStack() as stack:
@@ -87,9 +90,7 @@ class Watcher:
                 if not lock.acquire(timeout=max(0.0, deadline - time.monotonic())):
                     return
                 stack.callback(lock.release)
-            # A group runs its statements without these locks.
-            if not any(each.transaction.locks.has_writer_lock for each in connections):
-                stray_locks.release(file, device)
+            stray_locks.release(file, device)
 
     def has_deleted(self, file: DatabaseFile, device: int) -> bool:
         """True if this process still has a deleted database of this name open."""

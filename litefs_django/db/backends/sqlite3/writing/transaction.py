@@ -163,13 +163,10 @@ class Transaction:
             waited = self._take_writer_lock(may_skip_check=True)
             if kind is StatementKind.DML:
                 check_first_write(self._role)  # a refused write must leave no transaction open
-                self._execute(lambda: sqlite3.Cursor(self.connection).execute("BEGIN IMMEDIATE"), waited=waited)
-                self._role.writes_file.record_transaction()
+                self._lock_database(lambda: sqlite3.Cursor(self.connection).execute("BEGIN IMMEDIATE"), waited)
                 self._changes_before = self.connection.total_changes
                 return self._write(statement)
-            result = self._execute(statement, waited=waited)
-            self._role.writes_file.record_transaction()
-            return result
+            return self._lock_database(statement, waited)
         except NotPrimaryError:
             if kind is StatementKind.BEGIN_WRITE:
                 # The transaction may only read, which a replica allows.
@@ -179,6 +176,18 @@ class Transaction:
             if self.connection.in_transaction:
                 raise
             raise StaleConnection("LiteFS has stopped.") from error
+
+    def _lock_database(self, begin: Callable[[], T], waited: float) -> T:
+        """Run BEGIN IMMEDIATE. LiteFS can change the database while SQLite waits for the lock."""
+        result = self._execute(begin, waited=waited)
+        try:
+            self._role.raise_if_replaced()
+        except LiteFSUnavailable:
+            if self._role.refresh() is not Role.GONE:  # otherwise ROLLBACK would hang
+                sqlite3.Connection.rollback(self.connection)
+            raise
+        self._role.writes_file.record_transaction()
+        return result
 
     def _write(self, statement: Callable[[], T]) -> T:
         """Run a write inside a transaction, which may have begun without the writer lock."""

@@ -31,8 +31,8 @@ class Replica:
         for _ in range(seconds):
             self.now += 1
             self.watch.check()
-        if self.watch.fault:
-            return "restarts"
+            if self.watch.fault:
+                return "restarts"
         return "not ready" if self.published[-1] else "ready"
 
 
