@@ -1,4 +1,4 @@
-"""Lets a replica pass the backup that it has written last to its primary (DESIGN.md, "All nodes restart")."""
+"""Lets the backup's last owner, now a replica, pass it to the new primary (DESIGN.md, "All nodes restart")."""
 
 from __future__ import annotations
 

@@ -39,7 +39,7 @@ from litefs_django._litefs.databases.transaction_files import Header, LtxFiles, 
 logger = logging.getLogger("litefs_django.backup")
 
 LATE_UPLOADS = 900  # seconds after which no file of the former owner arrives
-_MAX_LOSS = 60 * SECOND  # a node that lacks older transactions of the owner has not just lost them in a failover
+_MAX_LOSS = 60 * SECOND  # a failover loses less; a node that lacks more counts as an old disk image
 
 _FIX = (
     'If this node is a copy, set LITEFS["BACKUP"] to a new URL. To get the data in the backup back, stop all nodes, '

@@ -89,7 +89,7 @@ def _advise(facts: Facts, record: InSync) -> str:
 
 
 def _most_advanced(facts: Facts, record: InSync) -> str | None:
-    """This need not be the standby: it confirms from memory, and a power cut loses that."""
+    """Return the best node to continue with. A standby confirms from memory, so a power cut can leave it behind."""
     able = _possible_primaries(facts, facts.lease) if facts.lease else []
 
     def rank(report: NodeReport) -> tuple[bool, int, bool]:

@@ -22,7 +22,8 @@ read and written atomically:
 Times are CLOCK_BOOTTIME in ns. With Raft, the lease process writes words 3 to 5 and 8 to 10, and the deadline before
 LiteFS gets the lease. Otherwise the supervisor writes word 9, and with Consul also word 3.
 
-An older supervisor may still be running during an upgrade. 955c9b4 writes 10 words, and later ones up to 001e453a 11.
+An older supervisor may still be running during an upgrade. 955c9b4 writes only words 0 to 9. Later versions, up to
+001e453a, also write word 10.
 """
 
 from __future__ import annotations

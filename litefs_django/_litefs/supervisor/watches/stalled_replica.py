@@ -20,9 +20,9 @@ logger = logging.getLogger(__name__)
 # Seconds.
 _SILENCE = 3.0  # a primary sends a message every second
 _ANSWER_TIMEOUT = 2.0
-_PRIMARY_TIMEOUT = 5.0  # without an answer, after which there is no primary
-_CANCELLATION = 10.0  # after MAX_REPLICATION_WAIT, in which the backend cancels its own reads
-_MAX_FACTOR = 16  # of the time before a restart, if restarts do not help
+_PRIMARY_TIMEOUT = 5.0  # a primary that has not answered for this long counts as gone
+_CANCELLATION = 10.0  # added to MAX_REPLICATION_WAIT, so that the backend can cancel its own reads first
+_MAX_FACTOR = 16  # limits how much the wait grows if restarts do not help
 
 # The files that change while a node receives or applies a large transaction, or saves its unreplicated ones.
 _WORK_FILES = ("dbs/*/ltx/*.tmp", "dbs/*/database", f"{unreplicated.DIRECTORY}/**/*")

@@ -1,4 +1,4 @@
-"""Decides when a connection is stale: none outlives its LiteFS, a change of the role, a snapshot or a deletion."""
+"""Decides if a connection is stale: LiteFS has stopped, changed its role, or replaced or deleted the database."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Finds and releases the locks that LiteFS has given to this process, although it has refused them.
+"""Finds and releases the locks that this process still holds after LiteFS has refused its request for them.
 
 To overwrite the WAL from its beginning, a writer asks for all four locks of readers at once. If a reader has one of
 them, LiteFS refuses, but keeps those before it locked (v0.5.14, db.go: TryLocks). SQLite never releases them. LiteFS
