@@ -42,11 +42,13 @@ class Evidence:
         self._history = file.node_file.history()
         self._reads: standby_wait.UnconfirmedReads | None = None
         self._followed: str | None = None
+        self._has_standby = False
         self._error = ""
         try:
             reads = standby_wait.UnconfirmedReads(file, file.received_file(self._generation))
             if file.is_primary():
                 self._reads = reads
+                self._has_standby = reads.must_wait
             else:
                 self._followed = self._find_followed()
         except (MountError, LiteFSUnavailable) as error:
@@ -65,6 +67,8 @@ class Evidence:
                 return "LiteFS has stopped" if file.mount.device() is None else ""
             if self._reads is not None:
                 standby_wait.wait(file, self._reads.are_received)
+                if not self._has_standby and not file.is_primary():
+                    raise _Doubt("this node has lost the primary role")
             else:
                 self._confirm_replica(position)
         except (_Doubt, standby_wait.NotOnStandby, LiteFSApiError, MountError) as error:
