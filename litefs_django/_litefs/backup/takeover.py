@@ -215,7 +215,7 @@ class Successor:
                 self._claimed_at = time.monotonic()
         message = f"{self._store.url} {reason}, so this node stores nothing."
         if mark is not None and needs_consent:
-            message += f" If all nodes have only restarted, the backup continues by itself once {mark.node} is back."
+            message += f" After a restart of all nodes, the backup continues by itself once {mark.node} is back."
         raise Refused(f"{message} {_FIX}")
 
     def _continue(self, catalog: Catalog, found: _Comparison, local: LtxFiles, newest: Header) -> DatabaseBackup:

@@ -173,7 +173,7 @@ class Supervisor:
         try:
             is_synced = yield from wait_until_synced(self._config, self._litefs, self._lease)
             if not is_synced:
-                logger.warning("serving reads without migrations: no node that is up surely has the newest data")
+                logger.warning("serving reads without migrations: no running node is known to have the newest data")
             if is_synced and self._config.restore:
                 yield from self._app.restore()
             if is_synced and self._config.migrate:

@@ -99,7 +99,7 @@ class StalledReplicaWatch(Watch):
         self._positions = None
         self._factor = 1
         if self._is_stalled:
-            logger.info("this replica is no longer behind a primary, passing the readiness check")
+            logger.info("this replica no longer counts as stalled, passing the readiness check")
             self._is_stalled = False
             self._publish(False)
 
