@@ -184,8 +184,11 @@ class PlannedRound(Round):
         is_held = False
         if moment in _WATCHED:
             database = self.chance.choice([DATABASE, *self.plan.activities])
+            name = _WATCHED[moment]
+            if moment is Moment.DATABASE_FILE and node is self.primary:
+                name = self.chance.choice([name, "wal"])  # there, only a checkpoint changes the database's file
             self._released.set()
-            if wait_for_change([node.data / "dbs" / database / _WATCHED[moment]], _AIMING):
+            if wait_for_change([node.data / "dbs" / database / name], _AIMING):
                 is_held = all(kind.startswith(("kill", "power", "network")) for kind in self.plan.faults)
             else:
                 print("   the moment did not come", flush=True)
