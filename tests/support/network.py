@@ -58,6 +58,7 @@ class Network(CleanedUp):
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
+            start_new_session=True,  # for its own share of the processor
         )
         assert self._switch.stdout is not None
         descriptors = self._switch.stdout.readline().split()

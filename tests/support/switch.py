@@ -24,6 +24,8 @@ import time
 from contextlib import suppress
 from typing import Any
 
+from litefs_django._litefs.system.priority import add_niceness
+
 CLONE_NEWNET = 0x40000000
 NETWORK = "10.77.0"
 
@@ -137,6 +139,7 @@ class Switch:
 
 
 if __name__ == "__main__":
+    add_niceness(-10)  # a real network does not slow down when the nodes are busy
     switch = Switch(int(sys.argv[1]))
     print(*switch.namespaces, flush=True)
     switch.run()
