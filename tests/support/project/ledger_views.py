@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from django.conf import settings
-from django.db import connections, transaction
+from django.db import DatabaseError, connections, transaction
 from django.http import HttpRequest, JsonResponse
 from django.urls import path
 
@@ -56,5 +56,14 @@ def view(request: HttpRequest) -> JsonResponse:
     return JsonResponse(transfer(**arguments) if request.method == "POST" else read(**arguments))
 
 
+def bad_request(request: HttpRequest, exception: BaseException) -> JsonResponse:
+    """Report a session that has waited too long for a large write like any other write. Django makes it a 400."""
+    while exception.__context__ is not None and not isinstance(exception, DatabaseError):
+        exception = exception.__context__
+    is_timeout = str(exception) == "database is locked"
+    return JsonResponse({"error": f"{type(exception).__name__}: {exception}"}, status=500 if is_timeout else 400)
+
+
 urlpatterns = [*visits.urlpatterns, path("ledger/", view)]
+handler400 = bad_request
 handler500 = visits.server_error
