@@ -16,6 +16,7 @@ import ssl
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 _COPIES = "litefs-copies"
@@ -104,7 +105,11 @@ def _remove(root: Path, group: Group) -> None:
 
 
 def _read(root: Path, group: Group) -> dict[Path, bytes]:
-    return {name: (root / name).read_bytes() for name in group if (root / name).exists()}
+    contents = {}
+    for name in group:
+        with suppress(FileNotFoundError):
+            contents[name] = (root / name).read_bytes()
+    return contents
 
 
 def _write(root: Path, contents: dict[Path, bytes]) -> None:
@@ -127,10 +132,12 @@ def _sync(file: Path) -> None:
 
 def main() -> None:
     storage = Path(sys.argv[1])
-    if not storage.exists():
+    try:
+        directory = os.open(storage, os.O_RDONLY)
+    except FileNotFoundError:  # Caddy has never run
         return
     os.umask(0o077)
-    fcntl.flock(os.open(storage, os.O_RDONLY), fcntl.LOCK_EX)
+    fcntl.flock(directory, fcntl.LOCK_EX)
     repair(storage, is_starting="--starting" in sys.argv)
     update_copies(storage)
 

@@ -97,7 +97,7 @@ def test_all_nodes_shrink_and_go_on(hollow: Cluster) -> None:
     assert names_everywhere(hollow) == ["a", "b", "c"]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_a_process_that_writes_much_before_and_after(hollow: Cluster) -> None:
     assert run_python(hollow.primary, LARGE_WRITES, timeout=100).count("has shrunk") == 2
     assert names_everywhere(hollow) == ["a", "b"]

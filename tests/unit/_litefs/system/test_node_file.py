@@ -154,10 +154,22 @@ def test_format_has_not_changed(clock: list[int], tmp_path: Path) -> None:
     lease.set_confirmed(False)
     lease.set_waiting_since(6)
     lease.set_history(7)
+    for is_primary in (True, True, False):
+        writer.set_role(is_primary=is_primary)
+    writer.set_stalled(True)
     clock[0] = 2000
     lease.beat()
     words = (0x4C46_444A_0007_0050, 1000, 1002, 5 * 10**9, 2000, 0x146D_3146_EDC9_C8F1, 0x7F00_0002_4EEA, 1, 3, 6, 7)
-    assert struct.unpack("=11Q", (tmp_path / "node").read_bytes()) == words
+    assert struct.unpack("=13Q", (tmp_path / "node").read_bytes()) == (*words, 2, 1)
+
+
+def test_file_of_001e453a(writer: NodeFileWriter, tmp_path: Path) -> None:
+    (tmp_path / "old").mkdir()
+    (tmp_path / "old" / "node").write_bytes(writer.path.read_bytes()[:88])
+    reader = NodeFile(tmp_path / "old")
+    assert reader.generation() == writer.generation
+    assert reader.role_changes() == 0
+    assert not reader.is_stalled()
 
 
 def test_new_reader_sees_a_waiting_transaction(writer: NodeFileWriter, tmp_path: Path) -> None:
