@@ -15,6 +15,9 @@ from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
 from litefs_django.cache import DatabaseCache
+from tests.unit.database import django_db_setup
+
+__all__ = ["django_db_setup"]
 
 pytestmark = pytest.mark.django_db
 
