@@ -36,6 +36,9 @@ class DatabaseFeatures(features.DatabaseFeatures):
             "supports_json_field asks SQLite without a connection, and this test asserts the connection's error.": {
                 "backends.sqlite.test_features.FeaturesTests.test_supports_json_field_operational_error",
             },
+            "Its mock of ensure_connection() calls itself if a backend extends that method.": {
+                "test_utils.tests.AssertNumQueriesUponConnectionTests.test_ignores_connection_configuration_queries",
+            },
             # test_default_transaction_mode, skipped above, opens the connection that this one would leave alone.
             "In a file database it closes the test runner's own connection if no test before it has opened one.": {
                 "backends.sqlite.tests.ThreadSharing.test_database_sharing_in_threads",
