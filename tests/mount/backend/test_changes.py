@@ -117,6 +117,18 @@ def test_a_snapshot_after_begin(pair: Cluster, django_connection: DjangoConnecti
     assert query(connection, "SELECT * FROM a") == [("a",)]
 
 
+@pytest.mark.usefixtures("unwatched")
+def test_each_transaction_is_checked(pair: Cluster, django_connection: DjangoConnections) -> None:
+    replace_history = diverge(pair)
+    connection = django_connection(pair.replica)
+    with transaction.atomic(connection.alias):
+        assert query(connection, "SELECT * FROM a") == [("a",)]
+    query(connection, "BEGIN")
+    replace_history()
+    with pytest.raises(OperationalError, match="replaced the database"):
+        query(connection, "SELECT * FROM a")
+
+
 def test_a_snapshot_closes_idle_connections(pair: Cluster, django_connection: DjangoConnections) -> None:
     replace_history = diverge(pair)
     connection = django_connection(pair.replica)

@@ -68,7 +68,7 @@ class GuardedConnection(sqlite3.Connection):
     stays_open = False  # True if some code uses it without its locks, so that no other thread may close it
     _checked_foreign_keys = True  # before it was abandoned
     _isolation_level: Any = None  # the same
-    _checked_period: object = None  # of the read lock
+    _checked_period: object = None  # of the process's read lock, or of a replica's transaction
 
     def __init__(
         self,
@@ -148,14 +148,25 @@ class GuardedConnection(sqlite3.Connection):
 
     def raise_if_replaced(self) -> None:
         """Do the same as `RoleTracker.raise_if_replaced`, unless a lock has kept LiteFS out since the last call."""
-        period = self.read_lock.period
-        if period is None or period is not self._checked_period:
-            try:
-                run_locked(self.reads.statement_lock, self.role.raise_if_replaced)
-            except sqlite3.DatabaseError as error:
-                self.raise_if_index_is_outdated(error)
-                raise
-            self._checked_period = period
+        is_read_transaction = not self.is_writable and self.in_transaction
+        period = self.reads.last_transaction if is_read_transaction else self.read_lock.period
+        if period is not None and period is self._checked_period:
+            return
+        if is_read_transaction and not run_locked(self.reads.statement_lock, self._take_read_lock):
+            period = None
+        try:
+            run_locked(self.reads.statement_lock, self.role.raise_if_replaced)
+        except sqlite3.DatabaseError as error:
+            self.raise_if_index_is_outdated(error)
+            raise
+        self._checked_period = period
+
+    def _take_read_lock(self) -> bool:
+        """Return True if the transaction has the lock until its end. A query without tables takes none."""
+        try:
+            return bool(sqlite3.Cursor(self).execute("PRAGMA main.schema_version").fetchall())
+        except sqlite3.DatabaseError:  # an authorizer refuses the PRAGMA, or the check will find the cause
+            return False
 
     def raise_if_index_is_outdated(self, error: sqlite3.Error) -> None:
         """Raise as `RoleTracker.raise_if_stale` if an old header of the WAL index has caused this error of a read."""
