@@ -89,7 +89,7 @@ def open_reader(database: DatabaseWrapper) -> Iterator[DatabaseWrapper]:
     reader = database.copy()
     try:
         connect(reader)
-        reader.connection.stays_open = True  # callers use sqlite3's own cursors
+        reader.connection.closer.is_disabled = True  # callers use sqlite3's own cursors
         yield reader
         reader.connection.reads.raise_if_canceled()
     finally:

@@ -107,6 +107,31 @@ def test_a_snapshot_just_before_a_read(
     assert not steps
 
 
+def read_blob(connection: sqlite3.Connection) -> None:
+    connection.blobopen("a", "name", 1, readonly=True).close()
+
+
+def copy(connection: sqlite3.Connection) -> None:
+    with closing(sqlite3.connect(":memory:")) as target:
+        connection.backup(target)
+
+
+@pytest.mark.usefixtures("unwatched")
+@pytest.mark.parametrize("read", [read_blob, copy, GuardedConnection.serialize])
+def test_a_snapshot_just_before_a_read_without_sql(
+    pair: Cluster, django_connection: DjangoConnections, monkeypatch: pytest.MonkeyPatch, read: Any
+) -> None:
+    replace_history = diverge(pair)
+    connection = django_connection(pair.replica)
+    read(raw(connection))
+    checks = iter([replace_history, raw(connection).raise_if_replaced])
+    with monkeypatch.context() as patch:
+        patch.setattr(GuardedConnection, "raise_if_replaced", lambda _: next(checks)())
+        with pytest.raises(sqlite3.OperationalError, match="replaced the database"):
+            read(connection.connection)
+    assert query(connection, "SELECT * FROM a") == [("a",)]
+
+
 def test_a_snapshot_after_begin(pair: Cluster, django_connection: DjangoConnections) -> None:
     replace_history = diverge(pair)
     connection = django_connection(pair.replica)

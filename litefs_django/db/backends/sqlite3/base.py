@@ -215,7 +215,7 @@ class DatabaseWrapper(InterruptibleWrapper):
         the old one stays, since it holds the autocommit mode.
         """
         old, autocommit = self.connection, self.autocommit
-        old.is_reserved = False
+        old.closer.is_reserved = False
         self._keep_foreign_keys_off(old)
         # After commit(), its hooks wait for set_autocommit(True). connect() would run them too early, or drop them.
         committed_hooks = self.run_on_commit if self.run_commit_hooks_on_set_autocommit_on else []
@@ -295,14 +295,14 @@ class DatabaseWrapper(InterruptibleWrapper):
             super()._start_transaction_under_autocommit()  # type: ignore[misc]
             return
         self.ensure_connection()
-        self.connection.is_reserved = True
+        self.connection.closer.is_reserved = True
         try:
             self._begin_block()
         except BaseException:
             if self.connection is not None:
-                self.connection.is_reserved = False
+                self.connection.closer.is_reserved = False
             raise
-        self.connection.is_reserved = True  # it may be a new connection
+        self.connection.closer.is_reserved = True  # it may be a new connection
 
     def _begin_block(self) -> None:
         mode, is_view = self.transaction_mode, self._begins_read_only_view()

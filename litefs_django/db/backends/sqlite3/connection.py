@@ -14,20 +14,21 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import partial
 from typing import Any, TypeVar
-from weakref import proxy, ref
+from weakref import proxy
 
 from django.db.backends.sqlite3 import _functions
 
 from litefs_django import current_request
-from litefs_django._litefs.system.interrupts import run_if_free, run_locked, run_with_cleanup
+from litefs_django._litefs.system.interrupts import run_locked, run_with_cleanup
 from litefs_django.db.backends.sqlite3.connection_state import Counters, Setup
 from litefs_django.db.backends.sqlite3.cursor import DjangoCursor, GuardedCursor
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.backends.sqlite3.error_handling import is_storage_error
+from litefs_django.db.backends.sqlite3.idle_closing import IdleCloser
 from litefs_django.db.backends.sqlite3.reading.announced_rows import wait_until_applied
 from litefs_django.db.backends.sqlite3.reading.long_reads import OpenReads
 from litefs_django.db.backends.sqlite3.reading.read_lock import shared_read_lock
-from litefs_django.db.backends.sqlite3.role_tracking import RoleTracker
+from litefs_django.db.backends.sqlite3.role_tracking import Change, RoleTracker
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
 from litefs_django.db.backends.sqlite3.writing.group_queue import GroupQueue
 from litefs_django.db.backends.sqlite3.writing.large_transactions import extend, page_count
@@ -64,10 +65,6 @@ class GuardedConnection(sqlite3.Connection):
     find_queue: Callable[[], GroupQueue] | None = None  # None if its statements join no group
     is_closed = False
     is_abandoned = False  # True if it was closed because it is stale. It then behaves like any stale connection.
-    is_reserved = True  # until Django sets the autocommit mode: after opening, and at the end of atomic()
-    stays_open = False  # True if some code uses it without its locks, so that no other thread may close it
-    _checked_foreign_keys = True  # before it was abandoned
-    _isolation_level: Any = None  # the same
     _checked_period: object = None  # of the process's read lock, or of a replica's transaction
 
     def __init__(
@@ -85,7 +82,7 @@ class GuardedConnection(sqlite3.Connection):
         self.is_writable = is_writable  # True if it was opened on the primary; never changes
         self.one_at_a_time = threading.RLock()  # threads that share a connection share its locks, too
         self._process = os.getpid()
-        self._blobs: list[ref[sqlite3.Blob]] = []
+        self.closer = IdleCloser(self)
         self.role = RoleTracker(self, database_file, is_writable, device, generation, role_changes)
         self.read_lock = shared_read_lock(database_file.path, device, database_file.node_file)
         self.reads = OpenReads(self, database_file)
@@ -171,7 +168,7 @@ class GuardedConnection(sqlite3.Connection):
     def raise_if_index_is_outdated(self, error: sqlite3.Error) -> None:
         """Raise as `RoleTracker.raise_if_stale` if an old header of the WAL index has caused this error of a read."""
         if is_storage_error(error) and self.transaction.wal_index.discard_if_outdated():
-            self.role.mark_unusable("has changed the database")
+            self.role.mark_unusable(Change.UNSEEN_TRANSACTION)
             self.role.raise_if_stale()
 
     def record_read(self) -> None:
@@ -236,25 +233,7 @@ class GuardedConnection(sqlite3.Connection):
         if self.find_queue is not None and not (queue := self.find_queue()).writers:
             queue.close_connection()  # the site may remove the file next
         # Python crashes if another thread runs a statement now.
-        run_locked(self.reads.statement_lock, run_with_cleanup, self._close_with_cursors, lambda: None)
-
-    def close_if_idle(self) -> None:
-        """Close a stale connection from any thread, unless its own thread is using it."""
-        run_if_free(self.one_at_a_time, lambda: run_if_free(self.reads.statement_lock, self._abandon_if_idle))
-
-    def _abandon_if_idle(self) -> None:
-        if self.is_closed or self.stays_open or self.is_reserved or not self.setup.is_complete or self.in_transaction:
-            return
-        if any(map(_is_open, self._blobs)):
-            return
-        is_deleted = self.role.changes.file.is_deleted()
-        if self.reads.cursors and not is_deleted:  # they may have rows to fetch
-            return
-        self._checked_foreign_keys = self.checks_foreign_keys()
-        self._isolation_level = self.isolation_level
-        self.role.mark_unusable("has deleted the database" if is_deleted else "has changed its role or the database")
-        self.is_abandoned = True
-        run_with_cleanup(self._close_with_cursors, lambda: None)
+        run_locked(self.reads.statement_lock, run_with_cleanup, self.close_with_cursors, lambda: None)
 
     def checks_foreign_keys(self) -> bool:
         def read() -> bool:
@@ -263,9 +242,9 @@ class GuardedConnection(sqlite3.Connection):
         try:
             return run_locked(self.reads.statement_lock, read)
         except sqlite3.Error:  # it is closed, or an authorizer refuses the PRAGMA
-            return self._checked_foreign_keys
+            return self.closer.checked_foreign_keys
 
-    def _close_with_cursors(self) -> None:
+    def close_with_cursors(self) -> None:
         # SQLite keeps its transaction and its locks until the last cursor is gone, and a traceback can keep one.
         for each in self.reads.cursors.copy():
             if (cursor := each()) is not None:
@@ -305,7 +284,7 @@ class GuardedConnection(sqlite3.Connection):
     @property
     def isolation_level(self) -> Any:
         """As sqlite3's: None is autocommit; "" begins a transaction before DML."""
-        return self._isolation_level if self.is_abandoned else super().isolation_level
+        return self.closer.isolation_level if self.is_abandoned else super().isolation_level
 
     @isolation_level.setter
     def isolation_level(self, level: Any) -> None:
@@ -313,11 +292,11 @@ class GuardedConnection(sqlite3.Connection):
             # sqlite3 would commit here, without the guards.
             self.commit()
         run_locked(self.reads.statement_lock, self._set_isolation_level, level)
-        self.is_reserved = False
+        self.closer.is_reserved = False
 
     def _set_isolation_level(self, level: Any) -> None:
         if self.is_abandoned:
-            self._isolation_level = level
+            self.closer.isolation_level = level
         else:
             _ISOLATION_LEVEL.__set__(self, level)
 
@@ -334,6 +313,7 @@ class GuardedConnection(sqlite3.Connection):
             target.run(StatementKind.WRITE, lambda: self._copy_extended(target, **kwargs))
         else:
             super().backup(target, **kwargs)
+            self.raise_if_replaced()
 
     def _copy_extended(self, target: sqlite3.Connection, **kwargs: Any) -> None:
         """Copy this database without making the target smaller: LiteFS stops replicating a database that shrinks."""
@@ -347,10 +327,19 @@ class GuardedConnection(sqlite3.Connection):
             extend(extended, pages)
             extended.backup(target)
 
+    def serialize(self, **kwargs: Any) -> bytes:
+        return run_locked(self.one_at_a_time, partial(self._serialize, **kwargs))
+
+    def _serialize(self, **kwargs: Any) -> bytes:
+        self.raise_if_replaced()
+        content = super().serialize(**kwargs)
+        self.raise_if_replaced()
+        return content
+
     def blobopen(self, *args: Any, **kwargs: Any) -> sqlite3.Blob:
         def open_and_remember() -> sqlite3.Blob:
             blob = self._open_blob(*args, **kwargs)
-            self._blobs = [*filter(_is_open, self._blobs), ref(blob)]
+            self.closer.add_blob(blob)
             return blob
 
         return run_locked(self.one_at_a_time, open_and_remember)
@@ -361,18 +350,19 @@ class GuardedConnection(sqlite3.Connection):
         self.counters.apply()
         open_blob = super().blobopen
         if readonly or not self.is_writable:
-            return open_blob(*args, readonly=True, **kwargs)
+            return self._open_blob_for_reading(*args, **kwargs)
         if not self.in_transaction:
             raise sqlite3.NotSupportedError("Open a blob for writing inside transaction.atomic().")
         return self.run(StatementKind.WRITE, lambda: open_blob(*args, readonly=False, **kwargs))
 
-
-def _is_open(reference: ref[sqlite3.Blob]) -> bool:
-    blob = reference()
-    try:
-        return blob is not None and blob.tell() >= 0
-    except sqlite3.ProgrammingError:
-        return False
+    def _open_blob_for_reading(self, *args: Any, **kwargs: Any) -> sqlite3.Blob:
+        blob = super().blobopen(*args, readonly=True, **kwargs)
+        try:
+            self.raise_if_replaced()
+        except BaseException:
+            blob.close()
+            raise
+        return blob
 
 
 def _customizing(method: Any) -> Any:

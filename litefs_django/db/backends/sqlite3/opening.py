@@ -90,7 +90,7 @@ def _open_for_groups(database_file: DatabaseFile, options: dict[str, Any], *prag
         register_functions(connection)
         for pragma in pragmas:
             connection.execute(pragma).close()
-        connection.stays_open = True
+        connection.closer.is_disabled = True
         connection.setup.end_options()
         return GroupConnection(connection.transaction, connection.counters)
     except BaseException:

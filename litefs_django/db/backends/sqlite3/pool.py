@@ -90,7 +90,7 @@ def _is_like_new(entry: Entry) -> bool:
     connection.prepare_read()
     schema = _read_schema(connection, entry.has_statistics)[1]
     connection.raise_if_replaced()
-    connection.is_reserved = True
+    connection.closer.is_reserved = True
     return schema == entry.schema
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from dataclasses import dataclass
+from enum import StrEnum
 from pathlib import Path
 
 from litefs_django._litefs.synchronous.received_file import ReceivedFile
@@ -22,6 +23,17 @@ _CONFIRMED_NS = 100_000_000
 _confirmed_at: dict[Path, int] = {}
 
 
+class Change(StrEnum):
+    """The reason why a connection is unusable. Each value completes "LiteFS has ..."."""
+
+    STOP = "stopped"
+    ROLE = "changed its role"
+    SNAPSHOT = "replaced the database"
+    ROLE_OR_SNAPSHOT = "changed its role or the database"
+    DELETION = "deleted the database"
+    UNSEEN_TRANSACTION = "changed the database"
+
+
 @dataclass(eq=False)
 class RoleTracker:
     """The mount, the role and the database that a connection was opened with.
@@ -37,7 +49,7 @@ class RoleTracker:
     generation: int | None  # the supervisor's number for the mount; None without a supervisor
     role_changes: int  # from the node file, before the role was read
     has_changed: bool = False
-    _cause = "has stopped"  # completes "LiteFS ..." once the connection is unusable
+    _cause = Change.STOP  # once the connection is unusable
 
     def __post_init__(self) -> None:
         self.node_file = self.database_file.node_file
@@ -77,7 +89,7 @@ class RoleTracker:
         if role is Role.GONE:
             self.raise_if_stale()
 
-    def mark_unusable(self, cause: str) -> None:
+    def mark_unusable(self, cause: Change) -> None:
         self._cause = cause
         self.generation = _STOPPED
 
@@ -118,11 +130,11 @@ class RoleTracker:
         if role_changes > 0:
             self.has_changed = True
         if role_changes > 1 and self.is_writable:
-            self.mark_unusable("has changed its role")
+            self.mark_unusable(Change.ROLE)
         if self.is_unusable():
             if self.connection.in_transaction:
-                raise self.as_unavailable(f"{self._cause.removeprefix('has ')} during this transaction")
-            raise StaleConnection(f"LiteFS {self._cause}.")
+                raise self.as_unavailable(f"{self._cause} during this transaction")
+            raise StaleConnection(f"LiteFS has {self._cause}.")
         if self.has_changed and not self.connection.in_transaction:
             raise StaleConnection("This node's role has changed.")
 
@@ -133,14 +145,14 @@ class RoleTracker:
         """
         try:
             if self.changes.file.is_deleted():
-                self.mark_unusable("has deleted the database")
+                self.mark_unusable(Change.DELETION)
             elif not self.is_writable:
                 if self.changes.is_replaced():
-                    self.mark_unusable("has replaced the database")
+                    self.mark_unusable(Change.SNAPSHOT)
             elif self.changes.has_new_log() and self._has_left_role():
-                self.mark_unusable("has changed its role")
+                self.mark_unusable(Change.ROLE)
         except OSError:
-            self.mark_unusable("has stopped")
+            self.mark_unusable(Change.STOP)
         if self.generation == _STOPPED:
             self.has_changed = True
             self.raise_if_stale()

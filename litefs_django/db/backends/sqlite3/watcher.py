@@ -70,7 +70,7 @@ class Watcher:
     def check(self) -> None:
         stale = {role for role in [each.role for each in self._open_connections()] if role.is_stale()}
         for connection in [each for each in self._open_connections() if each.role in stale]:
-            run_locked(self.mutex, connection.close_if_idle)
+            run_locked(self.mutex, connection.closer.close_if_idle)
         for lock in read_lock.open_locks():
             lock.close_if_deleted()
         for file, device in stray_locks.find(self._mount_path):
@@ -110,7 +110,7 @@ class Watcher:
                 raise as_deleted_error(file.path)
             for connection in self._open_connections(file.path):
                 if connection.role.changes.file.is_deleted():
-                    run_locked(self.mutex, connection.close_if_idle)
+                    run_locked(self.mutex, connection.closer.close_if_idle)
             read_lock.shared_read_lock(file.path, device, file.node_file).close_if_deleted()
             time.sleep(_PAUSE)
 

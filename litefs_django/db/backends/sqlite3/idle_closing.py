@@ -1,0 +1,63 @@
+"""Closes a stale connection from another thread, at a moment when its own thread does not use it."""
+
+from __future__ import annotations
+
+import sqlite3
+from typing import TYPE_CHECKING, Any
+from weakref import ref
+
+from litefs_django._litefs.system.interrupts import run_if_free, run_with_cleanup
+from litefs_django.db.backends.sqlite3.role_tracking import Change
+
+if TYPE_CHECKING:
+    from litefs_django.db.backends.sqlite3.connection import GuardedConnection
+
+
+class IdleCloser:
+    """Tracks the uses of a connection that its locks do not show, and keeps its settings for the next connection."""
+
+    is_reserved = True  # until Django sets the autocommit mode: after opening, and at the end of atomic()
+
+    # True if some code uses the connection without its locks.
+    is_disabled = False
+
+    # The connection's settings before it was closed.
+    checked_foreign_keys = True
+    isolation_level: Any = None
+
+    def __init__(self, connection: GuardedConnection) -> None:
+        self._connection = connection
+        self._blobs: list[ref[sqlite3.Blob]] = []
+
+    def add_blob(self, blob: sqlite3.Blob) -> None:
+        self._blobs = [*filter(_is_open, self._blobs), ref(blob)]
+
+    def close_if_idle(self) -> None:
+        connection = self._connection
+        run_if_free(connection.one_at_a_time, lambda: run_if_free(connection.reads.statement_lock, self._close))
+
+    def _close(self) -> None:
+        connection = self._connection
+        if connection.is_closed or self._is_in_use():
+            return
+        is_deleted = connection.role.changes.file.is_deleted()
+        if connection.reads.cursors and not is_deleted:  # they may have rows to fetch
+            return
+        self.checked_foreign_keys = connection.checks_foreign_keys()
+        self.isolation_level = connection.isolation_level
+        connection.role.mark_unusable(Change.DELETION if is_deleted else Change.ROLE_OR_SNAPSHOT)
+        connection.is_abandoned = True
+        run_with_cleanup(connection.close_with_cursors, lambda: None)
+
+    def _is_in_use(self) -> bool:
+        if self.is_disabled or self.is_reserved or not self._connection.setup.is_complete:
+            return True
+        return self._connection.in_transaction or any(map(_is_open, self._blobs))
+
+
+def _is_open(reference: ref[sqlite3.Blob]) -> bool:
+    blob = reference()
+    try:
+        return blob is not None and blob.tell() >= 0
+    except sqlite3.ProgrammingError:
+        return False
