@@ -32,7 +32,6 @@ from litefs_django._litefs.config.validators import database_name_problem
 from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.databases.wal import leave_wal_mode
 from litefs_django._litefs.errors import LiteFSError
-from litefs_django._litefs.system.paths import exists
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.management.base import require_settings
 from litefs_django.management.progress import InterruptibleProgress
@@ -68,7 +67,9 @@ def find_database(name: str) -> DatabaseWrapper:
     aliases = {database.name: database.alias for database in settings.databases}
     if alias := name if name in aliases.values() else aliases.get(file):
         return cast(DatabaseWrapper, connections[alias])
-    if database_name_problem(file) or not (is_path or os.path.exists(settings.mount_path / f"{file}-pos")):
+    # The mount is empty while LiteFS restarts, and other users may have no access to its data.
+    traces = [settings.mount_path / f"{file}-pos", settings.data_path / "dbs" / file]
+    if database_name_problem(file) or not (is_path or any(map(os.path.exists, traces))):
         known = "".join(f"{alias} ({file}), " for file, alias in aliases.items())
         raise CommandError(
             f"{name!r} is not a database on LiteFS. Choose from: {known}any file in {settings.mount_path}. To import "
@@ -106,8 +107,9 @@ def connect(database: DatabaseWrapper) -> None:
 
 
 def database_size(database: DatabaseWrapper) -> int:
-    """Return the database's size in bytes, 0 if it has no tables."""
-    if not exists(database.database_file.path):
+    """Return the database's size in bytes, 0 if it has no tables. Raise MountError while LiteFS is down."""
+    file = database.database_file
+    if not file.mount.has_file(file.path.name):
         return 0
     connect(database)
     with database.cursor() as cursor:

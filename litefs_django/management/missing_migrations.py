@@ -14,7 +14,6 @@ from litefs_django._litefs.diagnosis.results import Finding
 from litefs_django._litefs.health.deploy_commands import (
     with_command,
 )
-from litefs_django._litefs.system.paths import exists
 from litefs_django._litefs.system.threads import call_for_each
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.migrating.progress import describe_partly_unapplied
@@ -34,7 +33,7 @@ def find_missing_migrations(database: DatabaseWrapper) -> tuple[str, str] | None
         fix = "Run litefs_migrate."
     else:
         fix = f"Migrate the primary ({database_file.mount.primary_name() or 'none is known'}) with this release."
-    if is_mounted and not exists(database_file.path):
+    if is_mounted and not database_file.mount.has_file(database_file.path.name):
         return f"{name} does not exist on this node yet.", fix
     if reason := describe_partly_unapplied(database):
         return f"{name} has an unfinished rollback.", reason

@@ -57,6 +57,27 @@ class LiteFSMount:
         except OSError:
             pass  # not mounted, or LiteFS has crashed
 
+    def has_file(self, name: str) -> bool:
+        """Return False only if LiteFS has no such file. Raise MountError if it is not mounted, or has crashed."""
+        try:
+            # The descriptor stays on one mount, even if LiteFS restarts between the calls.
+            directory = os.open(self.mount_path, os.O_PATH | os.O_CLOEXEC)
+        except FileNotFoundError:
+            raise self._not_mounted() from None
+        except OSError as error:
+            raise self._unreadable(error) from error
+        try:
+            if os.fstat(directory).st_dev not in litefs_devices():
+                raise self._not_mounted()
+            os.stat(name, dir_fd=directory)
+        except FileNotFoundError:
+            return False
+        except OSError as error:
+            raise self._unreadable(error) from error
+        finally:
+            os.close(directory)
+        return True
+
     def is_primary(self, database: str) -> bool:
         """Return True if this node may write to the database now. Raise MountError if LiteFS does not respond.
 
@@ -88,7 +109,7 @@ class LiteFSMount:
         try:
             milliseconds = int(self._read(".lag"))
         except FileNotFoundError:
-            raise MountError(f"LiteFS is not mounted at {self.mount_path}: {self.missing_hint()}") from None
+            raise self._not_mounted() from None
         return None if milliseconds == 2147483647 else milliseconds / 1000
 
     def position(self, database: str) -> Position | None:
@@ -110,6 +131,9 @@ class LiteFSMount:
             raise
         except OSError as error:
             raise self._unreadable(error) from error
+
+    def _not_mounted(self) -> MountError:
+        return MountError(f"LiteFS is not mounted at {self.mount_path}: {self.missing_hint()}")
 
     def _unreadable(self, error: OSError) -> MountError:
         if isinstance(error, PermissionError):

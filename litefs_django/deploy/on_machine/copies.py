@@ -19,8 +19,8 @@ from django.db.migrations.recorder import MigrationRecorder
 from django.template.defaultfilters import filesizeformat
 
 from litefs_django import conf, node
+from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.peers.peers import peers_from_settings
-from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.on_machine.migrations import known_migrations
@@ -62,11 +62,13 @@ def copy_for_reading(aliases: list[str] | None) -> None:
 
 def copy_all() -> dict[str, str]:
     """Copy all databases and the uploads in them, for a download. Return the file name of each alias."""
-    settings, directory = conf.read(), layout.DOWNLOAD
+    settings = conf.read()
+    directory = layout.DOWNLOAD
+    mount = LiteFSMount(settings.mount_path, settings.run_path)
     try:
         aliases = export(directory)
         for path in (settings.data_path / "dbs").iterdir():
-            if path.name not in names().values() and exists(settings.mount_path / path.name):
+            if path.name not in names().values() and mount.has_file(path.name):
                 call_command("litefs_export", path.name, directory / path.name, interactive=False, verbosity=0)
         if apps.is_installed("litefs_django.files"):
             _export_uploads(directory)

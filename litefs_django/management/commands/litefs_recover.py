@@ -198,8 +198,7 @@ def _has_tables(database: DatabaseWrapper) -> bool:
     """Wait while LiteFS is down: a database that cannot be read is not empty."""
     while True:
         with suppress(OperationalError, MountError):
-            if database.database_file.mount.device() is not None:
-                return copying.database_size(database) > 0
+            return copying.database_size(database) > 0
         database.close()
         time.sleep(_PAUSE)
 
