@@ -1,0 +1,1 @@
+"""Keeps each trial of a site away from real files and services (DESIGN.md)."""

@@ -1,0 +1,162 @@
+"""Makes this process follow the rules of a trial. This cannot be undone."""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+import sys
+import tempfile
+from importlib import import_module
+from typing import Any
+
+from litefs_django.deploy.isolation import callers, kernel, real_paths, services
+from litefs_django.deploy.isolation.real_paths import of_content, of_entry
+from litefs_django.deploy.isolation.rules import Isolation
+from litefs_django.deploy.isolation.stand_ins import StandIns
+
+# For each audit event: how it treats a link, and the positions of a path and its dir_fd among the arguments.
+_CHANGES: dict[str, list[tuple[Any, ...]]] = {
+    "os.chflags": [(of_content, 0)],
+    "os.chmod": [(of_content, 0, 2)],
+    "os.chown": [(of_content, 0, 3)],
+    "os.link": [(of_content, 0, 2), (of_entry, 1, 3)],
+    "os.mkdir": [(of_entry, 0, 2)],
+    "os.remove": [(of_entry, 0, 1)],
+    "os.removexattr": [(of_content, 0)],
+    "os.rename": [(of_entry, 0, 2), (of_entry, 1, 3)],
+    "os.rmdir": [(of_entry, 0, 1)],
+    "os.setxattr": [(of_content, 0)],
+    "os.symlink": [(of_entry, 1, 2)],
+    "os.truncate": [(of_content, 0)],
+    "os.utime": [(of_content, 0, 3)],
+}
+_CONNECTIONS = ("socket.connect", "socket.sendto", "socket.sendmsg")
+_LOOKUPS = ("socket.getaddrinfo", "socket.gethostbyname")
+_PROGRAMS = ("subprocess.Popen", "os.system", "os.exec", "os.posix_spawn")
+
+_guard: _Guard | None = None
+
+
+def enter(isolation: Isolation, *, may_mount: bool = False) -> None:
+    """Begin the trial, before any code of the site runs. Further calls do nothing.
+
+    If the process or its children `may_mount`, the kernel cannot confine their writes.
+    """
+    global _guard
+    if _guard is None:
+        _guard = _Guard(isolation)
+        _guard.install(may_mount=may_mount)
+
+
+def load_settings(isolation: Isolation, module: str, *, may_mount: bool = False) -> dict[str, Any]:
+    """Begin the trial, and return the settings of a module. Pass them to `services.replaced_settings` next."""
+    enter(isolation, may_mount=may_mount)
+    settings = {name: value for name, value in vars(import_module(module)).items() if name.isupper()}
+    assert _guard is not None
+    if isolation.has_services:
+        services.protect_outside_storages(isolation)
+    else:
+        _guard.go_offline()
+        services.refuse_database_servers(isolation)
+    return settings
+
+
+class _Guard:
+    def __init__(self, isolation: Isolation) -> None:
+        self._isolation = isolation
+        self._is_online = True
+        self._are_writes_confined = False
+        self._has_left_network = False
+        self._checks = {
+            "open": self._check_open,
+            "sqlite3.connect": self._check_database,
+            **dict.fromkeys(_CHANGES, self._check_change),
+        }
+
+    def install(self, *, may_mount: bool) -> None:
+        isolation = self._isolation
+        isolation.directory.mkdir(parents=True, exist_ok=True)
+        if not isolation.may_write(of_content(os.environ.get("TMPDIR") or "/tmp")):
+            (isolation.directory / "tmp").mkdir(exist_ok=True)
+            os.environ["TMPDIR"] = str(isolation.directory / "tmp")
+        tempfile.tempdir = None
+        if not (isolation.has_services or isolation.has_online_settings):
+            self.go_offline()
+        if not may_mount:
+            self._are_writes_confined = kernel.confine_writes(isolation.writable)
+        StandIns(isolation, is_confined=self._are_writes_confined).install()
+        checks = self._checks
+
+        def on_event(event: str, arguments: tuple[Any, ...]) -> None:  # Python calls a function faster than a method
+            if event in checks:
+                checks[event](event, arguments)
+
+        sys.addaudithook(on_event)
+
+    def go_offline(self) -> None:
+        if not self._is_online:
+            return
+        self._is_online = False
+        self._has_left_network = kernel.leave_network()
+        self._checks |= dict.fromkeys(_CONNECTIONS, self._check_connection)
+        self._checks |= dict.fromkeys(_LOOKUPS, self._check_lookup)
+        self._checks |= dict.fromkeys(_PROGRAMS, self._check_program)
+
+    def _check_open(self, event: str, arguments: tuple[Any, ...]) -> None:
+        path, _, flags = arguments
+        if flags & real_paths.WRITING and not isinstance(path, int):
+            self._check_path(event, of_content(path))
+
+    def _check_database(self, event: str, arguments: tuple[Any, ...]) -> None:
+        path = real_paths.of_database(arguments[0])
+        if path and not real_paths.is_read_only(arguments[0]):
+            self._check_path(event, path)
+
+    def _check_change(self, event: str, arguments: tuple[Any, ...]) -> None:
+        for resolve, *positions in _CHANGES[event]:
+            self._check_path(event, resolve(*(arguments[each] for each in positions)))
+
+    def _check_path(self, event: str, path: str) -> None:
+        if self._isolation.may_write(path):
+            return
+        # These two would change nothing, and callers expect the usual errors.
+        if event == "os.mkdir" and os.path.lexists(path):
+            raise _as_error(errno.EEXIST, path)
+        if event == "os.remove" and not os.path.lexists(path):
+            raise _as_error(errno.ENOENT, path)
+        if "/__pycache__" in path or path.startswith(sys.pycache_prefix or ()):
+            raise _as_error(errno.EACCES, path)  # Python continues without bytecode
+        self._isolation.refuse("file", f"it changes {path}")
+
+    def _check_connection(self, event: str, arguments: tuple[Any, ...]) -> None:
+        address = arguments[1]
+        if address is None:  # the socket is connected already
+            return
+        if isinstance(address, tuple):
+            self._isolation.refuse("service", f"it connects to {address[0]}")
+        path = os.fsdecode(address)
+        if "\0" in path or not self._isolation.may_write(of_content(path)):
+            self._isolation.refuse("service", f"it connects to {path!r}")
+
+    def _check_lookup(self, event: str, arguments: tuple[Any, ...]) -> None:
+        host = os.fsdecode(arguments[0] or "localhost")
+        reason = f"it connects to {host}"
+        if host == socket.gethostname():  # for ALLOWED_HOSTS; this fails only if /etc/hosts lacks the name
+            if callers.is_starting():
+                self._isolation.record("service", reason)
+        elif host != "localhost":
+            self._isolation.refuse("service", reason)
+
+    def _check_program(self, event: str, arguments: tuple[Any, ...]) -> None:
+        program = "a shell" if event == "os.system" else str(arguments[0])  # a command line may contain a secret
+        if program == "/sbin/ldconfig":  # with which ctypes finds libraries
+            return
+        if self._are_writes_confined and self._has_left_network and callers.is_starting():
+            self._isolation.record("program", f"it runs {program}")  # the kernel may make it fail
+        else:
+            self._isolation.refuse("program", f"it runs {program}")
+
+
+def _as_error(number: int, path: str) -> OSError:
+    return OSError(number, os.strerror(number), path)

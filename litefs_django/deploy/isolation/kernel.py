@@ -1,0 +1,86 @@
+"""Linux's part of the isolation, which also binds libraries in C and other programs. It needs no privileges.
+
+The numbers are those of linux/landlock.h, linux/prctl.h and linux/sched.h.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import struct
+import sys
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+_CREATE_RULESET = 444
+_ADD_RULE = 445
+_RESTRICT_SELF = 446
+_GET_VERSION = 1
+_PATH_BENEATH = 1
+_WRITE_FILE = 1 << 1
+_CHANGE_DIRECTORY = (1 << 14) - (1 << 4)  # from REMOVE_DIR to REFER
+_TRUNCATE = 1 << 14  # since version 3
+_CONNECT_TCP = 1 << 1  # since version 4
+_NO_NEW_PRIVS = 38
+_NEW_USER = 0x10000000
+_NEW_NETWORK = 0x40000000
+
+
+def can_confine_writes() -> bool:
+    return _landlock_version() >= 2  # version 1 forbids each move to another directory
+
+
+def confine_writes(directories: Iterable[str]) -> bool:
+    """Let this thread and its descendants write only there. They cannot mount afterwards. Return True on success."""
+    if not can_confine_writes():
+        return False
+    rights = _WRITE_FILE | _CHANGE_DIRECTORY
+    if _landlock_version() >= 3:
+        rights |= _TRUNCATE
+    allowed = dict.fromkeys([*directories, "/dev/shm"], rights) | {"/dev": _WRITE_FILE}
+    return _restrict(struct.pack("Q", rights), allowed)
+
+
+def leave_network() -> bool:
+    """Take the network from this thread and its descendants, or else at least TCP. Return True on success."""
+    if sys.platform == "linux" and _enter_empty_network():
+        return True
+    return _landlock_version() >= 4 and _restrict(struct.pack("QQ", 0, _CONNECT_TCP), {})
+
+
+def _enter_empty_network() -> bool:
+    unshare = ctypes.CDLL(None).unshare
+    if unshare(_NEW_NETWORK) == 0:
+        return True
+    user = os.geteuid()
+    group = os.getegid()
+    if unshare(_NEW_USER | _NEW_NETWORK) != 0:
+        return False
+    for name, text in {"uid_map": f"{user} {user} 1", "setgroups": "deny", "gid_map": f"{group} {group} 1"}.items():
+        with suppress(OSError):  # the process then appears as "nobody", with unchanged rights
+            Path("/proc/self", name).write_text(text)
+    return True
+
+
+def _restrict(handled: bytes, allowed: dict[str, int]) -> bool:
+    ruleset = _call(_CREATE_RULESET, handled, len(handled), 0)
+    if ruleset < 0:
+        return False
+    try:
+        for path in filter(os.path.isdir, allowed):
+            directory = os.open(path, os.O_PATH)
+            _call(_ADD_RULE, ruleset, _PATH_BENEATH, struct.pack("=Qi", allowed[path], directory), 0)
+            os.close(directory)
+        ctypes.CDLL(None).prctl(_NO_NEW_PRIVS, *map(ctypes.c_ulong, (1, 0, 0, 0)))
+        return _call(_RESTRICT_SELF, ruleset, 0) == 0
+    finally:
+        os.close(ruleset)
+
+
+def _landlock_version() -> int:
+    return _call(_CREATE_RULESET, 0, 0, _GET_VERSION) if sys.platform == "linux" else 0
+
+
+def _call(*arguments: int | bytes) -> int:
+    return int(ctypes.CDLL(None).syscall(*(ctypes.c_long(it) if isinstance(it, int) else it for it in arguments)))

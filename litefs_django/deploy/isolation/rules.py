@@ -1,0 +1,107 @@
+"""The rules of a trial, and the record of what they have refused."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import re
+import sys
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Literal, NoReturn
+
+from litefs_django.deploy.isolation import callers
+
+VARIABLE = "LITEFS_ISOLATION"
+ISOLATED_PYTHON = (sys.executable, "-m", "litefs_django.deploy.isolation")
+Kind = Literal["file", "service", "program"]
+# Terminals, pipes and shared memory.
+_NO_FILE = re.compile(r"/dev/(null|zero|tty\w*|ptmx|fuse|(pts|fd)/\d+|shm/[^/]+)|/proc/\d+/fd/[^/]+")
+_MAX_CAUSES = 20
+
+
+class Isolated(PermissionError):
+    """The site has tried something that its trial forbids. `reason` is a clause like "it runs git"."""
+
+    reason = ""
+
+
+@dataclass(frozen=True)
+class Refusal:
+    """`migration` names the one that was running. `is_at_start` is true in an import, and in an app's `ready()`."""
+
+    kind: Kind
+    reason: str
+    migration: str
+    is_at_start: bool
+
+
+@dataclass(frozen=True)
+class Isolation:
+    """A trial writes only below `directory` and `also_writable`. It reads everywhere.
+
+    It reaches no service and runs no program, unless it `has_services`. With `has_online_settings`, it may do both
+    until the settings are loaded.
+    """
+
+    directory: Path
+    also_writable: Sequence[Path] = ()
+    has_services: bool = False
+    has_online_settings: bool = False
+
+    def variables(self) -> dict[str, str]:
+        """Return the environment variables for `inherited`."""
+        return {VARIABLE: json.dumps(asdict(self), default=str)}
+
+    @classmethod
+    def inherited(cls) -> Isolation:
+        fields = json.loads(os.environ[VARIABLE])
+        fields["directory"] = Path(fields["directory"])
+        fields["also_writable"] = tuple(map(Path, fields["also_writable"]))
+        return cls(**fields)
+
+    @cached_property
+    def writable(self) -> tuple[str, ...]:
+        """The real paths, each with a final slash."""
+        return tuple(os.path.join(os.path.realpath(each), "") for each in (self.directory, *self.also_writable))
+
+    def may_write(self, real_path: str) -> bool:
+        return f"{real_path}/".startswith(self.writable) or _NO_FILE.fullmatch(real_path) is not None
+
+    def stand_in(self, real_path: str) -> str:
+        """Return the trial's own path for one outside of it."""
+        return f"{self.writable[0]}outside{real_path}"
+
+    def record(self, kind: Kind, reason: str) -> None:
+        """Store a refusal in a file, because the site may catch the exception. A lost log message does not count."""
+        if callers.is_logging():
+            return
+        refusal = Refusal(kind, reason, callers.running_migration(), callers.is_starting())
+        with open(self.directory / "refusals", "a", encoding="utf-8") as file:
+            file.write(f"{json.dumps(asdict(refusal))}\n")
+
+    def refuse(self, kind: Kind, reason: str) -> NoReturn:
+        self.record(kind, reason)
+        error = Isolated(errno.EACCES, f"This trial of the site must change nothing real, but {reason}")
+        error.reason = reason
+        raise error
+
+    def refusals(self) -> list[Refusal]:
+        """Return those of all processes, in order, and each once."""
+        try:
+            lines = (self.directory / "refusals").read_text("utf-8").split("\n")[:-1]
+        except FileNotFoundError:
+            return []
+        return [Refusal(**json.loads(line)) for line in dict.fromkeys(lines)]
+
+
+def causes(error: BaseException | None) -> list[BaseException]:
+    """Return the error, and those that have led to it."""
+    found: list[BaseException] = []
+    while error is not None and len(found) < _MAX_CAUSES:
+        found.append(error)
+        error = error.__cause__ or error.__context__
+    return found

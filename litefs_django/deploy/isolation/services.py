@@ -1,0 +1,107 @@
+"""Django's ways to services: mail, caches, storages and database servers.
+
+Django is still loading the settings, so this module must not read `django.conf.settings`.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping
+from functools import wraps
+from typing import Any
+
+from litefs_django.deploy.isolation.rules import Isolation
+
+_IN_MEMORY = "django.core.cache.backends.locmem.LocMemCache"
+_LOCAL_STORAGES = ("django.core.files.storage.filesystem", "django.core.files.storage.memory", "litefs_django.")
+
+
+def replaced_settings(isolation: Isolation, settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings with which an ordinary site needs nothing that its trial refuses.
+
+    Mail is discarded, or printed if the trial has services.
+    """
+    mail = f"django.core.mail.backends.{'console' if isolation.has_services else 'dummy'}.EmailBackend"
+    replaced: dict[str, Any] = {}
+    if "MAILERS" in settings:
+        replaced["MAILERS"] = {alias: {"BACKEND": mail} for alias in settings["MAILERS"]}
+    else:
+        replaced["EMAIL_BACKEND"] = mail
+    if "CACHES" in settings:
+        replaced["CACHES"] = {alias: _cache(isolation, each) for alias, each in settings["CACHES"].items()}
+    for name in ("FILE_UPLOAD_TEMP_DIR", "SESSION_FILE_PATH"):
+        if settings.get(name):
+            replaced[name] = _own_directory(isolation, settings[name])
+    logging = settings.get("LOGGING") or {}
+    if "handlers" in logging and not isolation.has_services:
+        replaced["LOGGING"] = {**logging, "handlers": {name: _handler(it) for name, it in logging["handlers"].items()}}
+    return replaced
+
+
+def _cache(isolation: Isolation, cache: dict[str, Any]) -> dict[str, Any]:
+    if not isolation.has_services:
+        return {"BACKEND": _IN_MEMORY}
+    if cache.get("BACKEND", "").endswith(".FileBasedCache"):
+        return {**cache, "LOCATION": _own_directory(isolation, cache.get("LOCATION", ""))}
+    return cache
+
+
+def _handler(handler: dict[str, Any]) -> dict[str, Any]:
+    """Replace the one handler of Python's that connects before its first message."""
+    return {"class": "logging.NullHandler"} if handler.get("class") == "logging.handlers.SysLogHandler" else handler
+
+
+def _own_directory(isolation: Isolation, path: str) -> str:
+    real = os.path.realpath(path)
+    if isolation.may_write(real):
+        return path
+    os.makedirs(isolation.stand_in(real), exist_ok=True)
+    return isolation.stand_in(real)
+
+
+def refuse_database_servers(isolation: Isolation) -> None:
+    """Refuse before the driver connects: it does so in C, perhaps through a Unix socket."""
+    from django.db.backends.base.base import BaseDatabaseWrapper
+
+    connect = BaseDatabaseWrapper.connect
+
+    def connect_to_file(self: BaseDatabaseWrapper) -> None:
+        if self.vendor != "sqlite":
+            isolation.refuse("service", f'it needs the database server of DATABASES["{self.alias}"]')
+        connect(self)
+
+    BaseDatabaseWrapper.connect = connect_to_file  # type: ignore[method-assign]
+
+
+def is_outside_storage(kind: type) -> bool:
+    """Return True unless this class is known to store files on the disk, in memory, or in the database."""
+    return not any(base.__module__.startswith(_LOCAL_STORAGES) for base in kind.__mro__)
+
+
+def protect_outside_storages(isolation: Isolation) -> None:
+    """Make each outside storage read-only, also one that only a field or a view names."""
+    from django.core.files.storage import Storage
+
+    def protect(kind: type) -> None:
+        if is_outside_storage(kind):
+            for name in ("save", "_save", "delete", "open"):
+                if hasattr(kind, name):
+                    setattr(kind, name, _read_only(isolation, name, getattr(kind, name)))
+        for each in type.__subclasses__(kind):
+            protect(each)
+
+    for each in Storage.__subclasses__():
+        protect(each)
+    Storage.__init_subclass__ = classmethod(protect)  # type: ignore[method-assign, assignment]
+
+
+def _read_only(isolation: Isolation, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(method)
+    def checked(storage: object, *args: Any, **kwargs: Any) -> Any:
+        mode = args[1] if len(args) > 1 else kwargs.get("mode", "r")
+        is_reading = name == "open" and set(mode).isdisjoint("wax+")
+        if not is_reading and is_outside_storage(type(storage)):
+            isolation.refuse("service", f"it changes a file in {type(storage).__name__}")
+        return method(storage, *args, **kwargs)
+
+    return checked

@@ -1,0 +1,175 @@
+"""Gives a trial its own versions of the outside files that ordinary sites write.
+
+These are logs, SQLite files, and what the site writes while it starts. The guard checks each call afterwards, so a call
+that this module misses is refused.
+"""
+
+from __future__ import annotations
+
+import builtins
+import io
+import logging
+import os
+import shutil
+import sqlite3
+import tempfile
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial, update_wrapper
+from typing import Any
+from urllib.parse import quote, urlencode
+
+from litefs_django.deploy.isolation import callers, real_paths
+from litefs_django.deploy.isolation.rules import Isolation
+
+MAX_SIZE = 100 << 20  # bytes of a file that is copied
+_SUPPORTS = (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks, os.supports_effective_ids)
+_Function = Callable[..., Any]
+
+
+class StandIns:
+    """`is_confined` is true if the kernel refuses outside writes, too."""
+
+    def __init__(self, isolation: Isolation, *, is_confined: bool) -> None:
+        self._is_confined = is_confined
+        self._isolation = isolation
+        self._known: dict[str, str] = {}  # by the absolute path as the site spells it
+
+    def install(self) -> None:
+        _wrap(self._open, "open", builtins, io)
+        _wrap(self._open_descriptor, "open", os)
+        _wrap(self._mkdir, "mkdir", os)
+        _wrap(self._connect, "connect", sqlite3, sqlite3.dbapi2)
+        for name in ("rename", "replace"):
+            _wrap(self._rename, name, os)
+        for name in ("chmod", "utime"):
+            _wrap(self._change, name, os)
+        for name in ("access", "listdir", "remove", "rmdir", "stat", "unlink"):
+            _wrap(self._use, name, os)
+        initialize = logging.FileHandler.__init__
+
+        def initialize_log(handler: logging.FileHandler, filename: Any, *args: Any, **kwargs: Any) -> None:
+            path = real_paths.of_content(filename)
+            own = filename if self._isolation.may_write(path) else self._prepare(path)
+            initialize(handler, own, *args, **kwargs)
+
+        logging.FileHandler.__init__ = initialize_log  # type: ignore[method-assign, assignment]
+
+    def _open(self, call: _Function, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+        if set(mode).isdisjoint("wax+"):
+            return call(self._for_reading(file), mode, *args, **kwargs)
+        return call(self._for_writing(file, needs_content="w" not in mode), mode, *args, **kwargs)
+
+    def _open_descriptor(self, call: _Function, path: Any, flags: int, mode: int = 0o777, *, dir_fd: Any = None) -> Any:
+        if not flags & real_paths.WRITING:
+            return call(self._for_reading(path) if dir_fd is None else path, flags, mode, dir_fd=dir_fd)
+        if dir_fd is not None:
+            path = real_paths.of_entry(path, dir_fd)  # the audit event lacks dir_fd
+        return call(self._for_writing(path, needs_content=not flags & os.O_TRUNC), flags, mode)
+
+    def _mkdir(self, call: _Function, path: Any, mode: int = 0o777, *, dir_fd: Any = None) -> None:
+        own = path
+        if dir_fd is None and not os.path.lexists(path):
+            own = self._for_writing(path, needs_content=False)
+        if own is path or not os.path.isdir(own):  # another process of the trial may have made it
+            call(own, mode, dir_fd=dir_fd)
+
+    def _rename(self, call: _Function, src: Any, dst: Any, **kwargs: Any) -> None:
+        own = src if kwargs else self._for_reading(src)
+        call(own, dst if own is src else self._for_writing(dst, needs_content=False), **kwargs)
+
+    def _change(self, call: _Function, path: Any, *args: Any, **kwargs: Any) -> None:
+        if kwargs.get("dir_fd") is None:
+            path = self._for_writing(path, needs_content=True)
+        call(path, *args, **kwargs)
+
+    def _use(self, call: _Function, path: Any = None, *args: Any, **kwargs: Any) -> Any:
+        if kwargs.get("dir_fd") is None:
+            path = self._for_reading(path)
+        return call(path, *args, **kwargs)
+
+    def _for_reading(self, path: Any) -> Any:
+        if self._known and isinstance(path, str | os.PathLike):
+            return self._known.get(os.path.abspath(path), path)
+        return path
+
+    def _for_writing(self, path: Any, *, needs_content: bool) -> Any:
+        """Return the path that the call should use."""
+        if not isinstance(path, str | os.PathLike):
+            return path
+        real = real_paths.of_content(path)
+        if self._isolation.may_write(real):
+            return path
+        entry = real_paths.of_entry(path)
+        if self._isolation.may_write(entry) and os.path.isfile(real):  # a link in the copy of the project
+            _copy(real, entry, os.replace)
+            return path
+        if not (callers.is_logging() or (callers.is_starting() and not callers.running_migration())):
+            return path
+        own = self._prepare(real)
+        if os.path.isdir(real):  # the site still reads the real one
+            os.makedirs(own, exist_ok=True)
+            return own
+        if needs_content and not os.path.exists(own) and _is_small_file(real):
+            _copy(real, own, os.link)
+        self._known[os.path.abspath(path)] = own
+        return own
+
+    def _prepare(self, real: str) -> str:
+        own = self._isolation.stand_in(real)
+        os.makedirs(os.path.dirname(own), exist_ok=True)
+        return own
+
+    def _connect(self, call: _Function, database: Any, *args: Any, **kwargs: Any) -> Any:
+        connection = call(self._own_database(database), *args, **kwargs)
+        sqlite3.Connection.set_authorizer(connection, self._authorize)
+        return connection
+
+    def _own_database(self, name: Any) -> Any:
+        real = real_paths.of_database(name)
+        if real is None or self._isolation.may_write(real):
+            return name
+        own = self._prepare(real)
+        if os.path.exists(real) and not os.path.exists(own):
+            if not _is_small_file(real):
+                return name
+            # Not with SQLite's backup: even a reader creates files beside a database.
+            for suffix in ("-wal", "-journal", ""):
+                with suppress(FileNotFoundError):
+                    _copy(real + suffix, own + suffix, os.link)
+        options = real_paths.uri_options(name)
+        return f"file:{quote(own)}?{urlencode(options, doseq=True)}" if options else own
+
+    def _authorize(self, action: int, name: str | None, *details: str | None) -> int:
+        """Refuse ATTACH and VACUUM INTO of an outside file. SQLite passes no `name` for a parameter."""
+        if action != sqlite3.SQLITE_ATTACH or callers.is_called_by("litefs_django.management.copying"):
+            return sqlite3.SQLITE_OK
+        if name is not None:
+            real = real_paths.of_database(name)
+            if real is None or self._isolation.may_write(real) or real_paths.is_read_only(name):
+                return sqlite3.SQLITE_OK
+        self._isolation.record("file", f"it attaches {name or 'another database'}")
+        return sqlite3.SQLITE_OK if self._is_confined else sqlite3.SQLITE_DENY
+
+
+def _wrap(wrapper: _Function, name: str, *modules: object) -> None:
+    original = getattr(modules[0], name)
+    # Like a built-in function, a static method gets no `self` if a class stores it.
+    wrapped = staticmethod(update_wrapper(partial(wrapper, original), original))
+    for module in modules:
+        setattr(module, name, wrapped)
+    for functions in _SUPPORTS:
+        if original in functions:
+            functions.add(wrapped)
+
+
+def _is_small_file(path: str) -> bool:
+    return os.path.isfile(path) and os.path.getsize(path) <= MAX_SIZE
+
+
+def _copy(source: str, target: str, publish: Callable[[str, str], None]) -> None:
+    """Let no other process of the trial see a partial copy."""
+    with tempfile.TemporaryDirectory(dir=os.path.dirname(target)) as directory:
+        copy = shutil.copy(source, directory)
+        with suppress(FileExistsError):  # another process was faster
+            publish(copy, target)
