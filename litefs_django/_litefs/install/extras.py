@@ -22,6 +22,7 @@ REQUIREMENTS = {
     "prometheus_client": "prometheus-client>=0.20",
     "pysyncobj": "pysyncobj==0.3.17",
     "uvicorn_worker": "uvicorn-worker>=0.2",
+    "websockets": "websockets>=13",
 }
 _EXTRAS = {"raft": ("aiohttp", "cryptography", "pysyncobj"), "backup": ("fastcrc", "obstore"), "alerts": ("apprise",)}
 
