@@ -107,9 +107,9 @@ class Node(Processes, Endpoint):
         return [*web_server(self.server, f"{self.address}:{self.port}"), *self.server_options]
 
     def command(self, *arguments: str, application: Sequence[str] | None = None) -> list[str]:
-        """Return the litefs_run command with these options."""
+        """Return the litefs_run command with these options. Its log includes LiteFS's routine lines."""
         end = ["--witness"] if self.is_witness and not application else ["--", *(application or self.application())]
-        return [sys.executable, str(self.manage), "litefs_run", *arguments, *end]
+        return [sys.executable, str(self.manage), "litefs_run", "--verbosity=2", *arguments, *end]
 
     def start(
         self, *arguments: str, application: Sequence[str] | None = None, prefix: Sequence[str] = (), **options: Any

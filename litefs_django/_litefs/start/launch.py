@@ -225,7 +225,7 @@ def _install_helper(settings: LiteFSSettings) -> Path:
     )
 
 
-def become_supervisor(config: Path) -> NoReturn:
+def become_supervisor(config: Path, *, is_verbose: bool) -> NoReturn:
     """Replace this process with the supervisor, which imports nothing from the project."""
     package = str(Path(__file__).parents[3])
     if os.path.abspath(sys.path[0]) == package:
@@ -233,7 +233,8 @@ def become_supervisor(config: Path) -> NoReturn:
         os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), package]))
     sys.stdout.flush()
     sys.stderr.flush()
-    os.execv(sys.executable, [sys.executable, "-P", "-m", "litefs_django._litefs.supervisor", str(config)])
+    options = ["--verbose"] if is_verbose else []
+    os.execv(sys.executable, [sys.executable, "-P", "-m", "litefs_django._litefs.supervisor", str(config), *options])
 
 
 def _find_litefs(settings: LiteFSSettings, commands: Sequence[Command]) -> Path:

@@ -1,4 +1,4 @@
-"""`python -m litefs_django._litefs.supervisor CONFIG`: the process that `manage.py litefs_run` turns into."""
+"""`python -m litefs_django._litefs.supervisor CONFIG [--verbose]`: the process that `litefs_run` turns into."""
 
 from __future__ import annotations
 
@@ -13,6 +13,6 @@ from litefs_django._litefs.supervisor.witness import WitnessSupervisor
 
 if __name__ == "__main__":
     config = SupervisorConfig.read(Path(sys.argv[1]))
-    output = Output(config.name)
+    output = Output(config.name, is_verbose="--verbose" in sys.argv[2:])
     logging.basicConfig(level=logging.INFO, handlers=[output.log_handler])
     sys.exit((Supervisor(config, output) if config.litefs else WitnessSupervisor(config, output)).run())

@@ -198,7 +198,9 @@ explain_times() {
 
 release_file() { cat "$SITE/releases/$1/$2"; }
 run() { "$SITE/releases/$1/run" "${@:2}" || return $(($? == 255 ? 1 : $?)); } # ssh uses 255 for a lost connection
-recent_log() { journalctl --quiet --output=cat --unit="$1" --lines="$2" --since="@$(cat "$DEPLOY/since")"; }
+recent_log() {
+    journalctl --quiet --priority=info --output=cat --unit="$1" --lines="$2" --since="@$(cat "$DEPLOY/since")"
+}
 
 # await_server GENERATION: prints "serving", "failed", "outdated" or "crashing", or nothing after 20 seconds. Without a
 # generation, any state of the server ends the wait.

@@ -19,7 +19,7 @@ from litefs_django.moments import format_exactly, format_moment, parse_moment
 
 _DEFAULT_LINES = 100
 _MAX_LINES = 10**9  # journalctl reads an int of C
-_JOURNAL = ("journalctl", "--unit=litefs-site*", "--output=json", "--output-fields=MESSAGE", "--all")
+_JOURNAL = ("journalctl", "--unit=litefs-site*", "--priority=info", "--output=json", "--output-fields=MESSAGE", "--all")
 _AGE = re.compile(r"(\d{1,9}) *(s|m|min|h|d)", re.ASCII)
 _SECONDS = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86400}
 

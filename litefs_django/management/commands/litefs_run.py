@@ -128,7 +128,7 @@ class Command(LiteFSCommand):
             raise CommandError(f"The settings are invalid:\n{error}") from error
         except OSError as error:
             raise CommandError(str(error)) from error
-        become_supervisor(description)
+        become_supervisor(description, is_verbose=self.verbosity > 1)
 
     def _report(self, text: str) -> None:
         self.stderr.write(text, style_func=str)

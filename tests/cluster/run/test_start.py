@@ -36,6 +36,12 @@ def test_files_and_output(node: Node) -> None:
     assert node.is_up()
 
 
+def test_a_start_shows_no_line_of_litefs(node: Node) -> None:
+    node.start_and_wait("--verbosity=1")
+    node.wait_for_line("litefs_run | application running, this node is the primary")
+    assert node.found("litefs | ") == []
+
+
 @pytest.mark.slow
 @without_raft
 def test_other_users_have_access_with_any_umask(node: Node) -> None:

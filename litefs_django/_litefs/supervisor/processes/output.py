@@ -21,6 +21,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 
+from litefs_django._litefs.supervisor.processes.routine_lines import RoutineLines
 from litefs_django._litefs.system.log_format import LevelFormatter
 from litefs_django._litefs.system.threads import Loop
 
@@ -46,12 +47,15 @@ class Output:
     """Writes to stderr in a thread, so that a blocked stderr does not block the supervisor.
 
     `node` is this node's name. `log_handler` writes the supervisor's own log. `events` are the latest lines of the
-    supervisor and the lease process, with their times.
+    supervisor and the lease process, with their times. LiteFS's routine lines get the level DEBUG. They are written
+    only to the journal, whose readers can filter them, or if `is_verbose`.
     """
 
-    def __init__(self, node: str, stderr: int = 2) -> None:
+    def __init__(self, node: str, stderr: int = 2, *, is_verbose: bool = False) -> None:
         self._node, self._stderr = node, stderr
         self._is_journal = _is_journal(stderr)
+        self._shows_routine = is_verbose or self._is_journal
+        self._litefs_lines = RoutineLines()
         self._selector = selectors.DefaultSelector()
         self.events: deque[tuple[float, str]] = deque(maxlen=_EVENTS)
         self._own = self.open(_OWN)
@@ -94,12 +98,16 @@ class Output:
         _write(self._stderr, b"".join(self._process_line(source.name, line) for line in lines))
 
     def _process_line(self, name: str, line: bytes) -> bytes:
-        """Return the line in the format of the log. Add it to `events`."""
+        """Return the line in the format of the log, b"" if it is left out. Add it to `events`."""
         text, level, now = line.decode(errors="backslashreplace"), "INFO", time.time()
         if found := _LEVEL.match(text):
             level, text = "WARNING" if found[1] == "WARN" else found[1], text[found.end() :]
         if text.startswith('msg="') and text.endswith('"'):
             text = text[5:-1].replace('\\"', '"')
+        if name == "litefs" and level == "INFO" and self._litefs_lines.is_routine(text, time.monotonic()):
+            if not self._shows_routine:
+                return b""
+            level = "DEBUG"
         if name in _EVENT_SOURCES:
             self.events.append((now, text[:_MAX_EVENT]))
         if self._is_journal:
