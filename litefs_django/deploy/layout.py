@@ -10,6 +10,7 @@ SETTINGS_VERSION = "LITEFS_SETTINGS_VERSION"  # a setting; missing unless that f
 RESULT = "litefs_deploy result: "  # begins the line with the result of a task; the site may print others
 OFFLINE_SETTINGS = "litefs_django.deploy.on_machine.offline_settings"
 READER_SETTINGS = "litefs_django.deploy.on_machine.reader_settings"
+REHEARSAL = "LITEFS_REHEARSAL"  # a variable by which the site's code recognises a trial
 FORMAT = 8  # of the files on a machine (DESIGN.md)
 HOST_SUFFIX = ".litefs.internal"
 PUBLIC_PORT = 443

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import sqlite3
 from collections.abc import Iterable, Mapping, Sequence
@@ -77,9 +78,13 @@ def local_uploads() -> Path | None:
 
 def copy_database(path: Path, target: Path) -> Path:
     """Copy a database that may be in use, with its WAL."""
+    # A writer that closes last would move the WAL into the file. Without a WAL, a reader would leave one behind.
+    uri = path.resolve().as_uri()
+    if os.path.exists(f"{path.resolve()}-wal"):
+        uri += "?mode=ro&readonly_shm=1" if os.path.exists(f"{path.resolve()}-shm") else "?mode=ro"
     target.unlink(missing_ok=True)
     try:
-        with closing(sqlite3.connect(path)) as source, closing(sqlite3.connect(target)) as copy:
+        with closing(sqlite3.connect(uri, uri=True)) as source, closing(sqlite3.connect(target)) as copy:
             source.backup(copy)
     except sqlite3.Error as error:
         raise DeployError(f"{path} cannot be copied: {error}.") from error

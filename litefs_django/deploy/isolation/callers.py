@@ -7,7 +7,13 @@ import threading
 from collections.abc import Iterator
 from types import FrameType
 
+_AWAITED = ("django.core.handlers", "concurrent.futures", "multiprocessing.pool")  # modules whose threads do work
 _SIGNALS = {"emit_pre_migrate_signal": "pre_migrate", "emit_post_migrate_signal": "post_migrate"}
+
+
+def is_loading_settings() -> bool:
+    settings = getattr(sys.modules.get("django.conf"), "settings", None)
+    return settings is None or not settings.configured
 
 
 def is_starting() -> bool:
@@ -22,14 +28,22 @@ def is_logging() -> bool:
     return any(_module(frame).partition(".")[0] in ("logging", "loguru") for frame in _frames(sys._getframe()))
 
 
+def is_reporting() -> bool:
+    """Return True for logs, error reports, and background threads like Sentry's. No result depends on them."""
+    if not threading.main_thread().is_alive():  # in a function for atexit
+        return True
+    frames = list(_frames(sys._getframe()))
+    if is_logging() or any(frame.f_code.co_name == "response_for_exception" for frame in frames):
+        return True
+    return threading.current_thread().daemon and not any(_module(frame).startswith(_AWAITED) for frame in frames)
+
+
 def is_called_by(module: str) -> bool:
     return any(_module(frame) == module for frame in _frames(sys._getframe()))
 
 
 def running_migration() -> str:
-    """Return its name, also in a thread that it may have started. Daemon threads, like Sentry's, belong to none."""
-    if threading.current_thread().daemon:
-        return ""
+    """Return its name, also in a thread that it may have started."""
     for frame in _frames(sys._current_frames().get(threading.main_thread().ident or 0)):
         function = frame.f_code.co_name
         if function == "apply_migration" and "migration" in frame.f_locals:

@@ -7,6 +7,7 @@ import os
 import socket
 import sys
 import tempfile
+from contextlib import suppress
 from importlib import import_module
 from typing import Any
 
@@ -58,6 +59,7 @@ def load_settings(isolation: Isolation, module: str, *, may_mount: bool = False)
         services.protect_outside_storages(isolation)
     else:
         _guard.go_offline()
+        services.skip_log_servers()
         services.refuse_database_servers(isolation)
     return settings
 
@@ -68,6 +70,7 @@ class _Guard:
         self._is_online = True
         self._are_writes_confined = False
         self._has_left_network = False
+        self._sockets: dict[int, int] = {}  # the inode of each descriptor that the settings have connected
         self._checks = {
             "open": self._check_open,
             "sqlite3.connect": self._check_database,
@@ -81,7 +84,9 @@ class _Guard:
             (isolation.directory / "tmp").mkdir(exist_ok=True)
             os.environ["TMPDIR"] = str(isolation.directory / "tmp")
         tempfile.tempdir = None
-        if not (isolation.has_services or isolation.has_online_settings):
+        if isolation.has_online_settings:
+            self._checks["socket.connect"] = self._remember_socket
+        elif not isolation.has_services:
             self.go_offline()
         if not may_mount:
             self._are_writes_confined = kernel.confine_writes(isolation.writable)
@@ -102,6 +107,13 @@ class _Guard:
         self._checks |= dict.fromkeys(_CONNECTIONS, self._check_connection)
         self._checks |= dict.fromkeys(_LOOKUPS, self._check_lookup)
         self._checks |= dict.fromkeys(_PROGRAMS, self._check_program)
+        for descriptor, inode in self._sockets.items():
+            with suppress(OSError):  # it is closed already
+                _disconnect(descriptor, inode)
+
+    def _remember_socket(self, event: str, arguments: tuple[Any, ...]) -> None:
+        descriptor = arguments[0].fileno()
+        self._sockets[descriptor] = os.fstat(descriptor).st_ino
 
     def _check_open(self, event: str, arguments: tuple[Any, ...]) -> None:
         path, _, flags = arguments
@@ -141,21 +153,26 @@ class _Guard:
 
     def _check_lookup(self, event: str, arguments: tuple[Any, ...]) -> None:
         host = os.fsdecode(arguments[0] or "localhost")
-        reason = f"it connects to {host}"
         if host == socket.gethostname():  # for ALLOWED_HOSTS; this fails only if /etc/hosts lacks the name
-            if callers.is_starting():
-                self._isolation.record("service", reason)
+            if callers.is_loading_settings():
+                self._isolation.record("own name", "it looks up this computer's address")
         elif host != "localhost":
-            self._isolation.refuse("service", reason)
+            self._isolation.refuse("service", f"it connects to {host}")
 
     def _check_program(self, event: str, arguments: tuple[Any, ...]) -> None:
         program = "a shell" if event == "os.system" else str(arguments[0])  # a command line may contain a secret
         if program == "/sbin/ldconfig":  # with which ctypes finds libraries
             return
-        if self._are_writes_confined and self._has_left_network and callers.is_starting():
-            self._isolation.record("program", f"it runs {program}")  # the kernel may make it fail
-        else:
+        is_confined = self._are_writes_confined and self._has_left_network
+        if not is_confined or not callers.is_starting() or callers.running_migration():
             self._isolation.refuse("program", f"it runs {program}")
+        self._isolation.record("program", f"it runs {program}")  # the kernel may make it fail
+
+
+def _disconnect(descriptor: int, inode: int) -> None:
+    if os.fstat(descriptor).st_ino == inode:
+        with socket.socket(fileno=os.dup(descriptor)) as connection:
+            connection.shutdown(socket.SHUT_RDWR)
 
 
 def _as_error(number: int, path: str) -> OSError:

@@ -17,7 +17,7 @@ from litefs_django.deploy.isolation import callers
 
 VARIABLE = "LITEFS_ISOLATION"
 ISOLATED_PYTHON = (sys.executable, "-m", "litefs_django.deploy.isolation")
-Kind = Literal["file", "service", "program"]
+Kind = Literal["file", "service", "program", "own name"]
 # Terminals, pipes and shared memory.
 _NO_FILE = re.compile(r"/dev/(null|zero|tty\w*|ptmx|fuse|(pts|fd)/\d+|shm/[^/]+)|/proc/\d+/fd/[^/]+")
 _MAX_CAUSES = 20
@@ -31,12 +31,12 @@ class Isolated(PermissionError):
 
 @dataclass(frozen=True)
 class Refusal:
-    """`migration` names the one that was running. `is_at_start` is true in an import, and in an app's `ready()`."""
+    """`migration` names the one that was running."""
 
     kind: Kind
     reason: str
     migration: str
-    is_at_start: bool
+    is_in_settings: bool
 
 
 @dataclass(frozen=True)
@@ -76,10 +76,10 @@ class Isolation:
         return f"{self.writable[0]}outside{real_path}"
 
     def record(self, kind: Kind, reason: str) -> None:
-        """Store a refusal in a file, because the site may catch the exception. A lost log message does not count."""
-        if callers.is_logging():
+        """Store a refusal in a file, because the site may catch the exception."""
+        if callers.is_reporting():
             return
-        refusal = Refusal(kind, reason, callers.running_migration(), callers.is_starting())
+        refusal = Refusal(kind, reason, callers.running_migration(), callers.is_loading_settings())
         with open(self.directory / "refusals", "a", encoding="utf-8") as file:
             file.write(f"{json.dumps(asdict(refusal))}\n")
 
@@ -91,11 +91,21 @@ class Isolation:
 
     def refusals(self) -> list[Refusal]:
         """Return those of all processes, in order, and each once."""
+        return list(dict.fromkeys(self.attempts()))
+
+    def need_of_settings(self) -> str:
+        """Return a reason why failing settings might load with `has_online_settings`, or ""."""
+        if self.has_online_settings:
+            return ""
+        return next((it.reason for it in reversed(self.refusals()) if it.is_in_settings and it.kind != "file"), "")
+
+    def attempts(self) -> list[Refusal]:
+        """Return the refusals with their repetitions."""
         try:
             lines = (self.directory / "refusals").read_text("utf-8").split("\n")[:-1]
         except FileNotFoundError:
             return []
-        return [Refusal(**json.loads(line)) for line in dict.fromkeys(lines)]
+        return [Refusal(**json.loads(line)) for line in lines]
 
 
 def causes(error: BaseException | None) -> list[BaseException]:

@@ -1,16 +1,17 @@
-"""Django's ways to services: mail, caches, storages and database servers.
+"""Django's ways to services: mail, caches, logs, storages and database servers.
 
 Django is still loading the settings, so this module must not read `django.conf.settings`.
 """
 
 from __future__ import annotations
 
+import logging.config
 import os
 from collections.abc import Callable, Mapping
 from functools import wraps
 from typing import Any
 
-from litefs_django.deploy.isolation.rules import Isolation
+from litefs_django.deploy.isolation.rules import Isolated, Isolation, causes
 
 _IN_MEMORY = "django.core.cache.backends.locmem.LocMemCache"
 _LOCAL_STORAGES = ("django.core.files.storage.filesystem", "django.core.files.storage.memory", "litefs_django.")
@@ -32,9 +33,6 @@ def replaced_settings(isolation: Isolation, settings: Mapping[str, Any]) -> dict
     for name in ("FILE_UPLOAD_TEMP_DIR", "SESSION_FILE_PATH"):
         if settings.get(name):
             replaced[name] = _own_directory(isolation, settings[name])
-    logging = settings.get("LOGGING") or {}
-    if "handlers" in logging and not isolation.has_services:
-        replaced["LOGGING"] = {**logging, "handlers": {name: _handler(it) for name, it in logging["handlers"].items()}}
     return replaced
 
 
@@ -46,17 +44,27 @@ def _cache(isolation: Isolation, cache: dict[str, Any]) -> dict[str, Any]:
     return cache
 
 
-def _handler(handler: dict[str, Any]) -> dict[str, Any]:
-    """Replace the one handler of Python's that connects before its first message."""
-    return {"class": "logging.NullHandler"} if handler.get("class") == "logging.handlers.SysLogHandler" else handler
-
-
 def _own_directory(isolation: Isolation, path: str) -> str:
     real = os.path.realpath(path)
     if isolation.may_write(real):
         return path
     os.makedirs(isolation.stand_in(real), exist_ok=True)
     return isolation.stand_in(real)
+
+
+def skip_log_servers() -> None:
+    """Let the site start without the handlers of LOGGING that connect before their first message."""
+    configure = logging.config.DictConfigurator.configure_handler
+
+    def configure_or_skip(self: logging.config.DictConfigurator, config: Any) -> logging.Handler:
+        try:
+            return configure(self, config)
+        except Exception as error:
+            if not any(isinstance(each, Isolated) for each in causes(error)):
+                raise
+            return logging.NullHandler()
+
+    logging.config.DictConfigurator.configure_handler = configure_or_skip  # type: ignore[method-assign]
 
 
 def refuse_database_servers(isolation: Isolation) -> None:
@@ -82,12 +90,12 @@ def protect_outside_storages(isolation: Isolation) -> None:
     """Make each outside storage read-only, also one that only a field or a view names."""
     from django.core.files.storage import Storage
 
-    def protect(kind: type) -> None:
+    def protect(kind: type[Storage]) -> None:
         if is_outside_storage(kind):
             for name in ("save", "_save", "delete", "open"):
                 if hasattr(kind, name):
                     setattr(kind, name, _read_only(isolation, name, getattr(kind, name)))
-        for each in type.__subclasses__(kind):
+        for each in kind.__subclasses__():
             protect(each)
 
     for each in Storage.__subclasses__():

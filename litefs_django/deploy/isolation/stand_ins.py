@@ -34,6 +34,7 @@ class StandIns:
         self._is_confined = is_confined
         self._isolation = isolation
         self._known: dict[str, str] = {}  # by the absolute path as the site spells it
+        self._removed: set[str] = set()  # real paths, which still exist
 
     def install(self) -> None:
         _wrap(self._open, "open", builtins, io)
@@ -44,8 +45,11 @@ class StandIns:
             _wrap(self._rename, name, os)
         for name in ("chmod", "utime"):
             _wrap(self._change, name, os)
-        for name in ("access", "listdir", "remove", "rmdir", "stat", "unlink"):
+        for name in ("remove", "rmdir", "unlink"):
+            _wrap(self._remove, name, os)
+        for name in ("access", "listdir", "scandir", "stat"):
             _wrap(self._use, name, os)
+        _wrap(self._use, "lexists", os.path)  # not os.lstat, with which the guard resolves links
         initialize = logging.FileHandler.__init__
 
         def initialize_log(handler: logging.FileHandler, filename: Any, *args: Any, **kwargs: Any) -> None:
@@ -68,15 +72,33 @@ class StandIns:
         return call(self._for_writing(path, needs_content=not flags & os.O_TRUNC), flags, mode)
 
     def _mkdir(self, call: _Function, path: Any, mode: int = 0o777, *, dir_fd: Any = None) -> None:
-        own = path
+        if self._removed and real_paths.of_entry(path, dir_fd) in self._removed:
+            return
+        own = self._for_reading(path) if dir_fd is None else path
         if dir_fd is None and not os.path.lexists(path):
             own = self._for_writing(path, needs_content=False)
         if own is path or not os.path.isdir(own):  # another process of the trial may have made it
             call(own, mode, dir_fd=dir_fd)
 
     def _rename(self, call: _Function, src: Any, dst: Any, **kwargs: Any) -> None:
-        own = src if kwargs else self._for_reading(src)
-        call(own, dst if own is src else self._for_writing(dst, needs_content=False), **kwargs)
+        if not kwargs and _gets_stand_ins():
+            if self._is_outside(src) and os.path.isfile(src):
+                src = self._for_writing(src, needs_content=True)
+            if self._is_outside(dst) and not self._is_outside(src):
+                dst = self._for_writing(dst, needs_content=False)
+        call(src, dst, **kwargs)
+
+    def _remove(self, call: _Function, path: Any, *, dir_fd: Any = None) -> None:
+        if dir_fd is None:
+            path = self._for_reading(path)
+        real = real_paths.of_entry(path, dir_fd)
+        if not self._isolation.may_write(real) and os.path.lexists(real) and _gets_stand_ins():
+            self._removed.add(real)
+        else:
+            call(path, dir_fd=dir_fd)
+
+    def _is_outside(self, path: Any) -> bool:
+        return not self._isolation.may_write(real_paths.of_entry(path))
 
     def _change(self, call: _Function, path: Any, *args: Any, **kwargs: Any) -> None:
         if kwargs.get("dir_fd") is None:
@@ -104,7 +126,7 @@ class StandIns:
         if self._isolation.may_write(entry) and os.path.isfile(real):  # a link in the copy of the project
             _copy(real, entry, os.replace)
             return path
-        if not (callers.is_logging() or (callers.is_starting() and not callers.running_migration())):
+        if not _gets_stand_ins():
             return path
         own = self._prepare(real)
         if os.path.isdir(real):  # the site still reads the real one
@@ -150,6 +172,10 @@ class StandIns:
                 return sqlite3.SQLITE_OK
         self._isolation.record("file", f"it attaches {name or 'another database'}")
         return sqlite3.SQLITE_OK if self._is_confined else sqlite3.SQLITE_DENY
+
+
+def _gets_stand_ins() -> bool:
+    return callers.is_logging() or (callers.is_starting() and not callers.running_migration())
 
 
 def _wrap(wrapper: _Function, name: str, *modules: object) -> None:

@@ -10,9 +10,7 @@ from typing import Any
 from django.conf import global_settings
 
 from litefs_django.deploy import layout
-from litefs_django.deploy.local.isolation import Isolated, isolate
-
-isolate()
+from litefs_django.deploy.isolation.rules import Isolated
 
 _site: dict[str, Any] = {key: it for key, it in vars(import_module(layout.OFFLINE_SETTINGS)).items() if key.isupper()}
 globals().update(_site)
@@ -26,7 +24,8 @@ for _alias, _database in _site["DATABASES"].items():
 
 # A rehearsal replaces all caches. These are in the temporary databases.
 _caches = getattr(import_module(layout.SETTINGS_MODULE), "CACHES", {})
-CACHES = _site["CACHES"] | {alias: it for alias, it in _caches.items() if it["BACKEND"].endswith(".DatabaseCache")}
+CACHES = _site.get("CACHES", global_settings.CACHES).copy()
+CACHES |= {alias: it for alias, it in _caches.items() if it["BACKEND"].endswith(".DatabaseCache")}
 
 # collectstatic may take minutes, so the visit asks the finders.
 STORAGES = {**_site.get("STORAGES", global_settings.STORAGES), "staticfiles": global_settings.STORAGES["staticfiles"]}

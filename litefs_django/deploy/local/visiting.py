@@ -18,11 +18,10 @@ from django.urls import NoReverseMatch, reverse
 from django.utils.http import is_same_domain
 
 from litefs_django.deploy.common.visit import Response, Visit
+from litefs_django.deploy.isolation.rules import Isolation, causes
 from litefs_django.deploy.local.application import find_static, migrate, static_name
-from litefs_django.deploy.local.isolation import Isolated
 
 _MAX_UPLOADS, _MAX_UPLOADS_SIZE = 500, 50 << 20  # importing more would delay each deploy
-_MAX_CAUSES = 20
 _ADMINS = ("admin:index", "wagtailadmin_home", "dashboard:index")  # the last one is Oscar's
 
 
@@ -59,18 +58,9 @@ def _admin_paths() -> Iterator[str]:
             yield reverse(name)
 
 
-def _find_obstacle(error: BaseException | None) -> str:
-    """Return what the machines have, and this process lacks, if that has led to the error."""
-    for _ in range(_MAX_CAUSES):
-        if error is None:
-            break
-        if isinstance(error, Isolated):
-            return str(error)
-        modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__)]
-        if isinstance(error, FileNotFoundError) and "litefs_django.files.storage" in modules:
-            return "it reads an upload"
-        error = error.__cause__ or error.__context__
-    return ""
+def _lacks_upload(error: BaseException) -> bool:
+    modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__)]
+    return isinstance(error, FileNotFoundError) and "litefs_django.files.storage" in modules
 
 
 class _Visitor:
@@ -89,11 +79,15 @@ class _Visitor:
 
     @contextmanager
     def recording(self, failure: str) -> Iterator[None]:
+        isolation = Isolation.inherited()
+        before = len(isolation.attempts())
         try:
             yield
         except Exception as error:
-            if obstacle := _find_obstacle(error):
-                self.obstacles.append(f"{failure} here, because {obstacle}.")
+            if refused := isolation.attempts()[before:]:  # the site may have raised an error of its own
+                self.obstacles.append(f"{failure} here, because {refused[-1].reason}.")
+            elif any(map(_lacks_upload, causes(error))):
+                self.obstacles.append(f"{failure} here, because it reads an upload.")
             else:
                 self.failures.setdefault(repr(error), f"{failure}:\n{traceback.format_exc()}")
 

@@ -67,6 +67,11 @@ class Leftovers:
             if field in added or not any((it, field.column) in after for it in {table} & tables or new)
         )
 
+    def columns_in_apps_of(self, pending: Iterable[Migration]) -> list[str]:
+        """Return the columns of `unknown` that `pending` may drop, if no migrated copy can show it."""
+        apps = {each.app_label for each in pending}
+        return [f"{table}.{field.column}" for field, table in self._tables.items() if field.app in apps]
+
     def endangered_by(self, unapplied: Sequence[Migration], older: Collection[str]) -> list[str]:
         """Return the migrations that this release lacks, and that may lose a dependency or a column in a rollback.
 

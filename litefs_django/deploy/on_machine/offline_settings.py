@@ -7,9 +7,23 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from litefs_django.deploy.layout import SETTINGS_MODULE
+from litefs_django.deploy.isolation import guard, rules, services
+from litefs_django.deploy.layout import REHEARSAL, SETTINGS_MODULE
 
-_site: dict[str, Any] = {name: value for name, value in vars(import_module(SETTINGS_MODULE)).items() if name.isupper()}
+
+def _load() -> dict[str, Any]:
+    if REHEARSAL not in os.environ:
+        return {name: value for name, value in vars(import_module(SETTINGS_MODULE)).items() if name.isupper()}
+    # The migrations run again later, so they must not reach anything that the site uses.
+    if rules.VARIABLE in os.environ:
+        isolation = rules.Isolation.inherited()
+    else:
+        isolation = rules.Isolation(Path(os.environ["LITEFS_OFFLINE_PATH"]))
+    site = guard.load_settings(isolation, SETTINGS_MODULE)
+    return site | services.replaced_settings(isolation, site)
+
+
+_site = _load()
 globals().update(_site)
 
 ONLINE_LITEFS = _site.get("LITEFS")
@@ -28,15 +42,6 @@ def _connect(*args: Any, **kwargs: Any) -> Any:
     return RefusingConnection(*args, **kwargs)
 
 
-if "LITEFS_REHEARSAL" in os.environ:
+if REHEARSAL in os.environ:
     for _database in _replicated:
         _database["OPTIONS"] = {**_database.get("OPTIONS", {}), "factory": _connect}
-    # The migrations run again later, so they must not reach anything that the site uses.
-    CACHES = {
-        alias: {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"}
-        for alias in _site.get("CACHES", ["default"])
-    }
-    if "MAILERS" in _site:
-        MAILERS = {alias: {"BACKEND": "django.core.mail.backends.dummy.EmailBackend"} for alias in _site["MAILERS"]}
-    else:
-        EMAIL_BACKEND = "django.core.mail.backends.dummy.EmailBackend"

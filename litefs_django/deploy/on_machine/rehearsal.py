@@ -5,8 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import sqlite3
-import subprocess
-import sys
+import tempfile
 import time
 from collections.abc import Collection
 from contextlib import ExitStack, closing, suppress
@@ -15,18 +14,15 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from django.db import connections
-from django.template.defaultfilters import filesizeformat
 
 from litefs_django import conf
 from litefs_django._litefs.databases.wal import commit_sizes
 from litefs_django.deploy import layout
-from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.on_machine import copies, migrations
+from litefs_django.deploy.on_machine.isolated_site import IsolatedSite, NeedsOnlineSettings
 from litefs_django.deploy.on_machine.leftovers import Leftovers
-from litefs_django.deploy.on_machine.trial import try_server
 
 _DIRECTORY = layout.STATE / "rehearsal"
-_VARIABLES = layout.offline_variables(_DIRECTORY) | {"LITEFS_REHEARSAL": "1"}
 # The cost on LiteFS, as a number of requests to the mount (../DESIGN.md, "The estimate").
 _PAGE_COST, _COMMIT_COST = 6, 60
 _SAMPLES = 2000
@@ -44,8 +40,22 @@ def rehearse(release: str, domain: str, path: str) -> dict[str, Any]:
     - `lock`: the seconds of the longest transaction on LiteFS
     - `space`: the bytes that each node needs
     - `lost_columns`: those that the migrations erase, although they may belong to the `unknown` migrations
+    - `untried`: a sentence for each part that the isolation has prevented
+    - `is_measured`: False if that part is a migration; the figures then are lower limits
     """
     start = _age()  # of each process that loads the site
+
+    def attempt(*, has_online_settings: bool) -> dict[str, Any]:
+        with tempfile.TemporaryDirectory() as temporary:
+            site = IsolatedSite(_DIRECTORY, Path(temporary), has_online_settings=has_online_settings)
+            return _rehearse(site, start, Path(release), domain, path)
+
+    with suppress(NeedsOnlineSettings):
+        return attempt(has_online_settings=False)
+    return attempt(has_online_settings=True)
+
+
+def _rehearse(site: IsolatedSite, start: float, release: Path, domain: str, path: str) -> dict[str, Any]:
     pending = {alias: found for alias in conf.databases() if (found := migrations.pending_migrations(alias))}
     every = list(chain(*pending.values()))
     if not every:
@@ -56,23 +66,30 @@ def rehearse(release: str, domain: str, path: str) -> dict[str, Any]:
         began = time.monotonic()
         copies.export(_DIRECTORY, is_checked=False)
         copying, before = time.monotonic() - began, _sizes()
-        seconds, changes = _migrate()
+        seconds, changes = _migrate(site)
+        is_measured = not site.untried
         for alias, each in leftovers.items():
             unknown.update(each.unknown)
             with closing(sqlite3.connect(_DIRECTORY / copies.names()[alias])) as migrated:
                 lost.update(each.lost_columns(pending[alias], migrated))
+            if not site.is_migrated:
+                lost.update(each.columns_in_apps_of(pending[alias]))
         growth = max(0, sum(_sizes().values()) - sum(before.values()))
-        flaws = try_server(Path(release), domain, path, _VARIABLES)
+        flaws = site.find_flaws(release, domain, path)
     finally:
         shutil.rmtree(_DIRECTORY, ignore_errors=True)
     # Each database records all migrations, also those that a router skips.
     aliases = [it for it in pending if changes[it].matters or migrations.may_change_rows(it, pending[it])]
+    if not is_measured:
+        aliases = list(pending)
     copied = sum(before[alias] for alias in aliases)
     return {
         "names": sorted(set(map(str, every))),
         "aliases": aliases,
         "obstacles": migrations.obstacles(every),
-        "are_additions": migrations.are_additions(every),
+        "are_additions": is_measured and migrations.are_additions(every),
+        "untried": site.untried,
+        "is_measured": is_measured,
         "lost_columns": sorted(lost),
         "unknown": sorted(unknown),
         "flaws": flaws,
@@ -113,7 +130,7 @@ class _Changes(NamedTuple):
         return self.has_new_schema or max(self.commits, default=0) > _FEW_PAGES
 
 
-def _migrate() -> tuple[float, dict[str, _Changes]]:
+def _migrate(site: IsolatedSite) -> tuple[float, dict[str, _Changes]]:
     """Return the seconds, and the changes of each alias."""
     paths, readers, changes = {alias: _DIRECTORY / name for alias, name in copies.names().items()}, {}, {}
     with ExitStack() as stack:
@@ -123,7 +140,7 @@ def _migrate() -> tuple[float, dict[str, _Changes]]:
             reader.execute("BEGIN")  # so that all commits stay in the WAL
         schemas = {alias: reader.execute(_SCHEMA).fetchall() for alias, reader in readers.items()}
         began = time.monotonic()
-        _run([sys.executable, "manage.py", "litefs_migrate", "--verbosity=0"])
+        site.migrate()
         seconds = time.monotonic() - began
         for alias, reader in readers.items():
             with open(f"{paths[alias]}-wal", "rb", buffering=0) as log:
@@ -132,20 +149,6 @@ def _migrate() -> tuple[float, dict[str, _Changes]]:
             (page_size,) = reader.execute("PRAGMA page_size").fetchone()
             changes[alias] = _Changes(commits, page_size, reader.execute(_SCHEMA).fetchall() != schemas[alias])
     return seconds, changes
-
-
-def _run(command: list[str]) -> None:
-    """Stop the command before it fills the disk of the running site."""
-    free = shutil.disk_usage(_DIRECTORY).free
-    with subprocess.Popen(command, env=os.environ | _VARIABLES, stdout=sys.stderr) as process:
-        while process.poll() is None:
-            if shutil.disk_usage(_DIRECTORY).free < layout.SPARE_SPACE:
-                process.kill()
-                raise DeployError(f"The migrations need more than the {filesizeformat(free)} that the disk has free.")
-            with suppress(subprocess.TimeoutExpired):
-                process.wait(0.05)
-    if process.returncode:
-        raise DeployError("The migrations fail on a copy of the database.")
 
 
 def _sizes() -> dict[str, int]:

@@ -19,6 +19,7 @@ from litefs_django._litefs.system import unix_socket
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.visit import Get, Response, Visit, fetch, page_problem
 from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.isolation.rules import ISOLATED_PYTHON
 
 _TIMEOUT = 120.0  # seconds
 
@@ -28,6 +29,8 @@ def try_server(release: Path, domain: str, path: str | None, variables: Mapping[
 
     Raise DeployError if the server fails, after it has printed its error.
     """
+    is_rehearsal = layout.REHEARSAL in variables
+    python = ISOLATED_PYTHON if is_rehearsal else [sys.executable]
     with tempfile.TemporaryDirectory() as directory:
         get = partial(_get, Path(directory, "socket"))
 
@@ -39,7 +42,7 @@ def try_server(release: Path, domain: str, path: str | None, variables: Mapping[
             listener.listen()
             options = ["--config", str(release / "gunicorn.conf.py"), "--workers=1", "--log-level=warning"]
             server = subprocess.Popen(
-                [sys.executable, "-m", "gunicorn", *options, f"--bind=fd://{listener.fileno()}"],
+                [*python, "-m", "gunicorn", *options, f"--bind=fd://{listener.fileno()}"],
                 env={**os.environ, **variables, "LITEFS_TRIAL": "1"},
                 stdout=sys.stderr,
                 pass_fds=[listener.fileno()],
@@ -47,7 +50,7 @@ def try_server(release: Path, domain: str, path: str | None, variables: Mapping[
         try:
             if not (status := get_path("/litefs/liveness").status):
                 raise DeployError("The server does not start.")
-            if "LITEFS_REHEARSAL" not in variables and status not in (200, 503):
+            if not is_rehearsal and status not in (200, 503):
                 raise DeployError("The server does not use LiteFSMiddleware. Does wsgi.py force other settings?")
             if path and (problem := page_problem(get_path, domain, path)):
                 raise DeployError(f"The server {problem}.")

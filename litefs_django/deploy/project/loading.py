@@ -1,4 +1,4 @@
-"""Loads the machines' settings in another process: from the checkout, or from a copy of the release."""
+"""Loads the machines' settings in an isolated process: from the checkout, or from a copy of the release."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import secrets
 import shutil
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from importlib.util import find_spec
@@ -18,13 +19,15 @@ from typing import Any
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.site import read_result
 from litefs_django.deploy.errors import DeployError, MissingPackage
+from litefs_django.deploy.isolation.rules import ISOLATED_PYTHON, Isolation
 from litefs_django.deploy.packing.import_paths import is_in_project
 
 PLACEHOLDER = "48151"  # also a number, or a port
 _TRACED_SETTINGS = "litefs_django.deploy.project.traced_settings"
+_CHECK_SETTINGS = "litefs_django.deploy.project.check_settings"
 _VISIT_SETTINGS = "litefs_django.deploy.local.visit_settings"
 # Python and its libraries need these to run on this computer.
-_OF_THE_SYSTEM = re.compile(r"PATH|LANG|TMPDIR|PYTHON(HOME|DONTWRITEBYTECODE|PYCACHEPREFIX)|(LC|LD|DYLD|NIX|CONDA)_\w+")
+_OF_THE_SYSTEM = re.compile(r"PATH|LANG|PYTHON(HOME|DONTWRITEBYTECODE|PYCACHEPREFIX)|(LC|LD|DYLD|NIX|CONDA)_\w+")
 _SECRET_KEY = secrets.token_urlsafe(50)
 _TIMEOUT = 300  # seconds
 
@@ -34,7 +37,8 @@ class LoadedSettings:
     """`base` has the values of the site's own module. `with_debug` are the imported files in which DEBUG is true.
 
     The settings have read the `files` and the `variables`, some of them `unset`. They fail without the
-    `stand_ins`, which are variables with made-up values or with those of this computer.
+    `stand_ins`, which are variables with made-up values or with those of this computer. `online_reason` says why
+    they were loaded with the network.
     """
 
     values: Mapping[str, Any]
@@ -45,6 +49,7 @@ class LoadedSettings:
     with_debug: Sequence[str]
     error: str
     stand_ins: Mapping[str, str]
+    online_reason: str = ""
 
     def has_app(self, name: str) -> bool:
         return any(each.partition(".apps.")[0] == name for each in self.values.get("INSTALLED_APPS", ()))
@@ -72,15 +77,17 @@ def base_module(text: str) -> str:
 
 @dataclass(frozen=True)
 class Loader:
-    """`project` is the directory of manage.py. `variables` are all that it gets."""
+    """`project` is the directory of manage.py. `variables` are all that it gets. It writes only in `temporary`."""
 
     project: Path
     variables: Mapping[str, str]
+    temporary: Path
+    has_online_settings: bool = False
 
     @classmethod
     def for_checkout(cls, project: Path, temporary: Path) -> Loader:
         path = os.pathsep.join(os.path.abspath(each) for each in sys.path if each)
-        return cls(project, {**os.environ, **_of_the_machines(temporary), "PYTHONPATH": path})
+        return cls(project, {**os.environ, **_of_the_machines(temporary), "PYTHONPATH": path}, temporary)
 
     @classmethod
     def for_release(
@@ -96,11 +103,15 @@ class Loader:
         variables |= _of_the_machines(temporary) | {"USER": "litefs-site", "LOGNAME": "litefs-site"}
         variables["HOME"] = variables["LITEFS_OFFLINE_PATH"]
         variables["PYTHONPATH"] = os.pathsep.join([*(str(copy / each) for each in import_paths), *libraries])
-        return cls(copy / project.relative_to(root), variables)
+        return cls(copy / project.relative_to(root), variables, temporary)
 
     def having(self, variables: Mapping[str, str]) -> Loader:
         paths = filter(None, [variables.get("PYTHONPATH"), self.variables["PYTHONPATH"]])
         return replace(self, variables={**self.variables, **variables, "PYTHONPATH": os.pathsep.join(paths)})
+
+    def for_settings(self, loaded: LoadedSettings) -> Loader:
+        """Return a loader with all that these settings have needed."""
+        return replace(self.having(loaded.stand_ins), has_online_settings=bool(loaded.online_reason))
 
     def load_settings(self, text: str) -> LoadedSettings:
         """Make up the variables that are missing, one after the other, so that the owner learns of all at once."""
@@ -121,27 +132,57 @@ class Loader:
 
     def _load(self, text: str, stand_ins: Mapping[str, str]) -> LoadedSettings:
         request = {"text": text, "filename": str(self.project / layout.SETTINGS_FILE), "base": base_module(text)}
-        fields = self.having(stand_ins)._run(_TRACED_SETTINGS, ["version"], request)
-        return LoadedSettings(**fields, stand_ins=stand_ins)
+        loader = self.having(stand_ins)
+
+        def load(isolation: Isolation) -> LoadedSettings:
+            fields = loader._run(isolation, _TRACED_SETTINGS, ["version"], request)
+            return LoadedSettings(**fields, stand_ins=stand_ins)
+
+        offline = self._isolation()
+        try:
+            loaded = load(offline)
+        except DeployError:  # in manage.py, which may fetch secrets, too
+            if not offline.need_of_settings():
+                raise
+        else:
+            is_complete = not loaded.error and loaded.values.get("SECRET_KEY")
+            if is_complete or not offline.need_of_settings():
+                return loaded
+        online = replace(self._isolation(), has_online_settings=True)
+        return replace(load(online), online_reason=offline.need_of_settings())
 
     def describe(self, **arguments: object) -> dict[str, Any]:
-        """Load the whole site without LiteFS, and return the result of the task `describe`."""
-        return self._run(layout.OFFLINE_SETTINGS, ["litefs_deploy", "--task=describe"], arguments)
+        """Load the whole site without LiteFS. Return the result of the task `describe`, and what was `refused`."""
+        isolation = self._isolation()
+        try:
+            found = self._run(isolation, _CHECK_SETTINGS, ["litefs_deploy", "--task=describe"], arguments)
+        except DeployError as error:
+            if refused := [each.reason for each in isolation.refusals() if not each.is_in_settings]:
+                raise type(error)(
+                    f"{error}\nThe checks let the site change nothing real, but {refused[-1]}. If that is the cause, "
+                    f'skip this code if "{layout.REHEARSAL}" is in os.environ.'
+                ) from error
+            raise
+        return found | {"refused": [it.reason for it in isolation.refusals() if it.kind in ("service", "file")]}
 
     def find_pending(self, **arguments: object) -> dict[str, Any]:
-        return self._run(layout.OFFLINE_SETTINGS, ["litefs_deploy", "--task=find_pending"], arguments)
+        return self._run(self._isolation(), _CHECK_SETTINGS, ["litefs_deploy", "--task=find_pending"], arguments)
 
     def visit(self, directory: Path, **arguments: object) -> dict[str, Any]:
         """Return the result of the task `visit_locally`, with the databases in this directory."""
-        loader = self.having({"LITEFS_OFFLINE_PATH": str(directory), "LITEFS_REHEARSAL": "1", "LITEFS_TRIAL": "1"})
-        return loader._run(_VISIT_SETTINGS, ["litefs_deploy", "--task=visit_locally"], arguments)
+        loader = self.having({"LITEFS_OFFLINE_PATH": str(directory), layout.REHEARSAL: "1", "LITEFS_TRIAL": "1"})
+        return loader._run(self._isolation(), _VISIT_SETTINGS, ["litefs_deploy", "--task=visit_locally"], arguments)
 
-    def _run(self, module: str, arguments: Sequence[str], request: object) -> dict[str, Any]:
+    def _isolation(self) -> Isolation:
+        directory = Path(tempfile.mkdtemp(dir=self.temporary / "home"))
+        return Isolation(directory, [self.temporary], has_online_settings=self.has_online_settings)
+
+    def _run(self, isolation: Isolation, module: str, arguments: Sequence[str], request: object) -> dict[str, Any]:
         try:
             ended = subprocess.run(
-                [sys.executable, "manage.py", *arguments],
+                [*ISOLATED_PYTHON, "manage.py", *arguments],
                 cwd=self.project,
-                env={**self.variables, "DJANGO_SETTINGS_MODULE": module},
+                env={**self.variables, **isolation.variables(), "DJANGO_SETTINGS_MODULE": module},
                 input=json.dumps(request, default=str),
                 capture_output=True,
                 errors="replace",
@@ -172,8 +213,9 @@ def as_loading_error(reason: str) -> DeployError:
 
 
 def _of_the_machines(temporary: Path) -> dict[str, str]:
-    (temporary / "home").mkdir(exist_ok=True)
+    (temporary / "home/tmp").mkdir(parents=True, exist_ok=True)
     return {
+        "TMPDIR": str(temporary / "home/tmp"),
         "SECRET_KEY": _SECRET_KEY,
         "LITEFS_OFFLINE_PATH": str(temporary / "home"),
         "LITEFS_SECRET": "a placeholder for the secret of the machines",

@@ -58,7 +58,7 @@ class ReleaseReview:
                 refusals.add(f"The settings need more variables. {fix}")
             checks = SettingsChecks(project, shipped, self._copy, self._environment)
             self.findings += checks.run(base_module(self._text))
-            loader = loader.having(shipped.stand_ins)
+            self.loader = loader = loader.for_settings(shipped)
             visit = run_in_thread(lambda: visit_release(project, loader, shipped, self._temporary))
             try:
                 found = self._describe(loader, shipped, has_several_processes)
@@ -149,4 +149,11 @@ class ReleaseReview:
         )
         self.findings += [from_json(Finding, each) for each in found["findings"]]
         self.warnings = [each.replace(f"{self._copy}/", "") for each in found["warnings"]]
+        if reason := shipped.online_reason or project.loaded.online_reason:
+            self.warnings.append(
+                f"The settings were loaded with the network and {deploy.env_file}. The site fails without, because "
+                f"{reason}."
+            )
+        if found["refused"]:
+            self.warnings.append(f"A part of the site's start was not tried here, because {found['refused'][0]}.")
         return found

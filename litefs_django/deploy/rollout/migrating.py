@@ -45,10 +45,15 @@ def rehearse(
         health.refuse_new_flaws(cluster, release, found["flaws"])
     if not found["names"]:
         return None
-    console.note(f"Migrations: {', '.join(found['names'])} ({found['seconds']:.1f} s on the copy)")
+    is_measured = found.get("is_measured", True)  # 001e453a and older try each migration
+    result = f"{found['seconds']:.1f} s on the copy" if is_measured else "not tried"
+    console.note(f"Migrations: {', '.join(found['names'])} ({result})")
+    for sentence in found.get("untried", ()):
+        console.note(f"Warning: {sentence}")
     if lost := found.get("lost_columns"):  # an earlier litefs_django does not look for them
+        verb = "would" if is_measured else "may"
         problem = (
-            f"These migrations would erase columns that this release lacks, with their data: {', '.join(lost)}. The "
+            f"These migrations {verb} erase columns that this release lacks, with their data: {', '.join(lost)}. The "
             f"database has migrations that this release lacks, as after a rollback: {', '.join(found['unknown'])}. "
             "They would still count as applied. Add their files and fields to this release, run makemigrations "
             "--merge, and deploy again."
@@ -56,7 +61,12 @@ def rehearse(
         console.insist(problem, "Erase the columns")
     require_space(cluster, found["space"], "The migrations need")
     holds = needs_hold(found, keeps_serving=keeps_serving)
-    warnings = _announce_hold(cluster, console, found["pause"]) if holds else _announce_lock(console, found)
+    if not is_measured:
+        warnings = ["the migrations may fail on the real database, and writes will wait for an unknown time."]
+    elif holds:
+        warnings = _announce_hold(cluster, console, found["pause"])
+    else:
+        warnings = _announce_lock(console, found)
     if found["obstacles"]:
         warnings.append(f"a rollback will not be possible: {'; '.join(found['obstacles'])}.")
     for warning in warnings:

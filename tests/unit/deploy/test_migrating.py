@@ -40,6 +40,8 @@ def rehearse(*, free: int = 2 << 30, has_reader: bool = True, keeps_serving: boo
         ({"are_additions": True}, False, False, "The running release serves"),
         ({"are_additions": True, "lock": 8}, True, False, "Writes will wait"),
         ({"keeps_serving": True, "lock": 8}, False, True, "locks the database for about 8 s"),
+        ({"is_measured": False, "untried": ["it runs git."]}, True, True, "a.0002 (not tried)\nWarning: it runs git."),
+        ({"untried": ["the page / was not tried."]}, True, False, "Warning: the page / was not tried."),
     ],
 )
 def test_decisions(options: dict[str, Any], holds: bool, asks: bool, text: str) -> None:

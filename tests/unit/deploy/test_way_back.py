@@ -20,13 +20,16 @@ RENAME = 'm.RenameModel("Item", "Thing")'
 REHEARSE = """
     import shutil
     from litefs_django.deploy.on_machine import rehearsal
-    def migrate(command):
+    def migrate(site):
+        site.is_migrated = True
         connections.close_all()
         connections["default"].settings_dict["NAME"] = "copy/default.sqlite3"
         call_command("litefs_migrate", verbosity=0)
     copies.names = lambda: {"default": "default.sqlite3"}
     copies.export = lambda path, **_: (path.mkdir(), shutil.copy("default.sqlite3", path))
-    vars(rehearsal).update(_DIRECTORY=pathlib.Path("copy"), _run=migrate, try_server=lambda *_: {}, _request_time=int)
+    vars(rehearsal).update(_DIRECTORY=pathlib.Path("copy"), _request_time=int)
+    rehearsal.IsolatedSite.migrate = migrate
+    rehearsal.IsolatedSite.find_flaws = lambda *_: {}
     print(json.dumps(tasks.rehearse("", "", "")))
 """
 

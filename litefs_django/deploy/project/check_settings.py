@@ -1,0 +1,38 @@
+"""The offline settings, for the checks on the owner's computer. These judge the real mail and caches, so both stay."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from functools import partial
+
+from django.apps import AppConfig
+
+from litefs_django.deploy import layout
+from litefs_django.deploy.isolation import guard
+from litefs_django.deploy.isolation.rules import Isolation
+
+_isolation = Isolation.inherited()
+globals().update(guard.load_settings(_isolation, layout.OFFLINE_SETTINGS))
+os.environ[layout.REHEARSAL] = "1"  # only now, so that the settings are those of the machines
+
+_create = AppConfig.create
+
+
+def _create_tolerant(entry: str) -> AppConfig:
+    app = _create(entry)
+    app.ready = partial(_run_until_refused, app.ready)  # type: ignore[method-assign]
+    return app
+
+
+def _run_until_refused(ready: Callable[[], None]) -> None:
+    """Let the checks continue without the rest of a `ready()` that needs a service. The machines run all of it."""
+    before = len(_isolation.attempts())
+    try:
+        ready()
+    except Exception:
+        if len(_isolation.attempts()) == before:
+            raise
+
+
+AppConfig.create = _create_tolerant  # type: ignore[method-assign]

@@ -1,0 +1,58 @@
+"""The checks on the owner's computer have production's secrets, and change nothing real."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.deploy.checkout import FIRST
+from tests.unit.deploy.oracle import Oracle
+
+CONNECT = "if 'PORT' in os.environ: ways.connect(int(os.environ['PORT']))"
+READY = f"""
+    import os
+    from django.apps import AppConfig
+    from shop import ways
+    class Shop(AppConfig):
+        name = "shop"
+        def ready(self):
+            {CONNECT}
+"""
+
+
+def test_a_dry_run_of_the_oracle(oracle: Oracle) -> None:
+    oracle.add_writes()
+    oracle.checkout.add({"shop/urls.py": "urlpatterns[-1] = path('', lambda request: index(request).missing)"})
+    with oracle.unchanged():
+        result = oracle.checkout.deploy(*FIRST, "--dry-run")
+    assert not result.refusal
+    assert "A part of the site's start was not tried here, because it " in result.stdout
+    assert "/ fails for a visitor here, because it " in result.stdout  # so the migration and the view have run
+
+
+def test_an_app_that_needs_a_service(oracle: Oracle) -> None:
+    oracle.checkout.add({".env.production": f"PORT={oracle.port}", "shop/apps.py": READY})
+    result = oracle.checkout.deploy(*FIRST)
+    assert result.has_begun, result.refusal
+    assert "not tried here, because it connects to 127.0.0.1." in result.stdout
+    assert not oracle.take_contacts()
+
+
+@pytest.mark.slow
+def test_a_module_that_needs_a_service(oracle: Oracle) -> None:
+    module = f"import os\nfrom shop import ways\n{CONNECT}"
+    oracle.checkout.add({".env.production": f"PORT={oracle.port}", "shop/models.py": module})
+    assert 'skip this code if "LITEFS_REHEARSAL" is in os.environ' in oracle.checkout.deploy(*FIRST).refusal
+    skipping = module.replace("if ", "if 'LITEFS_REHEARSAL' not in os.environ and ")
+    (oracle.checkout.path / "shop/models.py").write_text(skipping)
+    assert oracle.checkout.deploy().has_begun
+    assert not oracle.take_contacts()
+
+
+def test_settings_that_fetch_secrets(oracle: Oracle) -> None:
+    files = {"shop/settings.py": f"from shop import ways\n{CONNECT}", "shop/apps.py": READY}
+    oracle.checkout.add({".env.production": f"PORT={oracle.port}", **files})
+    result = oracle.checkout.deploy(*FIRST)
+    assert result.has_begun, result.refusal
+    assert "The settings were loaded with the network and .env.production." in result.stdout
+    assert "A part of the site's start was not tried here" in result.stdout
+    assert oracle.take_contacts()

@@ -1,0 +1,131 @@
+"""The guard stops each way of the oracle, and ordinary code still works."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+from textwrap import dedent
+
+import pytest
+
+from litefs_django.deploy.isolation.rules import Isolation
+from tests.support.fork_server import FORKED
+from tests.unit.deploy import oracle_ways as ways
+from tests.unit.deploy.oracle import Oracle, snapshot
+
+SETTINGS = """
+    from litefs_django.deploy.isolation import guard, rules, services
+    isolation = rules.Isolation.inherited()
+    site = guard.load_settings(isolation, "shop.settings")
+    globals().update(site, **services.replaced_settings(isolation, site))
+"""
+WITHOUT_KERNEL = """
+    from litefs_django.deploy.isolation import kernel
+    kernel.confine_writes = kernel.leave_network = lambda *arguments: False
+"""
+
+
+def run(oracle: Oracle, code: str, isolation: Isolation | None) -> None:
+    variables = {"DJANGO_SETTINGS_MODULE": "shop.settings", "TMPDIR": str(oracle.checkout.machine)}
+    if isolation:
+        variables |= isolation.variables() | {"DJANGO_SETTINGS_MODULE": "trial"}
+    start = f"import django; django.setup(); from shop.ways import *; real = Path({str(oracle.outside)!r})\n"
+    command = [sys.executable, "-c", start + dedent(code)]
+    subprocess.run(command, cwd=oracle.checkout.path, env=os.environ | FORKED | variables, check=True)
+
+
+def test_each_way_has_an_effect_without_isolation(oracle: Oracle) -> None:
+    before = {name: snapshot(oracle.outside / name) for name in ways.ALL_FILES}
+    run(oracle, f"attempt([*ALL_FILES, *ALL_SERVICES], real, {oracle.port})", None)
+    assert [name for name in before if snapshot(oracle.outside / name) == before[name]] == []
+    assert oracle.take_contacts() == len(ways.ALL_SERVICES)
+
+
+@pytest.mark.parametrize("has_services", [False, True])
+def test_without_the_kernel(oracle: Oracle, tmp_path: Path, has_services: bool) -> None:
+    """As on macOS. Only the ways that get a stand-in succeed."""
+    oracle.checkout.add({"trial.py": WITHOUT_KERNEL + SETTINGS})
+    names = [*ways.FILES, *ways.FILES_OF_DJANGO, *ways.SERVICES_OF_DJANGO]
+    if not has_services:
+        names += [*ways.NETWORK, "program", "shell"]
+    oracle.checkout.add({"shop/settings.py": "from shop import ways"})
+    early = oracle.checkout.path / "data"
+    oracle.checkout.add({"shop/settings.py": f"ways.attempt(ways.FILES, {str(early)!r}, 0)"})
+    code = f"""
+        passed = set({names}) - set(attempt({names}, real, {oracle.port}))
+        assert passed == {{"linked_file", "log", "sqlite", "sqlite_uri", "mail"}}, passed
+    """
+    with oracle.unchanged():
+        run(oracle, code, Isolation(tmp_path / "trial", has_services=has_services))
+
+
+def test_ordinary_code(oracle: Oracle, tmp_path: Path) -> None:
+    settings = f"""
+        import shutil
+        real = Path({str(oracle.outside)!r})
+        os.makedirs(real / "var/log", exist_ok=True)
+        (real / "var/log").mkdir(parents=True, exist_ok=True)
+        (real / "var/new").write_text("generated")
+        (real / "var/new").chmod(0o600)
+        (real / "var/new").replace(real / "var/key")
+        assert (real / "var/key").read_text() == "generated"
+        shutil.rmtree(real / "rmtree")
+        os.mkdir(real / "rmtree")
+        handlers = dict(
+            file={{"class": "logging.handlers.RotatingFileHandler", "filename": real / "var/log/a", "delay": True}},
+            server={{"class": "logging.handlers.SysLogHandler", "address": ("127.0.0.1", {oracle.port})}},
+            stream={{"class": "logging.FileHandler", "filename": "/dev/stderr"}},
+        )
+        LOGGING = dict(version=1, handlers=handlers, root=dict(handlers=list(handlers)))
+        FILE_UPLOAD_TEMP_DIR = real
+    """
+    oracle.checkout.add({"trial.py": SETTINGS, "shop/settings.py": settings})
+    code = """
+        import asyncio, multiprocessing, django.core.files.uploadedfile as uploads
+        logging.error("logged")
+        os.makedirs(real, exist_ok=True)
+        (real / "missing").unlink(missing_ok=True)
+        Path(os.devnull).write_text("x")
+        uploads.TemporaryUploadedFile("a", "", 0, "").close()
+        multiprocessing.get_context("fork").Lock()
+        asyncio.run(asyncio.to_thread(int))
+        with tempfile.TemporaryDirectory() as directory, tempfile.TemporaryFile():
+            shutil.copytree(real / "copy", f"{directory}/copy")
+            os.rename(f"{directory}/copy/file", f"{directory}/file")
+        with closing(sqlite3.connect(real / "sqlite/db")) as queue:
+            queue.executescript("INSERT INTO task VALUES (1); VACUUM")
+        with closing(sqlite3.connect(real / "sqlite/db")) as queue:
+            assert queue.execute("SELECT * FROM task").fetchall() == [(1,)]
+    """
+    isolation = Isolation(tmp_path / "trial")
+    with oracle.unchanged():
+        run(oracle, code, isolation)
+    assert Path(isolation.stand_in(f"{oracle.outside}/var/log/a")).read_text() == "logged\n"
+    assert isolation.refusals() == []
+
+
+def test_a_connection_of_the_settings_ends_with_them(oracle: Oracle, tmp_path: Path) -> None:
+    settings = f"import socket\nqueue = socket.create_connection(('127.0.0.1', {oracle.port}))\nqueue.send(b'early')"
+    oracle.checkout.add({"trial.py": SETTINGS, "shop/settings.py": settings})
+    code = """
+        import contextlib, shop.settings
+        with contextlib.suppress(OSError):
+            shop.settings.queue.send(b"late")
+    """
+    run(oracle, code, Isolation(tmp_path / "trial", has_online_settings=True))
+    with oracle.sockets[0].accept()[0] as connection:
+        assert connection.recv(100) == b"early"
+
+
+def test_a_database_server(oracle: Oracle, tmp_path: Path) -> None:
+    oracle.checkout.add({"trial.py": SETTINGS, "shop/settings.py": 'DATABASES["old"] = {}'})
+    code = """
+        import contextlib
+        with contextlib.suppress(PermissionError):
+            django.db.connections["old"].connect()
+    """
+    isolation = Isolation(tmp_path / "trial")
+    run(oracle, code, isolation)
+    assert [each.reason for each in isolation.refusals()] == ['it needs the database server of DATABASES["old"]']

@@ -1,0 +1,110 @@
+"""The rehearsal's processes, on plain files. tests/system/deploy/test_untried.py runs them on a machine."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+from tests.unit.deploy.oracle import Oracle
+
+SETTINGS = """
+    from litefs_django.deploy.node_settings import configure_machine
+    from shop.settings import *
+    INSTALLED_APPS = ["shop"]
+    MIDDLEWARE = []
+    LITEFS_DEPLOY = {"DOMAINS": ["site.test"], "MACHINES": {"web1": ""}}
+    configure_machine(globals(), databases={"default": "db.sqlite3"})
+"""
+# The export and the estimate need a mount, so they are fakes. Only the isolated processes get a node's variables.
+REHEARSE = """
+import json, os, pathlib
+from django.conf import settings
+from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.on_machine import copies, rehearsal
+settings.LITEFS_DEPLOY = {"DOMAINS": ["site.test"]}
+settings.DATABASES["default"]["NAME"] = ":memory:"
+os.environ.update(SECRET_KEY="k", LITEFS_SECRET="s" * 50, NODE="web1", LITEFS_STATIC_ROOT="static")
+copies.names = rehearsal.conf.databases = lambda: {"default": "db.sqlite3"}
+copies.export = lambda path, **_: path.mkdir()
+vars(rehearsal).update(_DIRECTORY=pathlib.Path("../copy").resolve(), _request_time=int)
+try:
+    print(json.dumps(rehearsal.rehearse(".", "site.test", "/")))
+except DeployError as error:
+    print(json.dumps({"error": str(error)}))
+"""
+REASON = "it connects to 127.0.0.1."
+
+
+@pytest.fixture
+def site(oracle: Oracle) -> Oracle:
+    (oracle.checkout.path / "shop/urls.py").write_text("from django.urls import path\nurlpatterns = []\n")
+    server = "wsgi_app = 'shop.wsgi'\nworker_class = 'litefs_django.server.wsgi.Worker'\ncontrol_socket_disable = True"
+    oracle.checkout.add({"litefs_settings.py": SETTINGS, "gunicorn.conf.py": server})
+    return oracle
+
+
+def rehearse(site: Oracle) -> Any:
+    result = site.checkout.manage("shell", "--verbosity=0", f"--command={REHEARSE}")
+    return json.loads(result.stdout)
+
+
+def test_the_oracle_catches_the_refusals(site: Oracle) -> None:
+    site.add_writes()
+    with site.unchanged():
+        found = rehearse(site)
+    assert found["untried"] == [f"shop.0001_change was not tried, because it changes {site.outside}/append/file."]
+    assert not found["is_measured"]
+
+
+def test_a_migration_that_needs_a_service(site: Oracle) -> None:
+    site.add_migration(f"ways.connect({site.port})")
+    with site.unchanged():
+        found = rehearse(site)
+    assert found["untried"][0] == f"shop.0001_change was not tried, because {REASON}"
+    assert "later migrations and the page were not tried" in found["untried"][1]
+    assert (found["aliases"], found["is_measured"]) == (["default"], False)
+
+
+def test_a_page_that_needs_a_service(site: Oracle) -> None:
+    site.add_migration("pass")
+    site.add_page(f"ways.connect({site.port})")
+    found = rehearse(site)
+    assert (found["untried"], found["is_measured"]) == ([f"the page / was not tried, because {REASON}"], True)
+
+
+def test_a_start_that_needs_a_service(site: Oracle) -> None:
+    site.add_migration("pass")
+    site.checkout.add({"shop/models.py": f"from shop.ways import *\nif 'NODE' in os.environ: connect({site.port})"})
+    assert rehearse(site)["untried"] == [f"the migrations were not tried, because at the site's start {REASON}"]
+
+
+def test_settings_that_fetch_secrets(site: Oracle) -> None:
+    site.add_migration(f"ways.connect({site.port})")
+    site.checkout.add({"litefs_settings.py": f"from shop import ways\nways.connect({site.port})"})
+    assert rehearse(site)["untried"][0] == f"shop.0001_change was not tried, because {REASON}"
+    assert site.take_contacts() == 1
+
+
+@pytest.mark.parametrize(("migration", "error"), [("1 / 0", "The migrations fail"), ("pass", "status 500")])
+def test_a_refused_error_report_excuses_no_fault(site: Oracle, migration: str, error: str) -> None:
+    reporter = f"""
+        import atexit, threading
+        from django.core.signals import got_request_exception
+        from shop import ways
+        def report(**details):
+            ways.attempt(["tcp"], "", {site.port})
+        def report_in_background():
+            thread = threading.Thread(target=report, daemon=True)
+            thread.start()
+            thread.join()
+        got_request_exception.connect(report)
+        atexit.register(report)
+    """
+    site.checkout.add({"shop/models.py": reporter})
+    report = "from shop import models; models.report_in_background()"
+    site.add_migration(f"{report}; {migration}")
+    site.add_page(f"{report}; 1 / 0")
+    found = rehearse(site)
+    assert error in found["error"]
