@@ -1,9 +1,14 @@
-"""The jobs that hand a domain over to the machines. They run on the owner's computer, in this order."""
+"""The jobs that hand a domain over to the machines. They run on the owner's computer, in this order.
+
+The machines also use `prove_token`.
+"""
 
 from __future__ import annotations
 
+import hashlib
 import secrets
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 
 from litefs_django.deploy.errors import UnsuitableProvider
@@ -45,15 +50,34 @@ def unused_name(zone: str) -> str:
     return f"{secrets.token_hex(4)}.litefs-test.{zone}"
 
 
+def routine_name(domain: str, zone: str) -> str:
+    """Return the machines' name for `prove_token`. It is constant, so a test removes what an interrupted one left."""
+    return f"{hashlib.sha256(domain.encode()).hexdigest()[:8]}.litefs-test.{zone}"
+
+
 def prove(session: Session, ttl: int) -> None:
     """On an unused name, add two addresses and remove one, as the machines will. Then remove the other one."""
     first, second = _TEST_RECORDS
-    try:
+    with _cleaning_up(session):
         session.add([first, second])
         _expect(session, [first, second], ttl)
         session.remove([first])
         _expect(session, [second], ttl)
         session.remove([second])
+
+
+def prove_token(session: Session) -> None:
+    """On an unused name, add an address and remove it. A provider may grant these two rights separately."""
+    with _cleaning_up(session):
+        session.remove(session.records)
+        session.add(_TEST_RECORDS[:1])
+        session.remove(session.records)
+
+
+@contextmanager
+def _cleaning_up(session: Session) -> Iterator[None]:
+    try:
+        yield
     except Exception as error:
         try:
             session.remove(session.list("A"))

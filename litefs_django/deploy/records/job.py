@@ -6,7 +6,7 @@ import json
 import re
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from typing import Any
@@ -26,18 +26,24 @@ _NOT_SECRET = re.compile(r".*(server|endpoint|entrypoint|zone_id)")
 
 def run(job: Job, config: Config, name: str, verdicts: Verdicts, start_step: StartStep) -> dict[str, Any]:
     """Return the records after the job, or an error without secrets."""
-    try:
+
+    def open_session(name: str, zone: str) -> Session:
         start_step(0)
+        return Session(open_domain(config, name, zone), start_step, lambda: job in _OWNERS_CHANGES or may_change())
+
+    try:
         zone = config.zones.get(name, "")
-        domain = open_domain(config, handover.unused_name(zone) if job == "prove" else name, zone)
-        session = Session(domain, start_step, lambda: job in _OWNERS_CHANGES or may_change())
-        records = _perform(job, session, verdicts, config.ttl)
+        session = open_session(handover.unused_name(zone) if job == "prove" else name, zone)
+        records = _perform(job, session, verdicts, config.ttl, open_session)
     except Exception as error:
         return _as_result(error, config)
+    domain = session.domain
     return asdict(Listing(domain.zone, records, domain.is_proxied, domain.replaces_at_once))
 
 
-def _perform(job: Job, session: Session, verdicts: Verdicts, ttl: int) -> Sequence[Record]:
+def _perform(
+    job: Job, session: Session, verdicts: Verdicts, ttl: int, open_session: Callable[[str, str], Session]
+) -> Sequence[Record]:
     with suppress(PermitLost):
         match job:
             case "inspect":
@@ -46,10 +52,13 @@ def _perform(job: Job, session: Session, verdicts: Verdicts, ttl: int) -> Sequen
                 handover.prove(session, ttl)
             case "adopt":
                 handover.adopt(session, verdicts)
+                session.rewrite(verdicts, ttl)
             case "sync" | "test":
                 session.sync(verdicts)
-        if job in ("adopt", "rewrite", "test"):
-            session.rewrite(verdicts, ttl)
+        if job in ("rewrite", "test") and not session.rewrite(verdicts, ttl):
+            zone = session.domain.zone
+            name = handover.routine_name(session.domain.name, zone) if job == "test" else handover.unused_name(zone)
+            handover.prove_token(open_session(name, zone))
     return session.records
 
 

@@ -56,6 +56,7 @@ class Domain:
     change_time = 0  # seconds that a change may take longer than a listing
     supports_bare_domain = False  # True if that is tested; providers spell its name in different ways
     replaces_at_once = False
+    can_rewrite = False  # Lexicon has no safe way to change an existing record
     is_proxied = False  # True if the name servers give a proxy's addresses instead of the listed ones
 
     def __init__(self, config: Config, name: str, zone: str) -> None:
@@ -98,13 +99,15 @@ class Domain:
         self.add(new)
 
     def rewrite(self, record: Record) -> None:
-        """Set the TTL of an existing record, which shows that the token may write. Lexicon has no safe way for that."""
+        """Set the TTL of an existing record. Call this only if `can_rewrite`."""
+        raise NotImplementedError
 
 
 class Cloudflare(Domain):
     """Lexicon omits whether a record is proxied. A record without the proxy would reveal the machine's address."""
 
     supports_bare_domain = True
+    can_rewrite = True
 
     @property
     def _url(self) -> str:
@@ -137,6 +140,7 @@ class Hetzner(Domain):
 
     change_time = 70  # up to two actions; those that Lexicon's tests have recorded took 2 to 17 s each
     supports_bare_domain = True
+    can_rewrite = True
 
     @property
     def _label(self) -> str:
@@ -158,6 +162,7 @@ class NameServer(Domain):
     """RFC 2136, with the options of Lexicon's "ddns". In 3.25, that cannot list a record, and ignores refusals."""
 
     supports_bare_domain = replaces_at_once = True
+    can_rewrite = True
 
     def __init__(self, config: Config, name: str, zone: str) -> None:
         self.name, self._ttl = name, config.ttl

@@ -53,12 +53,15 @@ class Session:
                 self.wait_until(can_remove, "an address that serves", _SYNC_TIMEOUT)
         self.remove(removals)
 
-    def rewrite(self, verdicts: Verdicts, ttl: int) -> None:
-        """Correct the TTL of the machines' records, and write at least one of them."""
+    def rewrite(self, verdicts: Verdicts, ttl: int) -> bool:
+        """Correct the TTL of the machines' records, and write at least one. Return False if that is impossible."""
         own = [each for each in self.records if verdicts.get(each.address, Verdict.FORMER) >= Verdict.UNSURE]
+        if not (own and self.domain.can_rewrite):
+            return False
         for record in [each for each in own if each.ttl not in (None, ttl)] or {it.type: it for it in own}.values():
             self.change(self.domain.rewrite, record)
         self.records = self.list("A", "AAAA")
+        return True
 
     def add(self, records: Sequence[Record]) -> None:
         self._apply(self.domain.add, records, are_listed=True)

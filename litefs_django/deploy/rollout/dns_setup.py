@@ -229,7 +229,10 @@ def _as_deploy_error(error: ProviderError, job: Job, place: str, env_file: str) 
             'The manual lists the providers that work, in "Take a dead machine out of DNS".'
         )
     if job == "rewrite":
-        return DeployError(f"Cannot change {reason}\nThe machines keep their token. Correct the one in {env_file}.")
+        return DeployError(
+            f"Cannot change {reason}\nThe machines keep their token. Correct the one in {env_file}. It must be able to "
+            "change the domain's records, and A records below the name litefs-test."
+        )
     if job == "adopt":
         return DeployError(f"Cannot change {reason}\nCheck the records at your provider.")
     return DeployError(

@@ -54,6 +54,34 @@ def test_the_hourly_test_writes(config: Config, provider: str) -> None:
         run("rewrite", reader, ZONE, {OLD: STEADY})
 
 
+@pytest.mark.parametrize(
+    ("provider", "address"), [("digitalocean", A), ("lexicon", A), ("ddns", B), ("cloudflare", B), ("hetzner", B)]
+)
+def test_the_token_is_tested_without_a_record_to_rewrite(config: Config, provider: str, address: str) -> None:
+    reader = with_token(config, name_server.READ_ONLY_TOKEN if provider == "ddns" else imitations.READ_ONLY_TOKEN)
+    verdicts = {address: STEADY if address == A else DOWN}
+    before = dig("AXFR", ZONE) - dig("SOA", ZONE)
+    for name in ("rewrite", "test"):
+        assert run(name, config, f"mail.{ZONE}", verdicts) == {A: 3600}
+        with pytest.raises(ProviderError, match=r"REFUSED|403 Forbidden"):
+            run(name, reader, f"mail.{ZONE}", verdicts)
+    assert dig("AXFR", ZONE) - dig("SOA", ZONE) == before
+
+
+@pytest.mark.parametrize("provider", ["digitalocean"])
+def test_a_token_that_cannot_remove(config: Config, zone: Zone, monkeypatch: pytest.MonkeyPatch) -> None:
+    before = list(zone.records)
+    with monkeypatch.context() as patch:
+        patch.setattr(providers.Domain, "remove", lambda *arguments: True)
+        patch.setattr(session, "_LISTING_PAUSES", (0,))
+        for _ in range(2):
+            with pytest.raises(ProviderError, match="was not removed"):
+                run("test", config, f"mail.{ZONE}", {A: STEADY})
+    assert len(zone.records) == len(before) + 1
+    run("test", config, f"mail.{ZONE}", {A: STEADY})
+    assert zone.records == before
+
+
 @ALL
 def test_an_expired_token(config: Config, provider: str) -> None:
     secret = "expired0" * 8

@@ -122,10 +122,11 @@ def test_behind_a_firewall_or_a_proxy_the_listing_counts(bench: Bench, given: li
 def test_five_machines_stay_within_the_daily_limit_of_desec(bench: Bench, domains: int, state: dict[str, Any]) -> None:
     vars(bench).update(state)
     config, requests = replace(CONFIG, zones={f"{it}.test": "test" for it in "abcd"[:domains]}), 0
+    per_test = 9 if bench.error else 14  # with a temporary record; a refused test ends early
     for machines in (1, 4):
         bench.keeper = upkeep.DomainKeeper(config, "a.test")
         jobs = bench.jobs_until(bench.now + 86400, may_change=machines == 1, tick=20)
-        requests += machines * domains * sum(5 if job == "test" else 3 for _, job in jobs)
+        requests += machines * domains * sum(per_test if job == "test" else 3 for _, job in jobs)
     assert requests < 2000
 
 
