@@ -80,6 +80,8 @@ def plan_rollback(cluster: Cluster, directory: Path) -> Iterator[str]:
         currents = [machine.facts.current for machine in cluster.data_nodes]
         way, _, may_migrate = rollback.compare(partial(_ask_task, primary), primary, sources, currents, target)
         yield f"Migrations to unapply: {', '.join(way.names) or 'none'}."
+        if way.kept:
+            yield way.describe_kept()
         if way.names:
             yield "Data in the tables and columns that they added will remain only in a copy of the databases."
         yield _describe_hold(cluster) if way.names or may_migrate else _NO_WAIT

@@ -127,7 +127,8 @@ def plan_way_back(known: Collection[str]) -> dict[str, list[str]]:
     """Return what a rollback to a release with the `known` migrations needs.
 
     - `names`: the migrations to unapply
-    - `obstacles`: the reasons why that is impossible
+    - `kept`: those that stay applied, although that release lacks them
+    - `obstacles`: the reasons why unapplying is impossible
     - `endangered`: applied migrations that this release lacks, and that unapplying `names` may damage
     - `own_code`: those of `names` that run the site's own code or SQL
     - `warnings`: sentences for the person who confirms
@@ -144,6 +145,7 @@ def plan_way_back(known: Collection[str]) -> dict[str, list[str]]:
             endangered.update(Leftovers(way.connection, known_migrations()).endangered_by(own, known))
     return {
         "names": list(map(str, needed)),
+        "kept": [] if needed else sorted({str(each) for own in later.values() for each in own}),
         "endangered": sorted(endangered),
         "obstacles": [*obstacles(needed, known), *unfinished],
         "own_code": [str(each) for each in needed if any(map(has_own_code, each.operations))],

@@ -24,12 +24,15 @@ from litefs_django.deploy.rollout.installing import names
 from litefs_django.deploy.rollout.starting import start_nodes
 from litefs_django.deploy.rollout.switching import Switch
 
+_EDITS_ARE_SKIPPED = "A deploy skips an applied migration even if you edit it, so put a correction into a new one."
+
 
 @dataclass(frozen=True, kw_only=True)
 class _WayBack:
     """The migrations that the release `source` has to unapply.
 
     `own_code` is None for an earlier version of litefs_django, whose task `unapply` takes no `directory`.
+    `kept` are the migrations that stay applied. 001e453a and older do not report them.
     """
 
     source: str = ""
@@ -38,6 +41,10 @@ class _WayBack:
     endangered: Sequence[str] = ()
     warnings: Sequence[str] = ()
     own_code: Sequence[str] | None = None
+    kept: Sequence[str] | None = None
+
+    def describe_kept(self) -> str:
+        return f"Migrations that stay applied: {', '.join(self.kept or ())}. {_EDITS_ARE_SKIPPED}"
 
     def needing_consent(self, new: Sequence[str]) -> list[str]:
         """Return the migrations that a failed deploy, which has applied the `new` ones, must leave."""
@@ -99,7 +106,7 @@ def roll_back_failure(
     except DeployError as second:
         return DeployError(
             f"{error}\nThe site was not rolled back, and may be unable to save anything. Correct the release, and "
-            f"deploy again.\n{second}"
+            f"deploy again. {_EDITS_ARE_SKIPPED}\n{second}"
         )
     return DeployError(f"{error} All machines run release {release.id} again.")
 
@@ -130,6 +137,8 @@ def _go_back(
     intent = _with_copy(intent, history.last, way, primary)
     if way.names:
         _ask(console, history, way, intent, new)
+    if way.kept:
+        console.note(way.describe_kept())
 
     def check_again() -> None:
         if may_migrate and _find_way_back(primary.task, sources, known, release.id).names != way.names:
@@ -167,6 +176,9 @@ def compare(
     """Return the way back, the target's migrations, and True if a release that has not served may still migrate."""
     known = task(target, "known_migrations")
     way = _find_way_back(task, sources, known, target)
+    if way.kept is None and not way.names and primary.facts.serving in sources:
+        # A release that serves has applied all of its migrations.
+        way = replace(way, kept=sorted(set(task(primary.facts.serving, "known_migrations")) - set(known)))
     starting = set(sources).intersection(currents) - {primary.facts.serving}
     return way, known, any(set(task(id, "known_migrations")) - set(known) for id in starting)
 
@@ -185,7 +197,8 @@ def _find_way_back(task: Callable[..., Any], sources: Sequence[str], known: Sequ
         )
     if obstacles:
         raise DeployError(f"A rollback to release {target} is not possible: {'; '.join(dict.fromkeys(obstacles))}.")
-    return longest
+    kept = {name for way in ways for name in way.kept or ()} - set(longest.names)
+    return replace(longest, kept=sorted(kept)) if kept else longest
 
 
 def _with_copy(intent: Intent, last: Intent, way: _WayBack, primary: Machine) -> Intent:

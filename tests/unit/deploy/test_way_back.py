@@ -6,9 +6,11 @@ import json
 import re
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
+from litefs_django.deploy.rollout import rollback
 from tests.support.migrating_site import ITEM, TIMES_100, MigratingSite
 
 NOTE = 'm.AddField("Item", "note", models.TextField(null=True))'
@@ -50,6 +52,23 @@ def unapply(site: MigratingSite, *known: str, before: str = "") -> str:
     contrib = "[it for it in tasks.migrations.known_migrations() if it.startswith(('auth', 'content'))]"
     ended = site.run(f"{before}\ntasks.unapply({['shop.0001', *known]} + {contrib}, 'copies')")
     return (ended.stderr.rpartition("DeployError: ")[2] or "killed") if ended.returncode else ""
+
+
+@pytest.mark.parametrize("is_reported", [True, False])
+def test_migrations_that_stay_applied_are_named(shop: MigratingSite, is_reported: bool) -> None:
+    shop.write("shop.0002", NOTE, "shop.0001")
+    assert not shop.migrate()
+    answers = {
+        ("old", "known_migrations"): ["shop.0001"],
+        ("new", "known_migrations"): ["shop.0001", "shop.0002"],
+        ("new", "plan_way_back"): plan(shop),
+    }
+    primary = Mock()
+    if not is_reported:
+        del answers["new", "plan_way_back"]["kept"]
+        primary.facts.serving = "new"
+    way = rollback.compare(lambda *key, **_: answers[key], primary, ["new"], ["new"], "old")[0]
+    assert (way.names, way.kept) == ([], ["shop.0002"])
 
 
 def test_own_code_and_warnings(shop: MigratingSite) -> None:

@@ -171,6 +171,18 @@ def test_interruptions(owner: Owner, scenario: str) -> None:
     assert not wrongs, "\n".join(f"{where}: {texts}" for where, texts in wrongs.items())
 
 
+def test_a_rollback_names_the_migrations_that_stay(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
+    world = prepare(owner, 3, "B")
+    task = World.task
+
+    def with_additions(self: World, name: str, migrations: list[str], kind: str, known: list[str]) -> object:
+        return {"kept": ["shop.0002"]} if kind == "plan_way_back" else task(self, name, migrations, kind, known)
+
+    monkeypatch.setattr(World, "task", with_additions)
+    output = owner.run(world, "rollback")[1]
+    assert "Migrations that stay applied: shop.0002. A deploy skips an applied migration even if you edit it" in output
+
+
 def test_own_code_is_unapplied_only_by_a_person(owner: Owner) -> None:
     world = World(3)
     code, output = owner.run(world, "G")
