@@ -22,9 +22,10 @@ from django.utils.decorators import sync_and_async_middleware
 from litefs_django import conf, node
 from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.peers.applications import MUST_WAIT
+from litefs_django.db import write_detection
 from litefs_django.db.backends.sqlite3.error_handling import raise_for_request
 from litefs_django.exceptions import NotPrimaryError
-from litefs_django.forwarding import cache_changes, error_pages, other_databases, read_or_write, read_your_writes
+from litefs_django.forwarding import cache_changes, error_pages, read_or_write, read_your_writes
 from litefs_django.forwarding.blocking_steps import ReadMount, Sleep, Steps
 from litefs_django.forwarding.error_pages import Abort
 from litefs_django.forwarding.flow import run_view
@@ -117,7 +118,7 @@ def _guard(connection: Any, **kwargs: Any) -> None:
         connection.connection.execute("PRAGMA query_only = ON")
         connection.transaction_mode = None
     connection.only_reads, connection.litefs_prepared = True, connection.connection
-    other_databases.find_writing_functions(connection)
+    write_detection.find_writing_functions(connection)
     if _refuse_write not in connection.execute_wrappers:
         connection.execute_wrappers.insert(0, _refuse_write)
 
@@ -126,7 +127,7 @@ def _refuse_write(execute: Callable[..., Any], sql: Any, params: Any, many: bool
     connection = context["connection"]
     setup = getattr(connection.connection, "setup", None)  # a connection on LiteFS is used again
     is_prepared = setup.is_complete if setup else connection.connection is connection.litefs_prepared
-    if not is_prepared or not other_databases.may_write(connection, sql):
+    if not is_prepared or not write_detection.may_write(connection, sql):
         return execute(sql, params, many, context)
     raise_for_request(_as_refusal(connection.alias), connection.alias, str(sql))
     return None

@@ -19,6 +19,7 @@ from django.db.migrations.recorder import MigrationRecorder
 from django.db.migrations.state import ProjectState
 
 from litefs_django.db.migrating import progress
+from litefs_django.db.migrating.other_aliases import RepeatedMigration
 from litefs_django.db.migrating.steps import (
     Hook,
     Steps,
@@ -75,7 +76,7 @@ class ResumableMigrate(migrate.Command):
 
     def describe_failure(self, error: Exception) -> str:
         """Return the error and the fix for the migration that has failed, "" if none has. Needs a new connection."""
-        if isinstance(error, UncertainMigration):
+        if isinstance(error, UncertainMigration | RepeatedMigration):
             return str(error)
         if self._running is None:
             return ""

@@ -20,6 +20,7 @@ from django.db.migrations.writer import OperationWriter
 from litefs_django._litefs.errors import LiteFSError
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind, classify_sql
 from litefs_django.db.migrating import progress
+from litefs_django.db.migrating.other_aliases import AliasGuard, RepeatedMigration
 from litefs_django.db.migrating.progress import Progress
 
 _SCHEMA_CHANGES = {OperationCategory.ADDITION, OperationCategory.REMOVAL, OperationCategory.ALTERATION}
@@ -72,8 +73,9 @@ class Steps:
     def wrap(self) -> list[Operation]:
         """Return the operations to run instead of the migration's. Raise UncertainMigration."""
         self._check_others()
+        guarded = [_Guarded(each, self._migration) if _python_parts(each) else each for each in self._operations]
         if not self.are_recorded:
-            return self._operations
+            return guarded
         count = len(self._operations) if self._is_backwards else 0
         if found := self._unfinished.get(self._name):
             if not self.can_continue(found):
@@ -81,7 +83,7 @@ class Steps:
             count = found.touched if self._is_backwards else found.done
         return [
             _Step(operation, partial(self._run, index) if (index < count) == self._is_backwards else None)
-            for index, operation in enumerate(self._operations)
+            for index, operation in enumerate(guarded)
         ]
 
     def is_described_by(self, found: Progress) -> bool:
@@ -137,7 +139,12 @@ class Steps:
         needs_transaction = not is_atomic and not is_open and self._fits_transaction(self._operations[index])
         with transaction.atomic(connection.alias) if needs_transaction else nullcontext():
             self._save(index, is_begun=True)
-            run()
+            try:
+                run()
+            except RepeatedMigration as error:
+                if not (error.has_written or connection.in_atomic_block):
+                    self._save(index + 1 if self._is_backwards else index, is_begun=False)
+                raise
             if not is_atomic:
                 run_deferred_sql(schema_editor)
             self._save(index if self._is_backwards else index + 1, is_begun=False)
@@ -186,6 +193,41 @@ class _Step(Operation):
     ) -> None:
         if self._runner:
             self._runner(schema_editor, partial(self._operation.database_backwards, app_label, schema_editor, *states))
+
+
+class _Guarded(Operation):
+    """An operation with the site's Python code, which can use any database."""
+
+    def __init__(self, operation: Operation, migration: Migration) -> None:
+        self._operation = operation
+        self._migration = migration
+        self.reversible = operation.reversible  # type: ignore[misc]
+
+    def state_forwards(self, app_label: str, state: ProjectState) -> None:
+        self._operation.state_forwards(app_label, state)
+
+    def database_forwards(self, app_label: str, schema_editor: BaseDatabaseSchemaEditor, *states: ProjectState) -> None:
+        self._guard(schema_editor, states, is_backwards=False)
+
+    def database_backwards(
+        self, app_label: str, schema_editor: BaseDatabaseSchemaEditor, *states: ProjectState
+    ) -> None:
+        self._guard(schema_editor, states, is_backwards=True)
+
+    def _guard(self, editor: BaseDatabaseSchemaEditor, states: Iterable[ProjectState], *, is_backwards: bool) -> None:
+        method = self._operation.database_backwards if is_backwards else self._operation.database_forwards
+
+        def run(schema_editor: BaseDatabaseSchemaEditor) -> None:
+            method(self._migration.app_label, schema_editor, *states)
+
+        parts = _python_parts(self._operation)
+        guard = AliasGuard(self._migration, parts, run, editor.connection.alias, is_backwards=is_backwards)
+        # Leaving out a SeparateDatabaseAndState would also leave out its other operations.
+        guard.run(editor, may_skip=is_backwards and list(database_operations([self._operation])) == parts)
+
+
+def _python_parts(operation: Operation) -> list[Operation]:
+    return [each for each in database_operations([operation]) if type(each) is RunPython or not _is_from_django(each)]
 
 
 def database_operations(listed: Iterable[Operation]) -> Iterator[Operation]:

@@ -17,6 +17,7 @@ from django.core.management import CommandError, call_command
 from django.urls import NoReverseMatch, reverse
 from django.utils.http import is_same_domain
 
+from litefs_django.db.migrating.other_aliases import RepeatedMigration
 from litefs_django.deploy.common.visit import Response, Visit
 from litefs_django.deploy.isolation.rules import Isolation, causes
 from litefs_django.deploy.local.application import find_static, migrate, static_name
@@ -31,10 +32,16 @@ def visit_locally(domain: str, path: str, uploads: str | None = None) -> dict[st
     - `failures`: sentences with a traceback
     - `missing`: each static file that a page lacks, with that page
     - `obstacles`: the reasons why a part is left to the machines
+    - `repeated`: in place of these, the error for a migration that would change a database twice
     """
     visitor = _Visitor(domain)
     with visitor.recording("the migrations fail"):
-        migrate()
+        try:
+            migrate()
+        except CommandError as error:
+            if isinstance(error.__cause__, RepeatedMigration):
+                return {"repeated": str(error)}
+            raise
         if uploads and apps.is_installed("litefs_django.files") and _is_small(Path(uploads)):
             with suppress(CommandError):  # a page that needs such a file is an obstacle
                 call_command("litefs_files", "import", uploads, verbosity=0)

@@ -26,6 +26,7 @@ class Visited:
     findings: Sequence[Finding] = ()
     missing: Mapping[str, str] = field(default_factory=dict)
     obstacles: Sequence[str] = ()
+    repeats_migration: bool = False  # an empty database may not show that
 
 
 def visit_release(project: Project, loader: Loader, shipped: LoadedSettings, temporary: Path) -> Visited:
@@ -37,7 +38,7 @@ def visit_release(project: Project, loader: Loader, shipped: LoadedSettings, tem
         return Visited(obstacles=[f"the pages may need the result of {commands[0]!r}."])
     # A migrated database saves time, and has the rows that pages need. But it may belong to another branch.
     visited = _visit(project, loader, temporary, files := _small_databases(shipped))
-    if not files or not visited.findings:
+    if not files or not visited.findings or visited.repeats_migration:
         return visited
     empty = _visit(project, loader, temporary, {})
     return visited if empty.findings else empty
@@ -58,6 +59,9 @@ def _visit(project: Project, loader: Loader, temporary: Path, files: Mapping[str
         found = loader.visit(directory, domain=deploy.domains[0], path=deploy.check_path, uploads=uploads)
     except DeployError as error:
         return Visited(obstacles=[f"without a network, the site fails with: {str(error).splitlines()[-1]}"])
+    if repeated := found.get("repeated"):
+        hint = 'See "Migrate several databases" in the manual.'
+        return Visited([Finding("E126", repeated, hint)], repeats_migration=True)
     data = "a copy of this computer's database" if files else "an empty database"
     hint = "Correct the site. If only production's data or PACKAGES are missing here, silence this check."
     texts = (tracebacks.shorten(each).replace(f"{temporary}/site/", "").strip() for each in found["failures"])

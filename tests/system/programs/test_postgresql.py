@@ -11,7 +11,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.utils import ConnectionHandler
 from pytest_django import DjangoDbBlocker
 
-from litefs_django.forwarding import other_databases
+from litefs_django.db import write_detection
 from tests.benchmarks.postgresql import postgresql
 
 pytest.importorskip("psycopg")
@@ -36,21 +36,21 @@ def connect(database: dict[str, Any], alias: str) -> Iterator[BaseDatabaseWrappe
 
 
 def test_functions(monkeypatch: pytest.MonkeyPatch, django_db_blocker: DjangoDbBlocker) -> None:
-    monkeypatch.setattr(other_databases, "_writing_functions", {})
+    monkeypatch.setattr(write_detection, "_writing_functions", {})
     with django_db_blocker.unblock(), postgresql() as database:
         if database is None:
             pytest.skip("PostgreSQL is not installed")
         with connect(database, "other") as connection:
             connection.cursor().execute(PREPARE)
-            other_databases.find_writing_functions(connection)
-            assert other_databases.may_write(connection, "SELECT Writes()")
-            assert other_databases.may_write(connection, 'SELECT public."writes" ()')
-            assert not other_databases.may_write(connection, "SELECT reads(), count(*), 'writes' FROM kept")
+            write_detection.find_writing_functions(connection)
+            assert write_detection.may_write(connection, "SELECT Writes()")
+            assert write_detection.may_write(connection, 'SELECT public."writes" ()')
+            assert not write_detection.may_write(connection, "SELECT reads(), count(*), 'writes' FROM kept")
         # A user who may not read the list can still run queries, also in transactions.
         with connect({**database, "USER": "restricted"}, "restricted") as connection:
             for is_autocommit in (False, True):
                 connection.set_autocommit(is_autocommit)
-                other_databases.find_writing_functions(connection)
-                assert not other_databases.may_write(connection, "SELECT count(1)")
+                write_detection.find_writing_functions(connection)
+                assert not write_detection.may_write(connection, "SELECT count(1)")
                 assert connection.cursor().execute("SELECT count(1)").fetchone() == (1,)
                 connection.rollback()

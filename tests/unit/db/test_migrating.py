@@ -173,8 +173,9 @@ def test_code_that_writes_to_another_database(tmp_path: Path, atomic: bool) -> N
     code = """
         def change(apps, editor):
             from django.db import connections
-            connections["other"].cursor().execute("UPDATE shop_item SET price = price * 100")
-            1 / 0
+            if editor.connection.alias == "default":
+                connections["other"].cursor().execute("UPDATE shop_item SET price = price * 100")
+                1 / 0
     """
     shop.write("shop.0001", "m.RunPython(change)", code=code, atomic=atomic)
     ended = shop.run("""

@@ -101,3 +101,21 @@ def test_a_build_is_left_to_the_machines(checkout: Checkout) -> None:
     assert checkout.deploy().has_begun
     checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["BUILD"].insert(0, "python manage.py compilescss")'})
     assert "may need the result of 'python manage.py compilescss'" in checkout.deploy().stdout
+
+
+def test_a_migration_that_would_repeat_only_with_rows(checkout: Checkout) -> None:
+    migration = """
+        from django.db import migrations, models
+        def rename(apps, editor):
+            apps.get_model("auth", "Group").objects.update(name=models.F("name") * 100)
+        class Migration(migrations.Migration):
+            dependencies = [("auth", "0001_initial")]
+            operations = [migrations.RunPython(rename)]
+    """
+    add_page(checkout)
+    checkout.add({"shop/migrations/__init__.py": "", "shop/migrations/0001_rename.py": migration})
+    checkout.add({SETTINGS: 'DATABASES["cache"] = DATABASES["default"] | {"NAME": BASE_DIR / "cache.sqlite3"}'})
+    checkout.manage("migrate")
+    checkout.manage("shell", "--command=Group.objects.create(name='12')")
+    refusal = checkout.deploy(*FIRST).refusal
+    assert "Migration shop.0001_rename was stopped, because it could change database 'default' twice." in refusal

@@ -12,8 +12,8 @@ from django.db.utils import ConnectionHandler
 from django.utils.functional import lazystr
 from pytest_django import DjangoDbBlocker
 
+from litefs_django.db.write_detection import may_write
 from litefs_django.forwarding import other_databases
-from litefs_django.forwarding.other_databases import may_write
 
 READS = [
     "SELECT 1",

@@ -1,0 +1,179 @@
+"""A data migration on a site with several databases. The price is 5, and Django's own `migrate` makes it 500."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from textwrap import indent
+
+import pytest
+
+from tests.support.migrating_site import ITEM, MigratingSite
+
+CODE = """
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from django.db import connection, connections, transaction
+CENTS = models.F("price") * 100
+SQL = "UPDATE shop_item SET price = price * 100"
+def change(apps, editor):
+    items = apps.get_model("shop", "Item").objects
+"""
+ROUTER = """
+class Router:
+    def allow_migrate(self, db, app_label, **hints):
+        return db == "default"
+DATABASE_ROUTERS = [Router()]
+"""
+UPDATE = "items.update(price=CENTS)"
+OWN_UPDATE = "items.using(editor.connection.alias).update(price=CENTS)"
+STOPPED = "CommandError: Migration shop.0002 was stopped, because it could change database"
+ORDERS = pytest.mark.parametrize("aliases", [("default", "other"), ("other", "default")], ids="-".join)
+
+
+@pytest.fixture
+def aliases() -> tuple[str, ...]:
+    return ("default", "other")
+
+
+@pytest.fixture
+def shop(tmp_path: Path, aliases: tuple[str, ...]) -> MigratingSite:
+    site = MigratingSite(tmp_path, aliases=aliases)
+    site.write("shop.0001", ITEM)
+    return site
+
+
+def write(site: MigratingSite, body: str, operation: str = "m.RunPython(change)", *, atomic: bool = True) -> None:
+    site.write("shop.0002", operation, "shop.0001", code=CODE + indent(body, "    "), atomic=atomic)
+
+
+def configure(site: MigratingSite, text: str) -> None:
+    with (site.path / "site_settings.py").open("a") as file:
+        file.write(f"{text}\n")
+
+
+def prices(site: MigratingSite) -> list[int]:
+    return [site.price, *site.sql("SELECT price FROM shop_item", "other")]
+
+
+@ORDERS
+@pytest.mark.parametrize(("applied", "atomic"), [("0001", False), ("0002", True)])
+def test_the_advised_router_finishes_it(shop: MigratingSite, applied: str, atomic: bool) -> None:
+    write(shop, UPDATE, atomic=atomic)
+    assert not shop.manage("migrate", "shop", applied)
+    assert "If 'other' needs no tables of the app 'shop', let allow_migrate()" in shop.migrate()
+    configure(shop, ROUTER)
+    assert not shop.migrate()
+    assert shop.price == 500
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "with transaction.atomic(): items.create(price=495)",
+        "connection.cursor().executemany(f'WITH t AS (SELECT %s) {SQL}', [[1]])",
+        "connection.cursor().execute(f'{SQL} RETURNING id').fetchall()",
+        "connection.cursor().executescript(SQL)",
+        "connection.connection.execute(SQL)",
+        "ThreadPoolExecutor().submit(items.update, price=CENTS).result()",
+        f"with suppress(BaseException): editor.connection.vendor and {UPDATE}",
+        f"items.using(editor.connection.alias).count()\n{UPDATE}",
+    ],
+)
+def test_each_way_to_write(shop: MigratingSite, body: str) -> None:
+    write(shop, body, "m.SeparateDatabaseAndState([m.RunPython(change)])", atomic=False)
+    assert f"{STOPPED} 'default' twice" in shop.migrate()
+    assert shop.sql("SELECT sum(price) FROM shop_item") == [500]
+
+
+def test_an_old_migration_that_reads_a_former_column(shop: MigratingSite) -> None:
+    write(shop, "list(items.all())")
+    shop.write("shop.0003", 'm.RenameField("Item", "price", "cents")', "shop.0002")
+    assert STOPPED in shop.migrate()
+
+
+def test_a_stopped_operation_that_has_written_does_not_run_again(shop: MigratingSite) -> None:
+    write(shop, f"{OWN_UPDATE}\nitems.create(price=1)", atomic=False)
+    assert STOPPED in shop.migrate()
+    assert "perhaps some or all of operation 1" in shop.migrate()
+    assert prices(shop) == [500, 500]
+
+
+@pytest.mark.parametrize("first", ["pass", "assert editor.connection.vendor"])
+def test_a_model_in_the_second_database(shop: MigratingSite, first: str) -> None:
+    assert not shop.migrate()
+    write(shop, f"{first}\nitems.using('other').update(price=CENTS)")
+    assert f"{STOPPED} 'other' twice" in shop.migrate()
+    assert prices(shop) == [5, 5]
+
+
+@pytest.mark.parametrize("aliases", [("default", "other", "plain")])
+@pytest.mark.parametrize("plain", ["default", "plain"])
+def test_a_database_beside_litefs(shop: MigratingSite, plain: str) -> None:
+    configure(shop, f"DATABASES[{plain!r}]['ENGINE'] = 'django.db.backends.sqlite3'")
+    assert not shop.manage("migrate", "--database=plain")
+    write(shop, f"items.using({plain!r}).update(price=CENTS)")
+    if plain == "default":
+        assert not shop.manage("migrate")
+    assert f"{STOPPED} {plain!r} twice" in shop.migrate()
+    assert shop.sql("SELECT price FROM shop_item", plain) == [500]
+
+
+@ORDERS
+@pytest.mark.parametrize("only", ["default", "other"])
+def test_code_that_runs_for_one_alias_changes_all(shop: MigratingSite, only: str) -> None:
+    assert not shop.migrate()
+    both = f"{UPDATE}, items.using('other').update(price=CENTS)"
+    write(shop, f"if editor.connection.alias != {only!r}: return\nwith transaction.atomic(): {both}")
+    assert not shop.migrate()
+    assert prices(shop) == [500, 500]
+
+
+@pytest.mark.parametrize(
+    ("body", "hints", "expected"),
+    [
+        (f"items.count()\n{OWN_UPDATE}", {}, [500, 500]),
+        ("items.filter(price=5).update(price=CENTS)", {}, [500, 5]),
+        ("items.update(price=500)\neditor.execute('SELECT 1')", {"litefs_repeatable": True}, [500, 5]),
+    ],
+)
+def test_harmless_code(shop: MigratingSite, body: str, hints: dict[str, bool], expected: list[int]) -> None:
+    write(shop, body, f"m.RunPython(change, hints={hints})")
+    assert not shop.migrate()
+    assert prices(shop) == expected
+
+
+def test_only_the_run_for_default_also_changes_another(shop: MigratingSite) -> None:
+    assert not shop.migrate()
+    write(shop, f"{OWN_UPDATE}\nif editor.connection.alias == 'default': items.using('other').update(price=7)")
+    assert not shop.migrate()
+    assert prices(shop) == [500, 700]
+
+
+def test_tenants_share_the_cache_and_the_uploads(shop: MigratingSite) -> None:
+    configure(shop, "CACHES = {'default': {'BACKEND': 'litefs_django.cache.DatabaseCache', 'LOCATION': 'cached'}}")
+    configure(shop, "INSTALLED_APPS += ['litefs_django.files']")
+    assert not shop.manage("createcachetable")
+    lines = [
+        "import io, django.core.cache as caching, litefs_django.files.storage as files",
+        "caching.cache.set('key', 1)",
+        "files.DatabaseStorage().save(editor.connection.alias, io.BytesIO(b'logo'))",
+    ]
+    write(shop, "\n".join([*lines, OWN_UPDATE]))
+    assert not shop.migrate()
+    assert prices(shop) == [500, 500]
+
+
+@ORDERS
+def test_backwards(shop: MigratingSite) -> None:
+    write(shop, UPDATE, "m.RunPython(m.RunPython.noop, change)")
+    ended = shop.run("call_command('litefs_migrate')\ntasks.unapply(['shop.0001'], 'copies')")
+    assert ended.returncode == 0, ended.stderr
+    assert prices(shop) == [500, 5]
+    assert shop.sql("SELECT name FROM django_migrations WHERE app = 'shop'", "other") == ["0001"]
+
+
+def test_backwards_no_work_of_a_tenant_is_skipped(shop: MigratingSite) -> None:
+    write(shop, f"items.create(price=1)\n{OWN_UPDATE}", "m.RunPython(m.RunPython.noop, change)")
+    ended = shop.run("call_command('litefs_migrate')\ntasks.unapply(['shop.0001'], 'copies')")
+    assert "DeployError: Unapplying shop.0002 failed: RepeatedMigration" in ended.stderr
+    assert shop.sql("SELECT price FROM shop_item") == [500, 100]
