@@ -93,6 +93,12 @@ class Isolation:
         """Return those of all processes, in order, and each once."""
         return list(dict.fromkeys(self.attempts()))
 
+    def last_refusal_time(self) -> float | None:
+        try:
+            return (self.directory / "refusals").stat().st_mtime
+        except FileNotFoundError:
+            return None
+
     def need_of_settings(self) -> str:
         """Return a reason why failing settings might load with `has_online_settings`, or ""."""
         if self.has_online_settings:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging.config
 import os
 from collections.abc import Callable, Mapping
-from functools import wraps
+from functools import partial
 from typing import Any
 
 from litefs_django.deploy.isolation.rules import Isolated, Isolation, causes
@@ -90,26 +90,16 @@ def protect_outside_storages(isolation: Isolation) -> None:
     """Make each outside storage read-only, also one that only a field or a view names."""
     from django.core.files.storage import Storage
 
-    def protect(kind: type[Storage]) -> None:
-        if is_outside_storage(kind):
-            for name in ("save", "_save", "delete", "open"):
-                if hasattr(kind, name):
-                    setattr(kind, name, _read_only(isolation, name, getattr(kind, name)))
-        for each in kind.__subclasses__():
-            protect(each)
+    def get_attribute(storage: Storage, name: str) -> Any:
+        value = object.__getattribute__(storage, name)
+        if name in ("save", "_save", "delete", "open") and is_outside_storage(type(storage)):
+            return partial(call_if_reading, type(storage), name, value)
+        return value
 
-    for each in Storage.__subclasses__():
-        protect(each)
-    Storage.__init_subclass__ = classmethod(protect)  # type: ignore[method-assign, assignment]
-
-
-def _read_only(isolation: Isolation, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
-    @wraps(method)
-    def checked(storage: object, *args: Any, **kwargs: Any) -> Any:
+    def call_if_reading(kind: type, name: str, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         mode = args[1] if len(args) > 1 else kwargs.get("mode", "r")
-        is_reading = name == "open" and set(mode).isdisjoint("wax+")
-        if not is_reading and is_outside_storage(type(storage)):
-            isolation.refuse("service", f"it changes a file in {type(storage).__name__}")
-        return method(storage, *args, **kwargs)
+        if name != "open" or not set(mode).isdisjoint("wax+"):
+            isolation.refuse("service", f"it changes a file in {kind.__name__}")
+        return method(*args, **kwargs)
 
-    return checked
+    Storage.__getattribute__ = get_attribute  # type: ignore[method-assign, assignment]

@@ -6,6 +6,7 @@ import os
 import shutil
 import subprocess
 import sys
+import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -15,6 +16,8 @@ from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.isolation.rules import ISOLATED_PYTHON, Isolation
 from litefs_django.deploy.on_machine.trial import try_server
+
+_PATIENCE = 60.0  # seconds after which a refusal ends a command, which may be waiting for a service in a loop
 
 
 class NeedsOnlineSettings(Exception):
@@ -86,11 +89,14 @@ class IsolatedSite:
         free = filesizeformat(shutil.disk_usage(self._databases).free)
         command = [*ISOLATED_PYTHON, "manage.py", *arguments]
         variables = os.environ | self._variables
+        deadline = time.time() + _PATIENCE
         with subprocess.Popen(command, env=variables, stdout=output or sys.stderr, stderr=output) as process:
             while process.poll() is None:
                 if shutil.disk_usage(self._databases).free < layout.SPARE_SPACE:
                     process.kill()
                     raise DeployError(f"The migrations need more than the {free} that the disk has free.")
+                if (self._isolation.last_refusal_time() or 0) > deadline:
+                    process.kill()
                 with suppress(subprocess.TimeoutExpired):
                     process.wait(0.05)
         return process.returncode == 0

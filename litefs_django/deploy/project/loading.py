@@ -122,7 +122,7 @@ class Loader:
             further = next((it for it in attempts if not it.error or set(it.variables) - set(loaded.variables)), None)
             if further is None:
                 break
-            loaded = further
+            loaded = replace(further, online_reason=further.online_reason or loaded.online_reason)
         return loaded
 
     def load_valid_settings(self, text: str, env_file: str) -> LoadedSettings:

@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -75,8 +76,12 @@ def _online_settings() -> LiteFSSettings:
 
 
 def _system_checks(has_one_node: bool, has_several_processes: bool) -> dict[str, Any]:
-    errors = [message for message in run_checks() if message.is_serious()]
-    warnings = [it for it in run_checks(include_deployment_checks=True) if it not in errors and it.id != "mail.E001"]
+    # Since Django 6.1, the checks of models may connect to each database, which the isolation refuses for a server.
+    engines = [str(each.get("ENGINE")) for each in settings.DATABASES.values()]
+    has_server = not all(re.search("sqlite|spatialite|litefs", each) for each in engines)
+    run = partial(run_checks, databases=[] if has_server else None)
+    errors = [message for message in run() if message.is_serious()]
+    warnings = [it for it in run(include_deployment_checks=True) if it not in errors and it.id != "mail.E001"]
     warnings += [*dbbackup_warnings(), *scheduler_warnings()]
     warnings += () if has_one_node else engine_warnings()
     for check in (session_warnings, cache_warnings, channels_warnings) if has_several_processes else ():

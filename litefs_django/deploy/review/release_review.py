@@ -151,8 +151,8 @@ class ReleaseReview:
         self.warnings = [each.replace(f"{self._copy}/", "") for each in found["warnings"]]
         if reason := shipped.online_reason or project.loaded.online_reason:
             self.warnings.append(
-                f"The settings were loaded with the network and {deploy.env_file}. The site fails without, because "
-                f"{reason}."
+                f"The settings were loaded with the network and {deploy.env_file}. The site has failed without a "
+                f"network, and {reason}."
             )
         if found["refused"]:
             self.warnings.append(f"A part of the site's start was not tried here, because {found['refused'][0]}.")

@@ -193,6 +193,15 @@ def test_a_later_release_lacks_a_migration_that_stays(shop: MigratingSite, opera
     assert (found["lost_columns"], found["unknown"]) == (["shop_item.note"] * is_lost, ["shop.0002_note"])
 
 
+def test_an_untried_migration_endangers_each_leftover_column(shop: MigratingSite) -> None:
+    file = shop.write("shop.0002_note", NOTE, "shop.0001")
+    assert not shop.migrate()
+    file.unlink()
+    shop.write("shop.0002_stars", STARS, "shop.0001")
+    untried = REHEARSE.replace("site.is_migrated = True", "return")
+    assert json.loads(shop.run(untried).stdout)["lost_columns"] == ["shop_item.note"]
+
+
 def test_a_release_may_drop_its_own_columns(shop: MigratingSite) -> None:
     forget = 'm.SeparateDatabaseAndState(state_operations=[m.RemoveField("Item", "note")])'
     shop.write("shop.0002", f"{NOTE}, {forget}", "shop.0001")

@@ -31,6 +31,16 @@ def test_a_dry_run_of_the_oracle(oracle: Oracle) -> None:
 
 def test_an_app_that_needs_a_service(oracle: Oracle) -> None:
     oracle.checkout.add({".env.production": f"PORT={oracle.port}", "shop/apps.py": READY})
+    like_mysql = """
+        from django.core import checks
+        from django.db import connections
+        @checks.register
+        def check_version(databases, **options):
+            if "PORT" in os.environ and "old" in (databases or ()):
+                connections["old"].connect()
+            return []
+    """
+    oracle.checkout.add({"shop/settings.py": 'DATABASES["old"] = {}', "shop/apps.py": like_mysql})
     result = oracle.checkout.deploy(*FIRST)
     assert result.has_begun, result.refusal
     assert "not tried here, because it connects to 127.0.0.1." in result.stdout

@@ -129,3 +129,18 @@ def test_a_database_server(oracle: Oracle, tmp_path: Path) -> None:
     isolation = Isolation(tmp_path / "trial")
     run(oracle, code, isolation)
     assert [each.reason for each in isolation.refusals()] == ['it needs the database server of DATABASES["old"]']
+
+
+def test_storages_that_the_local_nodes_may_use(oracle: Oracle, tmp_path: Path) -> None:
+    oracle.checkout.add({"trial.py": SETTINGS})
+    code = """
+        class Remote(Storage):
+            def _open(self, name, mode):
+                return name
+        class OnDisk(Remote, FileSystemStorage):
+            pass
+        assert Remote().open(name="a") == "a"
+        storage = OnDisk(tempfile.mkdtemp())
+        storage.delete(storage.save("a", ContentFile(b"")))
+    """
+    run(oracle, code, Isolation(tmp_path / "trial", has_services=True))

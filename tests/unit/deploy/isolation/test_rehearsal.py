@@ -45,8 +45,8 @@ def site(oracle: Oracle) -> Oracle:
     return oracle
 
 
-def rehearse(site: Oracle) -> Any:
-    result = site.checkout.manage("shell", "--verbosity=0", f"--command={REHEARSE}")
+def rehearse(site: Oracle, before: str = "") -> Any:
+    result = site.checkout.manage("shell", "--verbosity=0", f"--command={before}{REHEARSE}")
     return json.loads(result.stdout)
 
 
@@ -67,8 +67,14 @@ def test_a_migration_that_needs_a_service(site: Oracle) -> None:
     assert (found["aliases"], found["is_measured"]) == (["default"], False)
 
 
+def test_a_migration_that_waits_for_a_service(site: Oracle) -> None:
+    site.add_migration(f"while ways.attempt(['tcp'], '', {site.port}): pass")
+    found = rehearse(site, "from litefs_django.deploy.on_machine import isolated_site; isolated_site._PATIENCE = 0")
+    assert found["untried"][0] == f"shop.0001_change was not tried, because {REASON}"
+
+
 def test_a_page_that_needs_a_service(site: Oracle) -> None:
-    site.add_migration("pass")
+    site.add_migration("import sys; assert 'manage.py' in sys.argv")
     site.add_page(f"ways.connect({site.port})")
     found = rehearse(site)
     assert (found["untried"], found["is_measured"]) == ([f"the page / was not tried, because {REASON}"], True)
