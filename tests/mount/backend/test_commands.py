@@ -154,6 +154,8 @@ SHOUT = """
 from django.db import connection
 with connection.cursor() as cursor:
     print(*cursor.execute("SELECT shout(username) FROM auth_user").fetchone())
+assert connection.features.can_shout and connection.ops.shout_function
+assert connection.connection.find_queue is None  # the connection of a group would lack the function
 """
 
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.core.exceptions import ImproperlyConfigured
 from django.db.backends import utils
-from django.db.backends.sqlite3 import base  # noqa: F401  # Django fails if its `features` is imported first
+from django.db.backends.sqlite3 import base  # Django fails if its `features` is imported first
 from django.db.utils import DatabaseErrorWrapper, Error, OperationalError
 from django.utils.functional import cached_property
 
@@ -54,12 +54,20 @@ def validate_options(alias: str, options: dict[str, Any], *, is_on_litefs: bool)
         )
 
 
+def _combine(classes: list[type]) -> type:
+    """Return a class that extends all of these."""
+    unique = dict.fromkeys(classes)
+    leaves = tuple(it for it in unique if not any(it in other.__mro__[1:] for other in unique))
+    return leaves[0] if len(leaves) == 1 else type(leaves[0].__name__, leaves, {})
+
+
 class DatabaseWrapper(InterruptibleWrapper):
     """A connection to a database on LiteFS, or to a plain one if not `is_on_litefs`."""
 
     transaction_mode: str | None
     init_commands: list[str]
     _checks_foreign_keys = True  # on the next connection
+    _prepares_connections = False  # True if another backend adds to get_new_connection()
     _pool_entry: Entry | None = None
     only_reads = False  # set by forwarding/read_only.py
 
@@ -67,6 +75,16 @@ class DatabaseWrapper(InterruptibleWrapper):
     creation_class = DatabaseCreation
     features_class = DatabaseFeatures
     ops_class = DatabaseOperations
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        """Keep the parts of a backend that follows this one in the base classes (docs/reference/backend.md)."""
+        super().__init_subclass__(**kwargs)
+        backends = [it for it in cls.__bases__ if issubclass(it, base.DatabaseWrapper)]
+        for name in ("creation_class", "features_class", "ops_class"):
+            if getattr(cls, name) is getattr(DatabaseWrapper, name) and name not in vars(cls):
+                setattr(cls, name, _combine([getattr(it, name) for it in backends]))
+        added = [it for it in cls.__mro__ if it not in DatabaseWrapper.__mro__]
+        cls._prepares_connections = any("get_new_connection" in vars(it) for it in added)
 
     @property
     def is_on_litefs(self) -> bool:
@@ -108,7 +126,7 @@ class DatabaseWrapper(InterruptibleWrapper):
         file = self.database_file
         key = self.alias, file.path, *conn_params.items(), *self.init_commands
         # A backend that prepares each new connection itself, such as SpatiaLite's, gets neither reuse nor groups.
-        is_plain = type(self).get_new_connection is DatabaseWrapper.get_new_connection
+        is_plain = not self._prepares_connections
         if entry := pool.take(key) if is_plain else None:
             connection = entry.connection
         else:

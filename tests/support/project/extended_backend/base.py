@@ -9,11 +9,22 @@ from django.db.backends.sqlite3 import base, features, operations
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper as LiteFSWrapper
 
 
-class OtherWrapper(base.DatabaseWrapper):
-    """Has the attributes and methods that GeoDjango's class has, and a function instead of an extension."""
+class OtherFeatures(features.DatabaseFeatures):
+    can_shout = True
 
-    features_class: Any = features.DatabaseFeatures
-    ops_class: Any = operations.DatabaseOperations
+
+class OtherOperations(operations.DatabaseOperations):
+    shout_function = "shout"
+
+
+class OtherWrapper(base.DatabaseWrapper):
+    """Has what GeoDjango's class has, with a function instead of an extension, and cursors as django-prometheus's."""
+
+    features_class: Any = OtherFeatures
+    ops_class: Any = OtherOperations
+
+    def create_cursor(self, name: str | None = None) -> Any:
+        return self.connection.cursor(factory=base.SQLiteCursorWrapper)
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
         connection = super().get_new_connection(conn_params)
@@ -21,5 +32,5 @@ class OtherWrapper(base.DatabaseWrapper):
         return connection
 
 
-class DatabaseWrapper(OtherWrapper, LiteFSWrapper):
+class DatabaseWrapper(LiteFSWrapper, OtherWrapper):
     """The combination."""
