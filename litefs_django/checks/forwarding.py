@@ -100,7 +100,7 @@ def channels_warnings(*, has_one_node: bool = False) -> Iterator[CheckMessage]:
     elif layers or apps.is_installed("channels") or (apps.is_installed("daphne") and find_spec("channels")):
         yield Warning(
             "Channels: a consumer that writes to the database fails on replicas with NotPrimaryError."
-            + (" InMemoryChannelLayer does not reach the consumers of other nodes." if is_local else ""),
+            + (" The InMemoryChannelLayer in CHANNEL_LAYERS does not reach other nodes." if is_local else ""),
             hint="Write in functions with @runs_on_primary, and use a channel layer that all nodes share. Then silence "
             '"litefs_django.W014".',
             id="litefs_django.W014",

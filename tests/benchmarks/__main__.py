@@ -11,8 +11,8 @@ from importlib import import_module
 import django
 
 NAMES = (
-    "backup caches commits deployed distances failover forwarding full_load idle large losses metrics migrations pages "
-    "queues reads relay replicas sizes strangers synchronous uploads versions writers"
+    "backup caches commits deployed distances failover forwarding full_load idle large local_start losses metrics "
+    "migrations pages queues reads relay replicas sizes strangers synchronous uploads versions writers"
 )
 
 

@@ -9,21 +9,34 @@ import subprocess
 import sys
 import urllib.error
 import urllib.request
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from tests.support.machine import mount_points, wait_until
+from tests.support.local_cluster import Local
+from tests.support.machine import wait_until
 from tests.unit.deploy.checkout import Checkout
+from tests.unit.deploy.oracle import Oracle
 
 SITE = {
     "shop/settings.py": """
         MEDIA_ROOT, MEDIA_URL = BASE_DIR / "media", "media/"
         STATIC_ROOT = BASE_DIR / "collected"
         CACHES = {"default": {"BACKEND": "django.core.cache.backends.db.DatabaseCache", "LOCATION": "kept"}}
-        LITEFS = {"ENABLED": False, "BACKUP": f"file://{BASE_DIR}/backup", "LEASE_TTL": 5}
+        LITEFS = {"ENABLED": False, "BACKUP": f"file://{BASE_DIR}/backup", "LEASE_TTL": 5, "STOP_TIMEOUT": 10}
+        LITEFS_DEPLOY = {"WORKERS": ["python manage.py run_huey listed"]}
+    """,
+    "shop/management/commands/run_huey.py": """
+        import os, signal
+        from django.core.cache import cache
+        from django.core.management import BaseCommand
+
+        class Command(BaseCommand):
+            def run_from_argv(self, argv):
+                cache.set(argv[2], f"{os.environ['NODE']} {os.getpid()}")
+                print("working", flush=True)
+                signal.pause()
     """,
     "shop/urls.py": """
         from django.contrib.auth.models import Group
@@ -41,70 +54,30 @@ SITE = {
             names = Group.objects.order_by("pk").values_list("name", flat=True)
             return HttpResponse(f"{cache.get('a', '')}{' '.join(names)} {default_storage.url('a.txt')}")
 
-        urlpatterns += [path("", index)]
+        urlpatterns += [path("", index), path("worker/<name>", lambda request, name: HttpResponse(cache.get(name, "")))]
     """,
     "media/a.txt": "upload",
     "collected/built.js": "built",
 }
 
 
-class Local:
-    def __init__(self, checkout: Checkout, binary: Path) -> None:
-        self.checkout = checkout
-        self.temporary = checkout.path.with_name("tmp")
-        self.temporary.mkdir()
-        (checkout.machine / "litefs").symlink_to(binary)
-        self.urls: dict[str, str] = {}
-        self.primary = self.output = self.log = ""
-
-    def run(self, *arguments: str) -> str:
-        return self.start(*arguments).communicate()[0]
-
-    def start(self, *arguments: str) -> subprocess.Popen[str]:
-        environment = {name: value for name, value in os.environ.items() if name != "DJANGO_SETTINGS_MODULE"}
-        environment |= {"PATH": f"{self.checkout.machine}:{os.environ['PATH']}", "TMPDIR": str(self.temporary)}
-        command = [sys.executable, "manage.py", "litefs_local", *arguments]
-        return subprocess.Popen(
-            command,
-            cwd=self.checkout.path,
-            env=environment,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-        )
-
-    @contextmanager
-    def serving(self) -> Iterator[subprocess.Popen[str]]:
-        with self.start() as launcher:
-            try:
-                assert launcher.stdout is not None
-                output = ""
-                while "Their log follows" not in output:
-                    output += (line := launcher.stdout.readline())
-                    assert line, output
-                self.urls = dict(re.findall(r"(web\d)  (http\S+)/", output))
-                self.primary, self.output = re.findall(r"kill (\w+)", output)[0], output
-                yield launcher
-            finally:
-                launcher.send_signal(signal.SIGINT)
-                self.log = launcher.communicate()[0]
-                print(self.log)
-
-    def get(self, node: str, path: str = "/", data: bytes | None = None) -> str:
-        with urllib.request.urlopen(f"{self.urls[node]}{path}", data, timeout=60) as response:
-            return str(response.read().decode())
-
-    def mounts(self) -> list[str]:
-        return [path for path in mount_points() if Path(path).is_relative_to(self.temporary)]
-
-    def files(self) -> dict[Path, bytes]:
-        paths = (path for path in self.checkout.path.rglob("*") if path.is_file() and path.suffix != ".pyc")
-        return {path: path.read_bytes() for path in paths}
-
-
 @pytest.fixture
 def local(tmp_path: Path, litefs_binary: Path) -> Local:
     return Local(Checkout(tmp_path), litefs_binary)
+
+
+def wait_for_workers(local: Local, *nodes: str) -> list[str]:
+    """Return the process ids of both workers, once they have written on one of these nodes."""
+
+    def reports() -> list[str]:
+        return [local.get(nodes[0], f"/worker/{name}") for name in ("listed", "by_hand")]
+
+    wait_until(lambda: all(each.startswith(nodes) for each in reports()), "the workers run on the primary")
+    return [each.split()[1] for each in reports()]
+
+
+def is_running(pid: str) -> bool:
+    return os.path.exists(f"/proc/{pid}/exe")  # a zombie has none
 
 
 @pytest.mark.slow
@@ -117,7 +90,9 @@ def test_a_project_with_its_data(local: Local, server: str) -> None:
     local.checkout.manage("migrate", "auth")
     local.checkout.manage("shell", "--command=Group.objects.create(name='old')")
     before = local.files()
-    with local.serving() as launcher:
+    with ExitStack() as stack, local.serving() as launcher:
+        by_hand = stack.enter_context(local.start("manage", "run_huey", "by_hand"))
+        stack.callback(by_hand.terminate)
         first, second = (name for name in local.urls if name != local.primary)
         name, url = local.get(first).split()
         assert (name, local.get(second, url)) == ("old", "upload\n")
@@ -128,6 +103,7 @@ def test_a_project_with_its_data(local: Local, server: str) -> None:
                 local.get(first, path)
             refused.value.close()
         assert "is running already" in local.run()
+        workers = wait_for_workers(local, local.primary)
 
         hint = f"To start it again, run: python manage.py litefs_local start {local.primary}"
         assert local.run("kill", local.primary) == f"{local.primary} is down. {hint}\n"
@@ -136,6 +112,16 @@ def test_a_project_with_its_data(local: Local, server: str) -> None:
         assert local.run("manage", "shell", "-v0", "-c", "print(Group.objects.count())") == "2\n"
         assert " serves at " in local.run("start", local.primary)
         wait_until(lambda: local.get(local.primary).startswith("old new "), "the node has the write")
+        workers += wait_for_workers(local, first, second)
+        launcher.send_signal(signal.SIGINT)
+        launcher.wait()
+        assert not [pid for pid in workers if is_running(pid)]
+    failover = local.log.partition(" was killed.\n")[2].partition(f"{local.primary} starts again.")[0]
+    lines = [line for line in failover.splitlines() if not line.endswith(" | worker: working")]
+    assert len(lines) <= 4, failover  # two for each election; a busy machine may need a second one
+    assert "There is no primary." in failover
+    assert " is the primary now, after " in failover
+    assert " | worker: working" in local.log
     assert launcher.returncode == 0
     assert "/litefs/primary" not in local.log
     assert "(The URL has no valid signature, and PUBLIC_UPLOADS does not list the file.)" in local.log
@@ -143,12 +129,86 @@ def test_a_project_with_its_data(local: Local, server: str) -> None:
     assert local.files() == before
 
 
+WITH_FILES = {
+    "shop/settings.py": """
+        MEDIA_ROOT, MEDIA_URL = BASE_DIR / "media", "media/"
+        ATTACHMENTS = BASE_DIR / "data"
+        CHANNEL_LAYERS = {"default": {"BACKEND": "channels.layers.InMemoryChannelLayer"}}
+        CELERY_BROKER_URL = "redis://:password@127.0.0.1:1"
+        STORAGES = {"scans": {"BACKEND": "shop.storage.Scans"}}
+        STORAGES["default"] = {"BACKEND": "django.core.files.storage.FileSystemStorage"}
+        STORAGES["staticfiles"] = {"BACKEND": "django.contrib.staticfiles.storage.StaticFilesStorage"}
+        ADMINS = ["admin@site.test"] if "MAILERS" in globals() else [("Admin", "admin@site.test")]
+        (BASE_DIR.parent / "beside.txt").read_text()
+    """,
+    "shop/urls.py": """
+        from django.conf import settings
+        from django.core.files.storage import storages
+
+        def take(request):
+            found = [*storages["scans"].listdir("")[1], *(it.name for it in settings.MEDIA_ROOT.iterdir())]
+            storages["scans"].delete("scan.txt")
+            (settings.MEDIA_ROOT / "a.txt").unlink(missing_ok=True)
+            return HttpResponse(" ".join(found))
+
+        urlpatterns += [path("take", take), path("error", lambda request: 1 / 0)]
+    """,
+    "media/a.txt": "upload",
+    "../beside.txt": "",
+}
+
+
+@pytest.mark.slow
+def test_each_node_has_its_own_files_and_changes_nothing_real(local: Local) -> None:
+    with ExitStack() as stack:
+        oracle = Oracle(local.checkout, stack)
+        oracle.add_writes(uses_network=False)
+        storage = f"""
+            from django.core.files.storage import FileSystemStorage
+            class Scans(FileSystemStorage):
+                base_location = "{oracle.outside}/scans"
+        """
+        local.checkout.add(WITH_FILES | {"shop/storage.py": storage, f"{oracle.outside}/scans/scan.txt": ""})
+        local.checkout.add({"shop/settings.py": f'ARCHIVE = "{oracle.outside}"'})
+        with oracle.unchanged(), local.serving():
+            for node in local.urls:
+                assert local.get(node) == "tried"
+                assert local.get(node, "/take") == "scan.txt a.txt"
+                assert local.get(node, "/take") == ""
+            with pytest.raises(urllib.error.HTTPError) as failed:
+                local.get("web1", "/error")
+            failed.value.close()
+            code = "from shop.urls import index; print(index(None).content)"
+            assert local.run("manage", "shell", "-v0", "-c", code).endswith("b'tried'\n")
+    assert "To: admin@site.test" in local.log
+    above_urls = local.output.partition("http://")[0]
+    assert "- CELERY_BROKER_URL: the nodes use the real service" in above_urls
+    assert "- ARCHIVE: the nodes read the real files" in above_urls
+    assert "password" not in above_urls
+    codes = set(re.findall(r"\(litefs_django\.(\w+)\)", above_urls))
+    assert codes == {"E112", "E119", "W004", "W006", "W014", "W107", "W119"}
+
+
+def test_the_recipe_for_an_own_engine(local: Local) -> None:
+    backend = """
+        import os, sys
+        from django.db.backends.sqlite3 import base
+        class DatabaseWrapper(base.DatabaseWrapper):
+            def get_new_connection(self, params):
+                sys.exit(f"{os.environ['NODE']} has connected with {params.pop('own')}")
+    """
+    settings = 'DATABASES["default"] |= {"ENGINE": "shop.backend", "OPTIONS": {"own": "its option"}}'
+    local.checkout.add({"shop/backend/base.py": backend, "shop/settings.py": settings})
+    _, module, lines = re.split(r"\t +# .*\n", local.run())
+    local.checkout.add({"litefs_backend/base.py": module, "shop/settings.py": lines})
+    output = local.run()
+    assert "web1 has connected with its option" in output
+    assert "W117" not in output
+
+
 @pytest.mark.exhaustive
 def test_a_killed_launcher(local: Local) -> None:
-    storage = {"BACKEND": "django.core.files.storage.FileSystemStorage", "OPTIONS": {"location": "scans"}}
-    local.checkout.add({"shop/settings.py": f"STORAGES = {{'scans': {storage!r}}}"})
     with local.serving() as launcher:
-        assert 'Warning: STORAGES["scans"] has no copy.' in local.output
         launcher.kill()
         wait_until(lambda: not local.mounts(), "the nodes have stopped")
     assert "No local cluster of this project is ready." in local.run("status")

@@ -1,19 +1,16 @@
-"""Prepares the data of the local cluster, loads the site, and serves its static files."""
+"""Migrates and loads the site on this computer, and serves its static files."""
 
 from __future__ import annotations
 
 import os
-import shutil
-import sys
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 from django.apps import apps
 from django.conf import settings
 from django.contrib.staticfiles import finders
 from django.core.exceptions import SuspiciousFileOperation
-from django.core.management import CommandError, call_command
+from django.core.management import call_command
 from django.core.wsgi import get_wsgi_application
 from django.http import HttpRequest
 from django.http.response import HttpResponseBase
@@ -24,25 +21,7 @@ from django.utils.module_loading import import_string
 from django.views.static import serve
 
 from litefs_django import conf
-from litefs_django.checks.caches_sessions_uploads import is_on_disk, local_storages
 from litefs_django.deploy.on_machine.site_log import print_warnings
-
-
-def prepare(uploads: str | None) -> None:
-    """Migrate the copies of the databases, and copy the uploads. Print only problems."""
-    if settings.SETTINGS_MODULE != "litefs_django.deploy.local.cluster_settings":
-        raise CommandError("manage.py ignores DJANGO_SETTINGS_MODULE. Use os.environ.setdefault() there.")
-    migrate()
-    if uploads and apps.is_installed("litefs_django.files") and not is_on_disk("default"):
-        try:
-            call_command("litefs_files", "import", uploads, verbosity=0)
-        except CommandError:
-            sys.stderr.write("These uploads were not copied to the nodes.\n")
-    elif uploads:
-        shutil.copytree(uploads, settings.MEDIA_ROOT, dirs_exist_ok=True, ignore_dangling_symlinks=True)
-    for name, storage in local_storages().items():
-        if not Path(storage.location).is_relative_to(settings.MEDIA_ROOT):
-            sys.stderr.write(f"Warning: {name} has no copy. The nodes change the real files in {storage.location}.\n")
 
 
 def migrate() -> None:

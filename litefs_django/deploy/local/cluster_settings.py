@@ -4,21 +4,34 @@ from __future__ import annotations
 
 import json
 import os
-from importlib import import_module
-from typing import Any
+from pathlib import Path
 
 from django.conf import global_settings
 
 from litefs_django.deploy import node_settings
+from litefs_django.deploy.isolation import guard, services
+from litefs_django.deploy.isolation.rules import Isolation
+from litefs_django.deploy.local.disks import Disk
 
 _local = json.loads(os.environ["LITEFS_LOCAL"])
-_site: dict[str, Any] = {key: it for key, it in vars(import_module(_local["module"])).items() if key.isupper()}
-_names = {alias: f"{alias}.sqlite3" for alias in _local["databases"]}
-node_settings.configure_node(_site, {it: name for it, name in _names.items() if it not in _local["with_own_engine"]})
+_isolation = Isolation.inherited()
+_disk = Disk(_isolation.directory, [Path(each) for each in _local["places"]])
+_disk.redirect_storages()
+_site = _disk.with_own_paths(guard.load_settings(_isolation, _local["module"], may_mount=True))
+_site |= services.replaced_settings(_isolation, _site)
 
+if _local["place_of_uploads"] == "database":  # configure_node() moves only Django's own storage there
+    _site["STORAGES"] = {**_site.get("STORAGES", {}), "default": global_settings.STORAGES["default"]}
+_names = {alias: f"{alias}.sqlite3" for alias in _local["databases"]}
 _offline = os.environ.get("LITEFS_OFFLINE_PATH", "")
+_own_databases = _site["DATABASES"]
+node_settings.configure_node(_site, _names)
 for _alias, _name in _names.items():
-    _site["DATABASES"][_alias] = {**_site["DATABASES"][_alias], "NAME": os.path.join(_offline, _name)}
+    _site["DATABASES"][_alias] = {
+        **_own_databases[_alias],
+        "ENGINE": _local["engines"].get(_alias, node_settings.ENGINE),
+        "NAME": os.path.join(_offline, _name),
+    }
 
 # The backup and the recipients of alerts are production's.
 LITEFS = {key: it for key, it in _site.pop("LITEFS").items() if key not in ("BACKUP", "BACKUP_KEEP", "ALERTS")}
@@ -32,13 +45,13 @@ LITEFS_DEPLOY = {"PUBLIC_UPLOADS": _local["public_uploads"]}
 ALLOWED_HOSTS = [*_site.get("ALLOWED_HOSTS", ()), ".localhost", "127.0.0.1"]
 SECURE_HSTS_SECONDS = 0
 SESSION_COOKIE_DOMAIN = CSRF_COOKIE_DOMAIN = None
-MEDIA_ROOT = os.path.join(_local["directory"], "media")
 
 # In place of Caddy and collectstatic.
 SITE_STATIC_ROOT = _site.get("STATIC_ROOT")
-STATIC_ROOT = COMPRESS_ROOT = os.path.join(_local["directory"], "static")
+STATIC_ROOT = COMPRESS_ROOT = str(_disk.directory / "static")
 STORAGES = {**_site["STORAGES"], "staticfiles": global_settings.STORAGES["staticfiles"]}
-if _local["has_uploads_on_disk"]:
+if _local["place_of_uploads"] == "disk":
+    MEDIA_ROOT = _disk.own(_local["uploads"] or "") or _site.get("MEDIA_ROOT", "")
     STORAGES["default"] = global_settings.STORAGES["default"]
 COMPRESS_OFFLINE = False
 MIDDLEWARE = list(_site["MIDDLEWARE"])

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import socket
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
@@ -14,26 +13,30 @@ from itertools import islice
 from pathlib import Path
 from typing import NoReturn
 
-from django.conf import global_settings, settings
+from django.conf import settings
 
 from litefs_django import conf
 from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.install import build, requirements
 from litefs_django._litefs.install.extras import missing_packages, pip_command
-from litefs_django.deploy.common.site import copy_database, local_databases, local_uploads
+from litefs_django._litefs.system.json_records import from_json
+from litefs_django.deploy import layout
+from litefs_django.deploy.common.site import copy_database, local_databases
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
-from litefs_django.deploy.local import nodes
+from litefs_django.deploy.local import disks, findings, log, nodes, not_copied
+from litefs_django.deploy.local.local_site import LocalSite
+from litefs_django.deploy.local.node_setup import IMPORTED, asgi_application, create_nodes
 from litefs_django.deploy.local.nodes import Node, NodeError
+from litefs_django.deploy.local.preparing import FINDINGS
 from litefs_django.deploy.local.workspace import NAMES, Address, Workspace
-from litefs_django.deploy.project.loading import Loader
-from litefs_django.deploy.project.settings_file import PRODUCTION, SettingsFile
+from litefs_django.deploy.on_machine.site_files.moving import SQLITE_SUFFIXES
+from litefs_django.deploy.review.findings import Finding
 from litefs_django.deploy.waiting import wait_for
 
-SETTINGS = "litefs_django.deploy.local.cluster_settings"
 _FIRST_PORT = 8001
-_WHEN_EXISTS = 'until [ -e "$0" ]; do sleep 0.05; done; exec "$@"'
+_LAST_LINES = 10  # of a node that has failed
 _WELCOME = """
 The site runs on three nodes, with a copy of its data:
 
@@ -51,12 +54,13 @@ Ctrl-C stops the nodes, and deletes the copy. Their log follows.
 
 
 class Launcher:
-    def __init__(self, manage_py: Path, console: Console) -> None:
+    def __init__(self, manage_py: Path, console: Console, *, shows_whole_log: bool) -> None:
         self._manage_py = manage_py
         self._console = console
         self._workspace = Workspace(manage_py)
         self._directory = self._workspace.path
-        self._application: str = getattr(settings, "ASGI_APPLICATION", None) or ""
+        self._offline = self._directory / NAMES[0] / "offline"
+        self._shows_whole_log = shows_whole_log
         self._databases = local_databases()
         self._nodes: dict[str, Node] = {}
 
@@ -69,17 +73,35 @@ class Launcher:
             with nodes.delayed_signals():
                 stack.enter_context(self._workspace.owned())
                 stack.callback(self._stop)
-            self._create_nodes(dict(zip(NAMES, _reserve_ports(stack), strict=False)), binary)
-            with self._console.step("Copying and migrating the data"):
-                self._copy_data()
-            with self._console.step("Starting three nodes"):
-                primary = self._start()
-            self._workspace.publish({name: Address(it.port, it.variables) for name, it in self._nodes.items()})
+            site = LocalSite(self._manage_py.parent, self._directory)
+            ports = dict(zip(NAMES, _reserve_ports(stack), strict=False))
+            self._nodes = {node.name: node for node in create_nodes(site, self._directory, ports, binary)}
+            primary = self._set_up(site)
+            self._publish()
             urls = "\n".join(f"    {name}  {node.url}/" for name, node in self._nodes.items())
             self._console.note(_WELCOME.format(urls=urls, primary=primary.name))
-            self._serve()
+            self._serve(log.Roles(primary.name, has_workers=bool(site.deploy.workers)))
+
+    def _set_up(self, site: LocalSite) -> Node:
+        """Return the primary. Also print the findings after a failure, which they may explain."""
+        if site.deployment_error:
+            self._console.note(f"Warning: the nodes ignore {layout.SETTINGS_FILE}. {site.deployment_error}")
+        with self._console.step("Copying the project and its data"):
+            linked = self._copy(site)
+        self._console.note(f"{not_copied.describe(site, linked)}\n\n")
+        try:
+            with self._console.step("Migrating, and starting three nodes"):
+                with nodes.delayed_signals():
+                    for node in self._nodes.values():
+                        node.start(ends_with_thread=True)
+                self._prepare(site)  # meanwhile, the nodes elect their primary
+                return self._start_servers()
+        finally:
+            self._print_findings(site)
 
     def _check(self) -> None:
+        if "default" not in self._databases and "default" in findings.replaced_engines():
+            raise DeployError(str(findings.as_replaced_engine("default", is_deployed=False)))
         if "default" not in self._databases:
             raise DeployError(
                 f'DATABASES["default"] in {settings.SETTINGS_MODULE} is no SQLite file, and LiteFS replicates only '
@@ -93,84 +115,58 @@ class Launcher:
         if missing := requirements.missing_requirements(os.geteuid() == 0, allow_other=False):
             lines = "".join(f"\n- {each.missing}: {each.command}" for each in missing)
             raise DeployError(f"LiteFS needs FUSE, and this computer lacks:{lines}")
-        servers = ["gunicorn", *["uvicorn_worker"] * bool(self._application)]
+        servers = ["gunicorn", "uvicorn_worker"] if asgi_application() else ["gunicorn"]
         if packages := [*missing_packages("raft"), *(name for name in servers if find_spec(name) is None)]:
             raise DeployError(
                 f'The nodes need more packages, which the extra "local" has. Run: {pip_command(packages)}'
             )
+        if asgi_application() and not any(map(find_spec, ("websockets", "wsproto"))):
+            self._console.note(f"Warning: WebSockets need another package. Run: {pip_command(['websockets'])}")
 
-    def _create_nodes(self, ports: dict[str, int], binary: Path) -> None:
-        site = {
-            "module": settings.SETTINGS_MODULE,
-            "directory": str(self._directory),
-            "databases": list(self._databases),
-            "with_own_engine": list(conf.databases()),
-            "binary": str(binary),
-            **self._uploads_of_the_deployment(),
-        }
-        for name in ("static", "media", "offline", "tmp"):
-            (self._directory / name).mkdir()
-        shared = {
-            "DJANGO_SETTINGS_MODULE": SETTINGS,
-            "LITEFS_LOCAL": json.dumps(site),
-            "PYTHONPATH": os.pathsep.join(os.path.abspath(each) for each in sys.path),
-            "TMPDIR": str(self._directory / "tmp"),
-        }
-        manage = [sys.executable, str(self._manage_py)]
-        for name, variables in nodes.node_variables(self._directory, ports).items():
-            arguments = ["--", "sh", "-c", _WHEN_EXISTS, str(self._directory / "imported"), *self._server(ports[name])]
-            self._nodes[name] = Node(name, ports[name], manage, arguments, shared | variables)
-
-    def _server(self, port: int) -> list[str]:
-        kind = "asgi" if self._application else "wsgi"
-        return [
-            *(sys.executable, "-m", "gunicorn", f"--bind=127.0.0.1:{port}", "--workers=1", "--graceful-timeout=3"),
-            "--config=python:litefs_django.deploy.local.gunicorn_config",  # not the project's gunicorn.conf.py
-            f"--worker-class=litefs_django.server.{kind}.Worker",
-            *["--threads=16"] * (kind == "wsgi"),
-            f"litefs_django.deploy.local.application:load({self._application or settings.WSGI_APPLICATION or ''!r})",
-        ]
-
-    def _uploads_of_the_deployment(self) -> dict[str, object]:
-        """Return what litefs_settings.py says about uploads, or else the defaults of a first deploy."""
-        file = SettingsFile.read(self._manage_py.parent, PRODUCTION)
-        with suppress(DeployError):
-            if file.text:
-                deploy, loaded = file.load(Loader.for_checkout(file.project, self._directory))
-                is_on_disk = loaded.values.get("STORAGES", {}).get("default") == global_settings.STORAGES["default"]
-                return {"public_uploads": deploy.public_uploads, "has_uploads_on_disk": is_on_disk}
-        return {"public_uploads": [], "has_uploads_on_disk": False}
-
-    def _copy_data(self) -> None:
-        offline, uploads = self._directory / "offline", local_uploads()
+    def _copy(self, site: LocalSite) -> list[Path]:
+        """Return the directories that the nodes can only read."""
+        for name in NAMES:
+            for directory in ("static", "tmp"):
+                (self._directory / name / directory).mkdir(parents=True)
+        self._offline.mkdir()
         for alias, path in self._databases.items():
             if path.is_file():
-                copy_database(path, offline / f"{alias}.sqlite3")
-        if uploads and (not uploads.is_dir() or self._manage_py.is_relative_to(uploads.resolve())):
-            uploads = None  # the project's code and secrets are no uploads
-        arguments = ("litefs_local", "prepare", *([str(uploads)] if uploads else []))
+                copy_database(path, self._offline / f"{alias}.sqlite3")
+        databases = [Path(f"{path}{end}") for path in self._databases.values() for end in ("", *SQLITE_SUFFIXES)]
+        targets = [disks.Disk(self._directory / name, site.places) for name in NAMES]
+        return disks.fill(targets, without=[*databases, self._directory], writable=site.data_directories)
+
+    def _prepare(self, site: LocalSite) -> None:
+        disk = disks.Disk(self._directory / NAMES[0], site.places)
+        uploads = [str(disk.copy_of(site.uploads))] if site.uploads else []
         try:
-            output = self._nodes[NAMES[0]].manage(*arguments, LITEFS_OFFLINE_PATH=str(offline))
+            output = self._nodes[NAMES[0]].manage(
+                "litefs_local", "prepare", *uploads, LITEFS_OFFLINE_PATH=str(self._offline)
+            )
         except NodeError as error:
             reason = str(error).partition("\n")[2].removeprefix("CommandError: ")
             raise DeployError(f"The site fails with the settings of a node:\n{reason}") from error
         if output.strip():
             self._console.note(output.rstrip())
 
-    def _start(self) -> Node:
+    def _print_findings(self, site: LocalSite) -> None:
+        found = list(findings.of_settings(site))
+        with suppress(FileNotFoundError):  # the site does not load
+            found += [from_json(Finding, each) for each in json.loads((self._offline / FINDINGS).read_text())]
+        if text := findings.summarize(found, site):
+            self._console.note(text)
+
+    def _start_servers(self) -> Node:
         """Return the primary. The servers start when all nodes have the data."""
-        with nodes.delayed_signals():
-            for node in self._nodes.values():
-                node.start(ends_with_thread=True)
         for alias in self._databases:
             self._import(alias)
-        (self._directory / "imported").touch()
+        (self._directory / IMPORTED).touch()
         for node in self._nodes.values():
             node.wait_until_it_answers("/litefs/readiness")
         return self._wait_for_primary()
 
     def _import(self, alias: str) -> None:
-        file = self._directory / "offline" / f"{alias}.sqlite3"
+        file = self._offline / f"{alias}.sqlite3"
         for is_last in (False, False, True):
             primary = self._wait_for_primary()
             try:
@@ -191,11 +187,7 @@ class Launcher:
 
     def _wait_for_primary(self) -> Node:
         def find() -> Node | None:
-            for node in self._running():
-                with suppress(MountError):
-                    if LiteFSMount(node.mount_path).is_primary("default.sqlite3"):
-                        return node
-            return None
+            return next((node for node in self._running() if nodes.is_primary(node.mount_path)), None)
 
         if primary := wait_for(find, nodes.START_TIMEOUT, pause=0.05):
             return primary
@@ -205,32 +197,55 @@ class Launcher:
         return map(Node.running, self._nodes.values())
 
     def _as_timeout(self, problem: str) -> NodeError:
-        log = "".join(f"{name} | {line}" for name, node in self._nodes.items() for line in [*node.output][-10:])
-        return NodeError(f"{log}The nodes {problem} within {nodes.START_TIMEOUT:.0f} s.")
+        lines = "".join(map(_last_lines, self._nodes.values()))
+        return NodeError(f"{lines}The nodes {problem} within {nodes.START_TIMEOUT:.0f} s.")
 
-    def _serve(self) -> NoReturn:
+    def _publish(self) -> None:
+        addresses = {
+            name: Address(node.port, node.process.pid if node.process else None, str(node.directory), node.variables)
+            for name, node in self._nodes.items()
+        }
+        self._workspace.publish(addresses)
+
+    def _serve(self, roles: log.Roles) -> NoReturn:
         for node in self._nodes.values():
+            node.reword = None if self._shows_whole_log else log.for_developer
             node.show = True
         while True:
             for name, node in self._nodes.items():
                 if (code := node.take_exit_code()) is not None:
-                    self._console.note(f"{name} has ended ({nodes.exit_reason(code)}).")
+                    self._console.note(f"{_last_lines(node)}{name} has ended ({nodes.exit_reason(code)}).")
+                    self._publish()
             for name, action in self._workspace.requests():
-                node = self._nodes[name]
-                with nodes.delayed_signals():
-                    if action == "kill" and node.is_running():
-                        node.kill()
-                        self._console.note(f"{name} was killed.")
-                    elif action == "start" and not node.is_running():
-                        node.start(ends_with_thread=True)
+                self._act(self._nodes[name], action)
+            running = {name: node.mount_path for name, node in self._nodes.items() if node.is_running()}
+            primary = next((name for name, path in running.items() if nodes.is_primary(path)), None)
+            if change := roles.update(primary, running):
+                self._console.note(change)
             time.sleep(0.1)
+
+    def _act(self, node: Node, action: str) -> None:
+        with nodes.delayed_signals():
+            if action == "kill" and node.is_running():
+                node.kill()
+                self._console.note(f"{node.name} was killed.")
+            elif action == "start" and not node.is_running():
+                node.start(ends_with_thread=True)
+                self._console.note(f"{node.name} starts again.")
+        self._publish()
 
     def _stop(self) -> None:
         nodes.ignore_signals()
         for node in self._nodes.values():
             node.show = False
+        with suppress(OSError):  # the nodes must also stop on a full disk
+            self._workspace.withdraw()
         for problem in nodes.stop_all([node for node in self._nodes.values() if node.is_running()]):
             self._console.note(problem)
+
+
+def _last_lines(node: Node) -> str:
+    return "".join(f"{node.name} | {line}" for line in [*node.output][-_LAST_LINES:])
 
 
 def _reserve_ports(stack: ExitStack) -> list[int]:

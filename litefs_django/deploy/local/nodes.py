@@ -11,7 +11,7 @@ import socket
 import subprocess
 import sys
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
@@ -19,7 +19,8 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from types import FrameType
 
-from litefs_django._litefs.errors import LiteFSError
+from litefs_django._litefs.databases.mount import LiteFSMount
+from litefs_django._litefs.errors import LiteFSError, MountError
 from litefs_django._litefs.system.mount_table import mounts_in, unmount_command
 from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.deploy.waiting import wait_for
@@ -37,7 +38,8 @@ class NodeError(LiteFSError):
 class Node:
     """`manage` is the command line of manage.py, and `arguments` are those of litefs_run.
 
-    `output` has the last lines. With `show`, they are also printed.
+    `output` has the last lines. With `show`, they are also printed, as `reword` returns them. All processes start
+    in `directory`. `other_commands` replaces `manage` for all commands but litefs_run.
     """
 
     def __init__(
@@ -49,6 +51,9 @@ class Node:
         self.variables = dict(variables)
         self.environment = {**os.environ, "PYTHONUNBUFFERED": "1", **variables}
         self.show = False
+        self.reword: Callable[[str], str] | None = None
+        self.directory: Path | None = None
+        self.other_commands = manage
         self.output: deque[str] = deque(maxlen=200)
         self.process: subprocess.Popen[str] | None = None
         self._manage = manage
@@ -60,6 +65,7 @@ class Node:
         # In its own session, the node does not receive Ctrl-C. This process stops it.
         self.process = subprocess.Popen(
             [*self._manage, "litefs_run", *self._arguments],
+            cwd=self.directory,
             env=self.environment,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -76,9 +82,10 @@ class Node:
         with process.stdout as lines:
             for line in lines:
                 self.output.append(line)
-                if self.show:
+                text = self.reword(line) if self.reword else line
+                if self.show and text:
                     with suppress(OSError):  # the node must not wait for a closed terminal
-                        sys.stdout.write(f"{self.name} | {line}")
+                        sys.stdout.write(f"{self.name} | {text}")
                         sys.stdout.flush()
 
     def is_running(self) -> bool:
@@ -132,7 +139,8 @@ class Node:
     def manage(self, *arguments: str, **environment: str) -> str:
         """Run a management command on this node, and return its output. Raise NodeError if it fails."""
         ended = subprocess.run(
-            [*self._manage, *arguments],
+            [*self.other_commands, *arguments],
+            cwd=self.directory,
             env={**self.environment, **environment},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -150,6 +158,12 @@ def answers(port: int, path: str) -> bool:
         with connection.getresponse() as response:
             response.read()
             return response.status == 200
+    return False
+
+
+def is_primary(mount_path: Path) -> bool:
+    with suppress(MountError):
+        return LiteFSMount(mount_path).is_primary("default.sqlite3")
     return False
 
 

@@ -1,7 +1,7 @@
 """The directory of a project's local cluster, through which commands in other terminals reach its launcher.
 
 The launcher holds a lock on the directory. It writes `nodes.json` once the nodes serve, and removes a file like
-`web1.kill` when it has done that.
+`web1.kill` when it has done that. Commands on the nodes share a lock on `commands`, and end without `nodes.json`.
 """
 
 from __future__ import annotations
@@ -21,16 +21,20 @@ from pathlib import Path
 from litefs_django._litefs.system.atomic_file import write_atomically
 from litefs_django._litefs.system.json_records import from_json
 from litefs_django._litefs.system.paths import exists, private_directory
-from litefs_django.deploy.local.nodes import NodeError, unmount_all
+from litefs_django.deploy.local.nodes import NodeError, is_primary, unmount_all
+from litefs_django.deploy.waiting import wait_for
 
 NAMES = ("web1", "web2", "web3")
+_COMMAND_TIMEOUT = 5.0  # seconds for the commands of other terminals to end
 
 
 @dataclass(frozen=True)
 class Address:
-    """A node's port, and the variables of its commands."""
+    """A node's port, and the directory and variables of its commands. `pid` is None while the node is down."""
 
     port: int
+    pid: int | None
+    directory: str
     variables: dict[str, str]
 
 
@@ -63,13 +67,35 @@ class Workspace:
     def publish(self, addresses: dict[str, Address]) -> None:
         write_atomically(self.path / "nodes.json", json.dumps({name: asdict(it) for name, it in addresses.items()}))
 
-    def read(self) -> dict[str, Address]:
-        """Raise NodeError unless the cluster runs."""
+    def withdraw(self) -> None:
+        """Wait until the commands of other terminals have ended."""
+        (self.path / "nodes.json").unlink(missing_ok=True)
+        with (self.path / "commands").open("a") as lock:
+            wait_for(lambda: _try_lock(lock.fileno(), fcntl.LOCK_EX), _COMMAND_TIMEOUT, pause=0.05)
+
+    @contextmanager
+    def in_use(self) -> Iterator[None]:
+        with (self.path / "commands").open("a") as lock:
+            fcntl.flock(lock, fcntl.LOCK_SH)
+            yield
+
+    def addresses(self) -> dict[str, Address]:
+        """Return nothing unless the cluster runs."""
         with suppress(FileNotFoundError):
             text = (self.path / "nodes.json").read_text()
             with private_directory(self.path) as descriptor:
                 if not _try_lock(descriptor, fcntl.LOCK_SH):
                     return {name: from_json(Address, fields) for name, fields in json.loads(text).items()}
+        return {}
+
+    def primary(self) -> str | None:
+        running = {name: Path(it.variables["LITEFS_MOUNT_PATH"]) for name, it in self.addresses().items() if it.pid}
+        return next((name for name, mount_path in running.items() if is_primary(mount_path)), None)
+
+    def read(self) -> dict[str, Address]:
+        """Raise NodeError unless the cluster runs."""
+        if addresses := self.addresses():
+            return addresses
         raise NodeError(
             'No local cluster of this project is ready. Run "manage.py litefs_local" in another terminal, and wait '
             "for its URLs."

@@ -109,6 +109,7 @@ def settings_module(file: SettingsFile, first: FirstArguments, checkout: Loader,
         "bind_address": "::" if any(map(_has_only_ipv6, deploy.machines.values())) else "0.0.0.0",
         "database_names": json.dumps(_database_names(loaded, console), ensure_ascii=False),
         "directories": json.dumps(_directories(project), ensure_ascii=False),
+        "workers": json.dumps(loaded.values.get("LITEFS_DEPLOY", {}).get("WORKERS", []), ensure_ascii=False),
         "build": json.dumps([f"python manage.py {command}" for command in _build_commands(loaded)]),
     }
     return render(file.project, "litefs_settings.py-tpl", values)

@@ -15,7 +15,7 @@ from typing import Any
 
 from django.conf import settings
 from django.core.cache.backends.db import BaseDatabaseCache
-from django.core.checks import run_checks
+from django.core.checks import CheckMessage, run_checks
 from django.utils.module_loading import import_string
 
 from litefs_django import conf
@@ -82,11 +82,17 @@ def _system_checks(has_one_node: bool, has_several_processes: bool) -> dict[str,
     run = partial(run_checks, databases=[] if has_server else None)
     errors = [message for message in run() if message.is_serious()]
     warnings = [it for it in run(include_deployment_checks=True) if it not in errors and it.id != "mail.E001"]
-    warnings += [*dbbackup_warnings(), *scheduler_warnings()]
+    warnings += cluster_warnings(has_one_node=has_one_node, has_several_processes=has_several_processes)
+    return {"errors": check_texts(errors), "warnings": check_texts(warnings)}
+
+
+def cluster_warnings(*, has_one_node: bool, has_several_processes: bool) -> list[CheckMessage]:
+    """Return the warnings of this app's system checks about the site, which Django skips while LiteFS is disabled."""
+    warnings = [*dbbackup_warnings(), *scheduler_warnings()]
     warnings += () if has_one_node else engine_warnings()
     for check in (session_warnings, cache_warnings, channels_warnings) if has_several_processes else ():
         warnings += check(has_one_node=has_one_node)
-    return {"errors": check_texts(errors), "warnings": check_texts(warnings)}
+    return warnings
 
 
 def _site_fields(litefs: LiteFSSettings, copy: Path) -> dict[str, Any]:

@@ -27,7 +27,7 @@ _LOCAL_URL = re.compile(r"https?://(localhost|127(\.\d+){3}|0\.0\.0\.0|\[::1\])(
 _ONLY_ALLOWS = re.compile("ORIGIN|CORS|CSP|CONTENT_SECURITY|ALLOWED|INTERNAL_IPS")
 _WITH_ASSETS = re.compile("^(STATICFILES_DIRS|TEMPLATES|LOCALE_PATHS)$|WEBPACK|VITE")
 _DEBUG_ONLY_LOCALLY = ("import os", 'DEBUG = "LITEFS_SECRET" not in os.environ')
-_WORKERS = {
+WORKERS = {
     "huey.contrib.djhuey": "python manage.py run_huey",
     "django_tasks_db": "python manage.py litefs_worker",
     "django_q": "python manage.py qcluster",
@@ -60,8 +60,9 @@ class SettingsChecks:
             yield from self._check_hosts(base)
             yield from self._check_replaced(base)
             yield from self._check_local_urls()
-            yield from self._check_local_servers()
-            yield from self._check_apps()
+            yield from self.check_local_servers()
+            yield from self.check_workers()
+            yield from self._check_backup()
 
     def _in_checkout(self, path: str) -> Path:
         return Path(path.replace(str(self._copy), str(self._project.root), 1))
@@ -209,7 +210,7 @@ class SettingsChecks:
                 message = f"{places}: the URL leads to localhost, where visitors and the machines find no server."
                 yield Finding("W120", message, f"If it is the site's own address, add to {file}:", list(found.values()))
 
-    def _check_local_servers(self) -> Iterator[Finding]:
+    def check_local_servers(self) -> Iterator[Finding]:
         places: dict[str, list[str]] = {}
         for name, place, text in self._shipped.texts():
             local = LOCAL_SERVER.fullmatch(re.sub("//.*@", "//", text).partition("?")[0])
@@ -226,13 +227,15 @@ class SettingsChecks:
             elif limit:
                 yield Finding("W106", message + limit, hint)
 
-    def _check_apps(self) -> Iterator[Finding]:
+    def check_workers(self) -> Iterator[Finding]:
         values = self._shipped.values
-        workers = [command for name, command in _WORKERS.items() if self._shipped.has_app(name) or values.get(name)]
+        workers = [command for name, command in WORKERS.items() if self._shipped.has_app(name) or values.get(name)]
         if workers and not self._project.deploy.workers:
             line = f'LITEFS_DEPLOY["WORKERS"] = {json.dumps(workers)}'
             yield Finding("W107", "The site has a task queue, but no worker.", f"Add to {self._file}:", [line])
-        if not values["LITEFS"].get("BACKUP"):
+
+    def _check_backup(self) -> Iterator[Finding]:
+        if not self._shipped.values["LITEFS"].get("BACKUP"):
             yield Finding("W108", "The site has no backup.", f'Set LITEFS["BACKUP"] in {self._file}.')
 
 

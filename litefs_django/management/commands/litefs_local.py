@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import argparse
-import os
 import sys
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
 
@@ -15,7 +14,7 @@ from litefs_django._litefs.errors import LiteFSError
 from litefs_django.deploy.common import tracebacks
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.local.nodes import answers
-from litefs_django.deploy.local.workspace import NAMES, Address, Workspace
+from litefs_django.deploy.local.workspace import NAMES, Workspace
 from litefs_django.deploy.waiting import wait_for
 from litefs_django.management.base import LiteFSCommand, find_manage_py
 
@@ -38,8 +37,8 @@ class Command(LiteFSCommand):
     def handle(self, *, action: str | None, **options: Any) -> None:
         if sys.platform != "linux":
             raise CommandError("LiteFS runs only on Linux. Use a virtual machine. litefs_deploy works without one.")
-        from litefs_django.deploy.local.application import prepare
         from litefs_django.deploy.local.launcher import Launcher
+        from litefs_django.deploy.local.preparing import prepare
 
         if action == "prepare":
             prepare(options["uploads"])
@@ -48,7 +47,7 @@ class Command(LiteFSCommand):
         try:
             if action is None:
                 console = Console(self.stdout, self.stderr, is_interactive=False, verbosity=self.verbosity)
-                Launcher(manage_py, console).run()
+                Launcher(manage_py, console, shows_whole_log=self.verbosity > 1).run()
             else:
                 self._act(manage_py, action, options)
         except LiteFSError as error:
@@ -57,28 +56,20 @@ class Command(LiteFSCommand):
             raise CommandError(f"{error.filename or 'This computer'}: {error.strerror or error}.") from error
 
     def _act(self, manage_py: Path, action: str, options: dict[str, Any]) -> None:
+        from litefs_django.deploy.local import node_commands
+
         workspace = Workspace(manage_py)
         nodes = workspace.read()
         if action == "status":
-            node = _find(nodes, "/litefs/liveness", 0) or nodes["web1"]
-            _become(manage_py, node, "litefs_status")
-        elif action == "manage":
-            if primary := _find(nodes, "/litefs/primary", _TIMEOUT):
-                _become(manage_py, primary, options["name"], *options["arguments"])
-            raise CommandError("There is no primary. Two nodes must run: start one with litefs_local start NODE.")
+            name = next((name for name, it in nodes.items() if answers(it.port, "/litefs/liveness")), NAMES[0])
+            code = node_commands.run(workspace, name, ["litefs_status"])
+            sys.exit(f"{name} has stopped. Try again." if code is None else code)
+        if action == "manage":
+            sys.exit(node_commands.run_on_primary(workspace, [options["name"], *options["arguments"]], _TIMEOUT))
         workspace.request(name := options["node"], action)
         if action == "kill":
             self.log(f"{name} is down. To start it again, run: python manage.py litefs_local start {name}")
-        elif _find({name: nodes[name]}, "/litefs/liveness", _TIMEOUT):
+        elif wait_for(lambda: answers(nodes[name].port, "/litefs/liveness"), _TIMEOUT, pause=0.1):
             self.log(f"{name} serves at http://127.0.0.1:{nodes[name].port}/")
         else:
             raise CommandError(f"{name} does not serve yet. It may need a second node. See the log of litefs_local.")
-
-
-def _find(nodes: dict[str, Address], path: str, timeout: float) -> Address | None:
-    """Return a node that passes this health check."""
-    return wait_for(lambda: next((it for it in nodes.values() if answers(it.port, path)), None), timeout, pause=0.1)
-
-
-def _become(manage_py: Path, node: Address, *arguments: str) -> NoReturn:
-    os.execve(sys.executable, [sys.executable, str(manage_py), *arguments], os.environ | node.variables)

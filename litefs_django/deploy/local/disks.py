@@ -1,0 +1,82 @@
+"""Gives each node its own files. The copy of /home/ada/shop is NODE/disk/home/ada/shop, so relative paths stay right.
+
+cluster_settings.py imports this module, so it must not read `django.conf.settings`.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from litefs_django.deploy.isolation.project_copy import copy_project
+
+NO_PATH = re.compile("URL|COOKIE|SCRIPT_NAME|PREFIX", re.IGNORECASE)  # settings whose "/media/" is no directory
+_LINKED_LEVELS = 2  # above the project, where sites look for an .env or a front end
+
+
+@dataclass(frozen=True)
+class Disk:
+    """`directory` is that of the node. `places` are the real directories that it has copies of, the project first."""
+
+    directory: Path
+    places: Sequence[Path]
+
+    def copy_of(self, real: Path) -> Path:
+        return self.directory / "disk" / real.relative_to("/")
+
+    def own(self, path: str) -> str:
+        """Return the node's path for an absolute path that leads into a place. Return any other text unchanged."""
+        if not path.startswith("/") or not path.isprintable():
+            return path
+        real = Path(os.path.realpath(path))
+        if real.is_relative_to(self.directory.parent) or not any(map(real.is_relative_to, self.places)):
+            return path
+        return f"{self.copy_of(real)}/" if path.endswith("/") else str(self.copy_of(real))
+
+    def with_own_paths(self, value: Any) -> Any:
+        """Return a setting with the node's paths. If none changes, return the same object: apps may modify it."""
+        kind = type(value)  # isinstance() would evaluate a lazy object
+        if kind is str or issubclass(kind, Path):
+            path = self.own(str(value))
+            return value if path == str(value) else kind(path)
+        if kind is dict:
+            changed = {key: it if NO_PATH.search(str(key)) else self.with_own_paths(it) for key, it in value.items()}
+        elif kind in (list, tuple):
+            changed = kind(map(self.with_own_paths, value))
+        else:
+            return value
+        return value if changed == value else changed
+
+    def redirect_storages(self) -> None:
+        """Also move the storages whose location no setting names."""
+        from django.core.files.storage import FileSystemStorage
+
+        location = vars(FileSystemStorage)["location"]  # a cached_property
+        find = location.func
+        location.func = lambda storage: self.own(find(storage))
+
+
+def fill(disks: Sequence[Disk], *, without: Collection[Path], writable: Collection[Path]) -> list[Path]:
+    """Copy the places to each disk. Return the directories in them that the nodes can only read."""
+    places = disks[0].places
+    read_only = []
+    for place in filter(os.path.isdir, places):
+        read_only += copy_project(place, [it.copy_of(place) for it in disks], without=without, writable=writable)
+    for disk in disks:
+        for place in places:
+            disk.copy_of(place).mkdir(parents=True, exist_ok=True)
+        _link_neighbours(disk)
+    return [path for path in read_only if path.resolve() not in places]
+
+
+def _link_neighbours(disk: Disk) -> None:
+    """Keep a path like BASE_DIR.parent / "frontend" readable."""
+    for parent in disk.places[0].parents[:_LINKED_LEVELS]:
+        for path in parent.glob("*"):
+            with suppress(FileExistsError):  # it contains a place
+                disk.copy_of(path).symlink_to(path)

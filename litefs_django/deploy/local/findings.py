@@ -1,0 +1,117 @@
+"""The deploy's findings about what would not work on several machines, for the start of the local nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from django.conf import settings
+from django.db import connections
+
+from litefs_django import conf
+from litefs_django.checks.caches_sessions_uploads import local_storages
+from litefs_django.deploy import layout, node_settings
+from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.local.local_site import LocalSite, deploy_settings, further_storages
+from litefs_django.deploy.project.project import Project
+from litefs_django.deploy.project.settings_file import PRODUCTION
+from litefs_django.deploy.review.app_checks import check_uploads
+from litefs_django.deploy.review.description import cluster_warnings
+from litefs_django.deploy.review.findings import Finding, listing
+from litefs_django.deploy.review.settings_checks import SettingsChecks
+
+
+def of_node(root: Path) -> Iterator[Finding]:
+    """Yield the findings that need the settings of a node. `root` is its copy of the project."""
+    for warning in cluster_warnings(has_one_node=False, has_several_processes=True):
+        code = str(warning.id).removeprefix("litefs_django.")
+        yield Finding(code, warning.msg.replace(f"{root}/", ""), warning.hint or "")
+    if on_disk := local_storages() | further_storages():
+        message = f"{listing(on_disk)}: an upload is stored only on the disk of the node that receives it."
+        yield Finding("W006", message, f"Use object storage, or {node_settings.STORAGE}.")
+    yield from check_uploads(root, deploy_settings(settings.LITEFS_DEPLOY), "your settings")  # type: ignore[misc]
+
+
+def of_settings(site: LocalSite) -> Iterator[Finding]:
+    """Yield the findings that need the site's own settings."""
+    for alias in replaced_engines():
+        if alias not in site.engines:
+            yield as_replaced_engine(alias, is_deployed=bool(site.deployed))
+    project = Project(
+        directory=site.directory,
+        root=site.root,
+        deployment=PRODUCTION,
+        file=layout.SETTINGS_FILE,
+        deploy=site.deploy,
+        loaded=site.loaded,
+    )
+    with suppress(DeployError):  # this check needs git, and the nodes do not
+        yield from _check_written(site, project)
+    checks = SettingsChecks(project, site.loaded, site.root, {})
+    for finding in checks.check_local_servers():
+        yield replace(finding, hint=_first_sentence(finding.hint), lines=())
+    for finding in checks.check_workers():
+        if site.deployed:
+            yield finding
+        else:
+            yield replace(finding, hint="Add to your settings:", lines=["LITEFS_DEPLOY = {}", *finding.lines])
+
+
+def _check_written(site: LocalSite, project: Project) -> Iterator[Finding]:
+    """Each machine may have its own logs. Caches and storages have their own findings."""
+    written = {
+        place: path
+        for place, path in project.written_paths.items()
+        if not place.startswith(("LOG", "CACHES")) and path.resolve() not in site.storages.values()
+    }
+    if written:
+        code = "W103" if all(map(project.keeps, written.values())) else "E112"
+        message = f"{listing(written)}: a file that one node writes there is missing on the others."
+        queue = ", and litefs_django.huey.DatabaseHuey for the queue" if any("HUEY" in it for it in written) else ""
+        yield Finding(code, message, f"Use default_storage or the database{queue}.")
+
+
+def replaced_engines() -> list[str]:
+    """Return the aliases with an SQLite backend that is neither Django's nor extends this app's."""
+    return [
+        alias
+        for alias, database in settings.DATABASES.items()
+        if not database.get("ENGINE", "django.db.").startswith("django.db.")
+        if not conf.uses_litefs(database) and not conf.is_in_memory(database)
+        if connections[alias].vendor == "sqlite"
+    ]
+
+
+def as_replaced_engine(alias: str, *, is_deployed: bool) -> Finding:
+    engine = settings.DATABASES[alias]["ENGINE"]
+    place = f'DATABASES["{alias}"]["ENGINE"]'
+    lines = [
+        "# litefs_backend/base.py, beside manage.py",
+        f"from {engine} import base",
+        f"from {conf.ENGINE} import base as litefs",
+        "class DatabaseWrapper(litefs.DatabaseWrapper, base.DatabaseWrapper): pass",
+        f"# at the end of {layout.SETTINGS_FILE if is_deployed else 'your settings'}",
+        f'{place} = "litefs_backend"',
+    ]
+    if not is_deployed and not hasattr(settings, "LITEFS"):
+        lines.append('LITEFS = {"ENABLED": False}')
+    message = f"{place}: the nodes need this app's backend, and so lack what {engine!r} adds."
+    return Finding("W117", message, "Combine the two:", lines)
+
+
+def summarize(findings: Iterable[Finding], site: LocalSite) -> str:
+    """Return a paragraph with the findings that are not silenced, or ""."""
+    silenced = {*settings.SILENCED_SYSTEM_CHECKS, *site.deployed.get("SILENCED_SYSTEM_CHECKS", ())}
+    lines = []
+    for finding in findings:
+        if finding.id not in silenced:
+            lines.append(f"- {finding.message} ({finding.id})")
+            lines.append(f"  {finding.hint if finding.lines else _first_sentence(finding.hint)}")
+            lines += [f"      {line}" for line in finding.lines]
+    return "\n".join(["\nWith these settings, the site would have problems on machines:", *lines]) if lines else ""
+
+
+def _first_sentence(text: str) -> str:
+    return f"{text.partition('. ')[0].removesuffix('.')}."

@@ -1,0 +1,161 @@
+"""The site as the launcher finds it: its settings for development, its directories, and the choices of its deploy."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from django.apps import apps
+from django.conf import global_settings, settings
+from django.core.files.storage import FileSystemStorage
+from django.db.models import FileField
+
+from litefs_django import conf
+from litefs_django._litefs.system.paths import exists
+from litefs_django.checks.caches_sessions_uploads import local_storages
+from litefs_django.deploy import node_settings
+from litefs_django.deploy.common.configuration import DeploySettings, parse_deploy_settings
+from litefs_django.deploy.common.site import local_uploads
+from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.local.disks import NO_PATH
+from litefs_django.deploy.local.workspace import NAMES
+from litefs_django.deploy.packing.import_paths import is_in_project
+from litefs_django.deploy.project.loading import LoadedSettings, Loader
+from litefs_django.deploy.project.settings_file import PRODUCTION, SettingsFile
+
+
+class LocalSite:
+    """`directory` is that of manage.py. `loaded` has the settings of this command.
+
+    `deployed` has those of litefs_settings.py. It is empty without that file, and after a `deployment_error`.
+    """
+
+    def __init__(self, directory: Path, temporary: Path) -> None:
+        self.directory = directory
+        self.loaded = _current_settings()
+        self.deployed: Mapping[str, Any] = {}
+        self.deployment_error = ""
+        file = SettingsFile.read(directory, PRODUCTION)
+        if file.text:
+            try:
+                self.deployed = file.load(Loader.for_checkout(directory, temporary))[1].values
+            except DeployError as error:
+                self.deployment_error = str(error)
+        self.deploy = deploy_settings((self.deployed or self.loaded.values).get("LITEFS_DEPLOY", {}))
+
+    @cached_property
+    def engines(self) -> dict[str, str]:
+        """The ENGINE of each alias that keeps it on the nodes, because it extends this app's."""
+        databases = [*settings.DATABASES.items(), *self.deployed.get("DATABASES", {}).items()]
+        return {alias: it["ENGINE"] for alias, it in databases if conf.uses_litefs(it) and it["ENGINE"] != conf.ENGINE}
+
+    @property
+    def place_of_uploads(self) -> str:
+        """The choice of litefs_settings.py: "disk", "database", or ""."""
+        storage = self.deployed.get("STORAGES", {}).get("default", {})
+        if storage == global_settings.STORAGES["default"]:
+            return "disk"
+        return "database" if storage.get("BACKEND") == node_settings.STORAGE else ""
+
+    @cached_property
+    def named_paths(self) -> dict[str, Path]:
+        """The absolute paths in the settings, by their place there."""
+        texts = {place: text for _, place, text in self.loaded.texts() if text.startswith("/") and text.isprintable()}
+        return {place: Path(os.path.realpath(text)) for place, text in texts.items() if not NO_PATH.search(place)}
+
+    @cached_property
+    def root(self) -> Path:
+        """The directory of manage.py, or as much of its repository as the settings use."""
+        above = [self.directory, *(it for it in self.directory.parents if not _is_shared(it))]
+        repository = next((it for it in above if exists(it / ".git")), None)
+        module = getattr(sys.modules.get(settings.SETTINGS_MODULE or ""), "__file__", None) or self.directory
+        used = [Path(module).resolve(), *self.named_paths.values()]
+        if repository is None:
+            inside = [it for it in used if it in above]
+        else:
+            inside = [it for it in used if is_in_project(it, repository)]
+        return Path(os.path.commonpath([self.directory, *inside]))
+
+    @cached_property
+    def storages(self) -> dict[str, Path]:
+        """The directories of uploads, by the setting or the field that uses them."""
+        found = {name: it.location for name, it in (local_storages() | further_storages()).items()}
+        found |= {f"thumbnails of {name}": it.location for name, it in further_storages("thumbnail_storages").items()}
+        if settings.MEDIA_ROOT:
+            found["MEDIA_ROOT"] = settings.MEDIA_ROOT
+        return {name: Path(path).resolve() for name, path in found.items()}
+
+    @property
+    def uploads(self) -> Path | None:
+        """The directory of the default storage, if it has only uploads."""
+        path = local_uploads()
+        return path.resolve() if path and path.is_dir() and self._has_only_data(path.resolve()) else None
+
+    @cached_property
+    def data_directories(self) -> list[Path]:
+        """The directories in which the nodes can write, wherever they are, and however many files they have."""
+        kept = [(self.directory / name).resolve() for name in self.deploy.directories]
+        return list(filter(self._has_only_data, {*self.storages.values(), *kept}))
+
+    @property
+    def places(self) -> list[Path]:
+        """The directories that each node gets a copy of."""
+        places = [self.root]
+        for path in sorted(self.data_directories):
+            if not any(map(path.is_relative_to, places)):
+                places.append(path)
+        return places
+
+    def _has_only_data(self, path: Path) -> bool:
+        return not self.directory.is_relative_to(path) and not _is_shared(path)
+
+
+def deploy_settings(raw: Mapping[str, Any]) -> DeploySettings:
+    """Return the part of LITEFS_DEPLOY that applies to the local nodes. Raise DeployError."""
+    used = {key: raw[key] for key in ("DIRECTORIES", "PACKAGES", "PUBLIC_UPLOADS", "WORKERS") if key in raw}
+    return parse_deploy_settings({**used, "DOMAINS": ["site.localhost"], "MACHINES": {name: name for name in NAMES}})
+
+
+def file_fields() -> Iterator[FileField]:
+    for model in apps.get_models():
+        yield from (field for field in model._meta.local_fields if isinstance(field, FileField))
+
+
+def further_storages(attribute: str = "storages") -> dict[str, FileSystemStorage]:
+    """Return the storages on the disk of those fields that choose among several, as django-filer's does."""
+    return {
+        f"{field} ({name})": storage
+        for field in file_fields()
+        if isinstance(choices := getattr(field, attribute, None), dict)
+        for name, storage in choices.items()
+        if isinstance(storage, FileSystemStorage) and storage is not field.storage
+    }
+
+
+def _is_shared(directory: Path) -> bool:
+    """Return True for a directory that belongs to no single project."""
+    shared = (os.path.expanduser("~"), tempfile.gettempdir(), "/tmp", "/var/tmp")
+    return any(Path(each).resolve().is_relative_to(directory) for each in shared)
+
+
+def _current_settings() -> LoadedSettings:
+    def as_text(value: Any) -> str:
+        return os.fsdecode(value) if issubclass(type(value), os.PathLike) else f"<{type(value).__name__}>"
+
+    values: dict[str, Any] = {"LITEFS": {}}
+    own = vars(settings)["_wrapped"]  # it does not warn about deprecated settings
+    for name in dir(own):
+        if name.isupper() and own.is_overridden(name):
+            value = getattr(own, name, None)
+            with suppress(ValueError):  # it contains itself
+                values[name] = json.loads(json.dumps(value, skipkeys=True, default=as_text))
+    return LoadedSettings(
+        values=values, base={}, variables=(), unset=(), files=(), with_debug=(), error="", stand_ins={}
+    )

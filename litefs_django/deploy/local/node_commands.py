@@ -1,0 +1,86 @@
+"""Runs a management command from another terminal on a node. The command ends with its node, as on a machine."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from litefs_django.deploy.isolation.rules import ISOLATED_PYTHON
+from litefs_django.deploy.local.nodes import NodeError, descendants, send_signal
+from litefs_django.deploy.local.workspace import Address, Workspace
+from litefs_django.deploy.review.settings_checks import WORKERS
+from litefs_django.deploy.waiting import wait_for
+
+_STOP_TIMEOUT = 3.0  # seconds
+_WORKER_NAMES = {"db_worker", *(line.split()[2] for line in WORKERS.values() if "manage.py" in line)}
+
+
+def run_on_primary(workspace: Workspace, arguments: Sequence[str], timeout: float) -> int:
+    """Return the exit code. The worker of a known task queue starts again on each new primary."""
+    is_worker = arguments[0] in _WORKER_NAMES
+    while True:
+        name = wait_for(workspace.primary, timeout, pause=0.1)
+        if not name:
+            raise NodeError("There is no primary. Two nodes must run: start one with litefs_local start NODE.")
+        code = run(workspace, name, arguments, needs_primary=is_worker)
+        if code is not None:
+            return code
+        if not is_worker or not workspace.addresses():
+            raise NodeError(
+                f"{arguments[0]} has ended, because {name} has stopped. A command that must always run on the "
+                'primary belongs into LITEFS_DEPLOY["WORKERS"].'
+            )
+        sys.stderr.write(f"{name} is no longer the primary. {arguments[0]} starts again on the next one.\n")
+
+
+def run(workspace: Workspace, name: str, arguments: Sequence[str], *, needs_primary: bool = False) -> int | None:
+    """Return the exit code, or None if the node has ended the command."""
+    with workspace.in_use():
+        node = workspace.read()[name]
+
+        def may_continue() -> bool:
+            is_same_run = workspace.addresses().get(name) == node
+            return is_same_run and (not needs_primary or workspace.primary() in (name, None))
+
+        return _run_while(may_continue, node, arguments)
+
+
+def _run_while(may_continue: Callable[[], bool], node: Address, arguments: Sequence[str]) -> int | None:
+    command = [*ISOLATED_PYTHON, "manage.py", *arguments]
+    process = subprocess.Popen(command, cwd=node.directory, env=os.environ | node.variables, close_fds=False)
+
+    def forward(number: int, frame: object) -> None:
+        if number != signal.SIGINT or not _is_in_foreground():  # the terminal sends Ctrl-C to both processes
+            process.send_signal(number)
+
+    handlers = {number: signal.signal(number, forward) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
+    try:
+        while may_continue():
+            with suppress(subprocess.TimeoutExpired):
+                code = process.wait(0.1)
+                return code if code >= 0 else 128 - code
+        _stop(process)
+        return None
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+
+
+def _is_in_foreground() -> bool:
+    with suppress(OSError), open("/dev/tty", "rb", buffering=0) as terminal:
+        return os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
+    return False
+
+
+def _stop(process: subprocess.Popen[bytes]) -> None:
+    children = descendants(process.pid)
+    process.terminate()
+    with suppress(subprocess.TimeoutExpired):
+        process.wait(_STOP_TIMEOUT)
+    process.kill()
+    send_signal(signal.SIGKILL, *children)
+    process.wait()

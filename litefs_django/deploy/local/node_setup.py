@@ -1,0 +1,84 @@
+"""The command lines and the environment of the local nodes."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import sys
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+from django.conf import settings
+
+from litefs_django.deploy.common.site import local_databases
+from litefs_django.deploy.isolation.rules import ISOLATED_PYTHON, Isolation
+from litefs_django.deploy.local.disks import NO_PATH, Disk
+from litefs_django.deploy.local.local_site import LocalSite
+from litefs_django.deploy.local.nodes import Node, node_variables
+from litefs_django.deploy.packing.import_paths import import_paths, is_in_project
+
+SETTINGS = "litefs_django.deploy.local.cluster_settings"
+IMPORTED = "imported"  # the servers and the workers wait for this file in the workspace
+_WHEN_EXISTS = 'until [ -e "$0" ]; do sleep 0.05; done; exec "$@"'
+
+
+def asgi_application() -> str:
+    return getattr(settings, "ASGI_APPLICATION", None) or ""
+
+
+def create_nodes(site: LocalSite, workspace: Path, ports: Mapping[str, int], binary: Path) -> Iterator[Node]:
+    description = {
+        "module": settings.SETTINGS_MODULE,
+        "places": site.places,
+        "databases": list(local_databases()),
+        "engines": site.engines,
+        "binary": binary,
+        "public_uploads": site.deploy.public_uploads,
+        "uploads": site.uploads,
+        "place_of_uploads": site.place_of_uploads,
+    }
+    shared = {
+        "DJANGO_SETTINGS_MODULE": SETTINGS,
+        "LITEFS_LOCAL": json.dumps(description, default=str),
+        "PATH": os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()]),
+    }
+    paths = [*map(Path, sys.path), *(site.root / each for each in import_paths(site.directory, site.root))]
+    waiting = ["sh", "-c", _WHEN_EXISTS, str(workspace / IMPORTED)]
+    isolated = [*waiting, *ISOLATED_PYTHON, "-m", "litefs_django.deploy.local.isolated_program"]
+    workers = [f"--on-primary={shlex.join(isolated)} {line}" for line in site.deploy.workers]
+    for name, of_node in node_variables(workspace, ports).items():
+        disk = Disk(workspace / name, site.places)
+        variables = _with_own_paths(disk, paths) | shared | of_node
+        variables |= Isolation(disk.directory, has_services=True).variables()
+        arguments = [*workers, "--", *waiting, *_server(ports[name])]
+        # litefs_run mounts LiteFS, which ISOLATED_PYTHON forbids. The settings isolate it.
+        node = Node(name, ports[name], [sys.executable, "manage.py"], arguments, variables)
+        node.other_commands = [*ISOLATED_PYTHON, "manage.py"]
+        node.directory = disk.copy_of(site.directory)
+        yield node
+
+
+def _with_own_paths(disk: Disk, paths: list[Path]) -> dict[str, str]:
+    """Return the variables that would lead to the real files. `paths` are for PYTHONPATH."""
+    variables = {
+        name: disk.own(value)
+        for name, value in os.environ.items()
+        if os.pathsep not in value and not NO_PATH.search(name) and disk.own(value) != value
+    }
+    real_paths = dict.fromkeys(each.resolve() for each in paths)
+    own = (disk.copy_of(each) if is_in_project(each, disk.places[0]) else each for each in real_paths)
+    return variables | {"PYTHONPATH": os.pathsep.join(map(str, own)), "TMPDIR": str(disk.directory / "tmp")}
+
+
+def _server(port: int) -> list[str]:
+    if asgi_application():
+        worker = ["--worker-class=litefs_django.server.asgi.Worker"]
+    else:
+        worker = ["--worker-class=litefs_django.server.wsgi.Worker", "--threads=16"]
+    return [
+        *(*ISOLATED_PYTHON, "-m", "gunicorn", f"--bind=127.0.0.1:{port}", "--workers=1", "--graceful-timeout=3"),
+        "--config=python:litefs_django.deploy.local.gunicorn_config",  # not the project's gunicorn.conf.py
+        *worker,
+        f"litefs_django.deploy.local.application:load({asgi_application() or settings.WSGI_APPLICATION or ''!r})",
+    ]

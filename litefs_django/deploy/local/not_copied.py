@@ -1,0 +1,83 @@
+"""Names the services and directories of which the local nodes have no copy. It shows no value: URLs have passwords."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from django.conf import settings
+from django.core.files.storage import default_storage
+from django.db import connections
+from django.utils.module_loading import import_string
+
+from litefs_django.checks.caches_sessions_uploads import is_on_disk
+from litefs_django.deploy.isolation import kernel, services
+from litefs_django.deploy.local.local_site import LocalSite, file_fields
+
+_SERVICE_URL = re.compile(r"(redis|valkey|sentinel|(py)?amqp|sqs|kafka|nats|mqtt|mongodb|postgres|mysql)[\w+]*://")
+_SERVICE_SETTING = re.compile(r"(RQ_QUEUES|DRAMATIQ_BROKER|ELASTICSEARCH_DSL|\w*REDIS_HOST|\w*SENTRY_DSN)")
+_WITHOUT_SERVER = re.compile(r"locmem|memory|dummy|immediate|file|sqlite|database|diskcache", re.IGNORECASE)
+_ONLY_READ = re.compile("STATIC|TEMPLATE|LOCALE|FIXTURE|CACHES|FILE_UPLOAD_TEMP_DIR|SESSION_FILE_PATH")  # or replaced
+
+
+def describe(site: LocalSite, linked: Iterable[Path]) -> str:
+    """Return a paragraph. `linked` are the project's directories that were not copied."""
+    lines = ["\nNot a copy:"]
+    if real := sorted(set(_services(site))):
+        lines.append(f"- {', '.join(real)}: the nodes use the real service, and can change its data.")
+    directories = [os.path.relpath(path, site.directory) for path in linked]
+    if read_only := [*_outside_storages(), *_outside_directories(site), *directories]:
+        lines.append(f"- {', '.join(read_only)}: the nodes read the real files, and cannot change them.")
+    if not kernel.can_confine_writes():
+        lines.append("- Programs and C libraries can change files outside the copy, because Linux lacks Landlock here.")
+    lines.append("- Any service that your code calls is real. Django's mail is printed here instead of sent.")
+    return "\n".join(lines)
+
+
+def _services(site: LocalSite) -> Iterator[str]:
+    values = site.loaded.values
+    for alias, database in settings.DATABASES.items():
+        if database.get("NAME") and not _is_sqlite(alias):
+            yield f'DATABASES["{alias}"]'
+    with_backends = ("CACHES", "CHANNEL_LAYERS", "TASKS")
+    for name in with_backends:
+        for alias, entry in values[name].items() if isinstance(values.get(name), dict) else ():
+            if isinstance(entry, dict) and "BACKEND" in entry and not _WITHOUT_SERVER.search(str(entry["BACKEND"])):
+                yield f'{name}["{alias}"]'
+    yield from (name for name, _, text in site.loaded.texts() if name not in with_backends and _SERVICE_URL.match(text))
+    yield from (name for name, value in values.items() if value and _SERVICE_SETTING.fullmatch(name))
+    # These two use Redis by default.
+    if site.loaded.has_app("django_q") and not values.get("Q_CLUSTER", {}).get("orm"):
+        yield "Q_CLUSTER"
+    if site.loaded.has_app("huey.contrib.djhuey"):
+        huey = values.get("HUEY", {})
+        if not _WITHOUT_SERVER.search(str(huey.get("huey_class") if isinstance(huey, dict) else huey)):
+            yield "HUEY"
+
+
+def _is_sqlite(alias: str) -> bool:
+    engine = settings.DATABASES[alias]["ENGINE"]
+    # This computer may lack the driver of a server.
+    return "sqlite" in engine if engine.startswith("django.db.") else connections[alias].vendor == "sqlite"
+
+
+def _outside_storages() -> Iterator[str]:
+    for alias, entry in settings.STORAGES.items():
+        if alias == "staticfiles" or is_on_disk(alias):
+            continue
+        with suppress(Exception):  # Django reports it when the site uses this storage
+            if services.is_outside_storage(import_string(entry["BACKEND"])):
+                yield f'STORAGES["{alias}"]'
+    for field in file_fields():
+        if field.storage is not default_storage and services.is_outside_storage(field.storage.__class__):
+            yield str(field)
+
+
+def _outside_directories(site: LocalSite) -> Iterator[str]:
+    for name, path in (site.named_paths | site.storages).items():
+        is_copied = any(map(path.is_relative_to, site.places))
+        if os.path.isdir(path) and path.name and not is_copied and not _ONLY_READ.search(name):
+            yield name

@@ -1,0 +1,83 @@
+"""The parts of litefs_local that need no node."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from django.test import override_settings
+
+from litefs_django.deploy.local import disks, findings, log, not_copied
+from litefs_django.deploy.local.local_site import LocalSite
+from litefs_django.deploy.review.findings import Finding
+from tests.unit.deploy.checkout import FIRST, Checkout
+
+
+@pytest.mark.parametrize(
+    ("line", "shown"),
+    [
+        ("INFO web1 litefs | disconnected from primary, retrying\n", ""),
+        ("INFO web1 lease | Accepted web2\n", ""),
+        ("ERROR web1 litefs_run | cannot start LiteFS\n", "ERROR cannot start LiteFS\n"),
+        ("INFO web1 primary-2 | a | b\n", "worker: a | b\n"),
+    ],
+)
+def test_lines_of_the_supervisor(line: str, shown: str) -> None:
+    assert log.for_developer(f"2026-03-14 09:26:53.589+00:00 {line}") == shown
+
+
+def test_a_single_node_is_not_called_the_primary() -> None:
+    roles = log.Roles("web1", has_workers=False)
+    assert roles.update("web1", ["web1", "web2"]) == ""
+    assert roles.update("web1", ["web1"]) == "Writes fail until two nodes run again."
+    assert roles.update(None, ["web1"]) == ""
+    assert roles.update("web1", ["web1", "web3"]).startswith("web1 is the primary now")
+
+
+def test_uploads_behind_a_link_are_copied(tmp_path: Path) -> None:
+    for name in ("shop", "volume"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "volume/a").write_text("upload")
+    media = tmp_path / "shop/media"
+    media.symlink_to("../volume")
+    with override_settings(MEDIA_ROOT=media):
+        disk = disks.Disk(tmp_path / "nodes/web1", LocalSite(tmp_path / "shop", tmp_path).places)
+    assert disks.fill([disk], without=[], writable=[]) == []
+    own = disk.with_own_paths({"OPTIONS": [{"root": media}], "MEDIA_URL": str(media)})
+    assert own["MEDIA_URL"] == str(media)
+    (own["OPTIONS"][0]["root"] / "a").unlink()
+    assert (media / "a").read_text() == "upload"
+
+
+def test_the_copy_has_as_much_of_the_repository_as_the_settings_use(tmp_path: Path) -> None:
+    (tmp_path / ".git").mkdir()
+    directory = tmp_path / "backend/src"
+    assert LocalSite(directory, tmp_path).root == directory
+    with override_settings(DATA=tmp_path / "backend/data", SCRATCH="/tmp", HOME_PAGE="/"):
+        assert LocalSite(directory, tmp_path).root == tmp_path / "backend"
+
+
+def test_services_and_outside_storages_are_named(tmp_path: Path) -> None:
+    caches = {
+        "default": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"},
+        "shared": {"BACKEND": "django.core.cache.backends.memcached.PyMemcacheCache"},
+    }
+    with override_settings(CACHES=caches, STORAGES={"default": {"BACKEND": "django.core.files.storage.Storage"}}):
+        text = not_copied.describe(LocalSite(tmp_path, tmp_path), [tmp_path / "archive"])
+    assert '- CACHES["shared"]: the nodes use the real service' in text
+    assert '- STORAGES["default"], archive: the nodes read the real files' in text
+
+
+def test_a_silenced_finding_is_not_printed(tmp_path: Path) -> None:
+    found = [Finding("W004", "A problem.", "The fix. More about it.")]
+    site = LocalSite(tmp_path, tmp_path)
+    assert findings.summarize(found, site).endswith("- A problem. (litefs_django.W004)\n  The fix.")
+    site.deployed = {"SILENCED_SYSTEM_CHECKS": ["litefs_django.W004"]}
+    assert findings.summarize(found, site) == ""
+
+
+def test_the_first_deploy_keeps_the_workers(tmp_path: Path) -> None:
+    checkout = Checkout(tmp_path)
+    checkout.add({"shop/settings.py": 'LITEFS_DEPLOY = {"WORKERS": ["python work.py"]}'})
+    assert checkout.deploy(*FIRST, "--noinput").has_begun
+    assert '"WORKERS": ["python work.py"]' in (checkout.path / "litefs_settings.py").read_text()
