@@ -78,6 +78,8 @@ class Launcher:
             self._nodes = {node.name: node for node in create_nodes(site, self._directory, ports, binary)}
             primary = self._set_up(site)
             self._publish()
+            if site.deploy.workers:
+                self._console.note(f"\nWorkers on the primary: {'; '.join(site.deploy.workers)}")
             urls = "\n".join(f"    {name}  {node.url}/" for name, node in self._nodes.items())
             self._console.note(_WELCOME.format(urls=urls, primary=primary.name))
             self._serve(log.Roles(primary.name, has_workers=bool(site.deploy.workers)))

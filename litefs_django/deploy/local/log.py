@@ -10,6 +10,7 @@ from litefs_django.deploy.local.workspace import NAMES
 
 # The format of _litefs/supervisor/processes/output.py. The site's server prints its lines as they are.
 _SUPERVISED = re.compile(r"\S+ \S+ (?P<level>[A-Z]+) web\d (?P<process>[\w-]+) \| (?P<text>.*)", re.DOTALL)
+_WORKER_EXIT = re.compile(r"primary-(\d+ exited: .*)")
 
 
 def for_developer(line: str) -> str:
@@ -20,6 +21,8 @@ def for_developer(line: str) -> str:
     level, process, text = found.groups()
     if process.startswith("primary-"):
         return f"worker: {text}" if level == "INFO" else f"worker: {level} {text}"
+    if exited := _WORKER_EXIT.match(text):
+        return f"worker {exited[1]}\n"
     # `Roles` describes a failover. The supervisor reports those failures of LiteFS that last.
     return f"{level} {text}" if process != "litefs" and level in ("ERROR", "CRITICAL") else ""
 

@@ -19,6 +19,7 @@ from tests.unit.deploy.checkout import FIRST, Checkout
         ("INFO web1 litefs | disconnected from primary, retrying\n", ""),
         ("INFO web1 lease | Accepted web2\n", ""),
         ("ERROR web1 litefs_run | cannot start LiteFS\n", "ERROR cannot start LiteFS\n"),
+        ("INFO web1 litefs_run | primary-1 exited: exit code 1\n", "worker 1 exited: exit code 1\n"),
         ("INFO web1 primary-2 | a | b\n", "worker: a | b\n"),
     ],
 )
