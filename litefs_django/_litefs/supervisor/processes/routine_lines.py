@@ -29,6 +29,7 @@ _ROUTINE = _any_of(
     r"connected to cluster, ready",
     r"waiting for signal or subprocess to exit",
     r"signal received, litefs shutting down",
+    r"error invalidating \.lag cache: invalid argument",  # store.go; LiteFS has unmounted already
     r"litefs shut down complete",
     # Opening a database: db.go
     r'wal-sync: (no|short) wal file exists on ".*", skipping sync with ltx',

@@ -20,6 +20,7 @@ NO_BACKUP = "no backup client configured, skipping"
     ("message", "is_routine"),
     [
         (REFUSED, True),
+        ("error invalidating .lag cache: invalid argument", True),
         (f"{LOST}next frame: unexpected EOF", True),
         (f"{NODE}cannot acquire lease or find primary, retrying: no primary", True),
         (f'{NODE}existing primary found (web2), connecting as replica to "http://a"', True),
