@@ -97,10 +97,10 @@ class Installation:
         (directory / "application.py").write_text(APPLICATION)
         # Without this test's Python, nor a Go of the machine's own beside it.
         outer = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "VIRTUAL_ENV"))}
-        self._environment = outer | {"DJANGO_SETTINGS_MODULE": "settings", "PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}
+        self.environment = outer | {"DJANGO_SETTINGS_MODULE": "settings", "PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}
 
     def manage(self, *arguments: str | Path) -> str:
-        return run(self.python, "-m", "django", *arguments, environment=self._environment, cwd=self.directory)
+        return run(self.python, "-m", "django", *arguments, environment=self.environment, cwd=self.directory)
 
     def shows_that_it_runs(self) -> None:
         """With the real LiteFS, mounted by the supervisor and written to by an application."""
