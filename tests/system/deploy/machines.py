@@ -234,6 +234,8 @@ class Machines(CleanedUp):
             "--capability=CAP_NET_ADMIN",
             "--system-call-filter=@keyring bpf",
         ]
+        # Real machines have Landlock, which systemd-nspawn 252 hides.
+        options += ["--system-call-filter=landlock_create_ruleset landlock_add_rule landlock_restrict_self"]
         variables = {"SYSTEMD_NSPAWN_UNIFIED_HIERARCHY": "1", "SYSTEMD_NSPAWN_API_VFS_WRITABLE": "network"}
         with (disk / "console.log").open("w") as log:
             process = subprocess.Popen(
