@@ -242,6 +242,8 @@ class _AsgiOriginal(OriginalRequest):
         self._scope = self.request.scope
         self.client = (self._scope.get("client") or [""])[0]
         self.scheme = self._scope.get("scheme") or "http"
+        if not self.request._stream.seekable():  # from django.test.AsyncClient
+            self.request._stream = io.BytesIO(self.request._stream.read())
         # Django has received the whole body.
         self._stream: IO[bytes] = self.request._stream
         self.length = self._stream.seek(0, io.SEEK_END)

@@ -7,7 +7,7 @@ import pytest
 from django.core.handlers.asgi import ASGIRequest
 from django.core.handlers.wsgi import WSGIRequest
 from django.http import HttpRequest
-from django.test import override_settings
+from django.test import AsyncRequestFactory, override_settings
 from django.urls import get_script_prefix, set_script_prefix
 
 from litefs_django.forwarding.envelope import seal, unseal
@@ -142,3 +142,10 @@ def test_older_release(kind: str) -> None:
         assert each.META["HTTP_COOKIE"] == "b=\xff"
         assert each.META["SERVER_PORT"] == "8000"
         assert "LITEFS" not in "".join(each.META)
+
+
+def test_a_body_from_djangos_test_client() -> None:
+    request = AsyncRequestFactory().post("/", {"name": "Ada"})
+    original = keep_original(request)
+    original.read_small_body()
+    assert request.POST["name"] == original.copy().POST["name"] == "Ada"
