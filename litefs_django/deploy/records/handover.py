@@ -68,10 +68,16 @@ def prove(session: Session, ttl: int) -> None:
 
 def prove_token(session: Session) -> None:
     """On an unused name, add an address and remove it. A provider may grant these two rights separately."""
+    record = _TEST_RECORDS[0]
+
+    def remove() -> None:
+        # A name server also lists the addresses of a wildcard, which cannot be removed here.
+        session.remove([each for each in session.records if each.address == record.address])
+
     with _cleaning_up(session):
-        session.remove(session.records)
-        session.add(_TEST_RECORDS[:1])
-        session.remove(session.records)
+        remove()
+        session.add([record])
+        remove()
 
 
 @contextmanager

@@ -68,6 +68,13 @@ def test_the_token_is_tested_without_a_record_to_rewrite(config: Config, provide
     assert dig("AXFR", ZONE) - dig("SOA", ZONE) == before
 
 
+@pytest.mark.parametrize("provider", ["ddns"])
+def test_the_token_is_tested_below_a_wildcard(config: Config, zone: Zone) -> None:
+    zone.add(f"*.{ZONE}", "A", OLD)
+    zone.publish()
+    assert run("test", config, f"mail.{ZONE}", {B: DOWN}) == {A: 3600}
+
+
 @pytest.mark.parametrize("provider", ["digitalocean"])
 def test_a_token_that_cannot_remove(config: Config, zone: Zone, monkeypatch: pytest.MonkeyPatch) -> None:
     before = list(zone.records)
