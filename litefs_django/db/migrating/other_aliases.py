@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import dis
-import inspect
 import re
+import sys
 import threading
-from collections.abc import Callable
-from functools import cached_property
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, NoReturn
 
 from django.conf import settings
@@ -18,6 +17,7 @@ from django.db.migrations.operations.base import Operation
 
 from litefs_django import conf
 from litefs_django._litefs.errors import LiteFSError
+from litefs_django.db.migrating.effects import EffectWatch
 from litefs_django.db.migrating.statements import Statement, StatementWatch
 
 _UPDATE_OR_DELETE = re.compile(r"\s*(UPDATE|DELETE)\b(?!.*\bRETURNING\b)", re.IGNORECASE | re.DOTALL)
@@ -25,76 +25,106 @@ _WRITTEN_TABLE = re.compile(r'(?:INSERT (?:OR \w+ )?INTO|UPDATE|DELETE FROM) ["`
 
 Run = Callable[[BaseDatabaseSchemaEditor], None]
 
+# The operations that this process has unapplied completely without any use of the schema editor.
+_undone_for_all: set[Operation] = set()
+
 
 class RepeatedMigration(LiteFSError):
-    """An operation was stopped before it changed another database. The message contains the fix."""
+    """An operation was stopped before it changed another database or a file. The message contains the fix."""
 
     has_written = True  # False if the operation has left no change
 
 
-class _Queried(BaseException):
+class _Acted(BaseException):
     """Ends a probe. The site's `except Exception` does not catch it."""
 
 
 class AliasGuard:
     """Guards one run of an operation. `parts` are the operations in it that run the site's Python code."""
 
-    def __init__(
-        self, migration: Migration, parts: list[Operation], run: Run, alias: str, *, is_backwards: bool
-    ) -> None:
+    def __init__(self, migration: Migration, parts: list[Operation], run: Run, alias: str) -> None:
         self._migration = migration
         self._parts = parts
         self._run = run
         self._alias = alias
-        self._is_backwards = is_backwards
         self._thread = threading.current_thread()
         self._watch = StatementWatch(self._execute, self._may_write_directly)
         self._rivals = [other for other in _migrated_besides(alias) if self._is_routed_to(other)]
-        self._written: set[str] = set()
+        self._knows_alias = False  # True once the code has used the schema editor's connection
+        self._has_written = False
         self._refused = ""  # an alias
+        self._refused_file = ""
         self._failure: tuple[str, Exception] | None = None  # of the last failed query in another database
-        self._running_for = alias  # another one during a probe
-        self._first_queried: dict[str, str] = {}  # by `_running_for`
+        self._probed = ""  # an alias, during a probe
+        self._is_idle: dict[str, bool] = {}  # the results of the probes
 
     def run(self, schema_editor: BaseDatabaseSchemaEditor, *, may_skip: bool) -> None:
         """Raise RepeatedMigration, also if the site's code has caught it.
 
-        With `may_skip`, return instead if the run for another database does the same.
+        With `may_skip`, return instead if the run for another database has done the same.
         """
         if not self._rivals:
             self._run(schema_editor)
             return
         cause = None
         try:
-            with self._watch.watching():
+            with self._observing(schema_editor), self._watch.watching(), EffectWatch(self._check_effect).watching():
                 self._run(schema_editor)
         except Exception as error:
             if self._failure and self._failure[1] is error:
                 self._refused = self._failure[0]
-            if not self._refused:
+            if not (self._refused or self._refused_file):
                 raise
             cause = error
-        if self._refused and not (may_skip and self._can_leave_to_rival()):
-            raise self._as_error() from cause
+        is_same_for_all = may_skip and not self._knows_alias
+        if self._refused or self._refused_file:
+            if self._has_written or not (is_same_for_all and _undone_for_all.issuperset(self._parts)):
+                raise self._as_error() from cause
+        elif is_same_for_all:
+            _undone_for_all.update(self._parts)
+
+    @contextmanager
+    def _observing(self, schema_editor: BaseDatabaseSchemaEditor) -> Iterator[None]:
+        """Set `_knows_alias`. RunPython's own question to the routers does not count."""
+        original = type(schema_editor)
+
+        def get_attribute(editor: BaseDatabaseSchemaEditor, name: str) -> Any:
+            if name == "connection" and sys._getframe(1).f_globals.get("__name__") != RunPython.__module__:
+                self._knows_alias = True
+            return original.__getattribute__(editor, name)
+
+        schema_editor.__class__ = type(original.__name__, (original,), {"__getattribute__": get_attribute})
+        try:
+            yield
+        finally:
+            schema_editor.__class__ = original
 
     def _is_routed_to(self, alias: str) -> bool:
         app = self._migration.app_label
         return any(router.allow_migrate(alias, app, **getattr(part, "hints", {})) for part in self._parts)
 
-    def _can_leave_to_rival(self) -> bool:
-        has_other_run = self._refused in self._rivals or DEFAULT_DB_ALIAS in self._rivals
-        return self._ignores_alias and has_other_run and not self._written
+    def _end_probe(self) -> None:
+        if self._probed:
+            self._is_idle[self._probed] = False
+            raise _Acted
+
+    def _check_effect(self, file: str) -> None:
+        self._end_probe()
+        if not file:
+            return
+        if self._alias != DEFAULT_DB_ALIAS and not self._knows_alias:
+            self._refused_file = file
+            raise RepeatedMigration(f"This call would change the file {file}.")
+        self._has_written = True
 
     def _execute(self, statement: Statement) -> Any:
+        self._end_probe()
         target = statement.connection.alias
-        self._first_queried.setdefault(self._running_for, target)
-        if self._running_for != self._alias:
-            raise _Queried
         try:
             return self._write(statement) if statement.may_write else statement.execute()
         except DatabaseError as error:
             # The other database has the tables of earlier or later migrations.
-            is_foreign = self._alias not in (target, DEFAULT_DB_ALIAS) and self._ignores_alias
+            is_foreign = self._alias not in (target, DEFAULT_DB_ALIAS) and not self._knows_alias
             if is_foreign and getattr(error.__cause__, "sqlite_errorname", "") == "SQLITE_ERROR":
                 self._failure = (target, error)
             raise
@@ -107,18 +137,18 @@ class AliasGuard:
             return statement.execute()
         if self._may_repeat(target, table or "") and not self._is_only_run(target):
             return self._execute_if_harmless(statement)
-        self._written.add(target)
+        self._has_written = True
         return statement.execute()
 
     def _may_write_directly(self, target: str) -> bool:
         """SQLite calls this while it compiles a statement, when no probe can run."""
-        self._first_queried.setdefault(self._running_for, target)
-        if self._running_for != self._alias:
+        if self._probed:
+            self._is_idle[self._probed] = False
             return False
-        if target not in self._written and self._may_repeat(target, "") and not self._is_trusted:
+        if self._may_repeat(target, ""):
             self._refused = target
             return False
-        self._written.add(target)
+        self._has_written = True
         return True
 
     def _may_repeat(self, target: str, table: str) -> bool:
@@ -126,42 +156,31 @@ class AliasGuard:
             return False
         if self._alias == DEFAULT_DB_ALIAS and target not in self._rivals:
             return False
-        if self._ignores_alias:
+        if not self._knows_alias:
             return True
+        if all(self._is_idle.get(alias) for alias in self._rivals_for(target)):
+            return False
         is_repeatable = all(getattr(part, "hints", {}).get("litefs_repeatable") is True for part in self._parts)
         is_upload = table.startswith("litefs_files_")  # the rows of all databases share one storage
         return not (is_repeatable or is_upload)
 
-    @cached_property
-    def _ignores_alias(self) -> bool:
-        name = "reverse_code" if self._is_backwards else "code"
-        return all(type(part) is RunPython and _ignores_editor(getattr(part, name)) for part in self._parts)
+    def _rivals_for(self, target: str) -> list[str]:
+        """A plain `migrate` has priority: the other runs are stopped themselves, except the target's own."""
+        return [target] if self._alias == DEFAULT_DB_ALIAS else self._rivals
 
     def _is_only_run(self, target: str) -> bool:
-        """Return True if probes show that the runs for other databases differ from this one."""
-        if self._ignores_alias or threading.current_thread() is not self._thread:
-            return self._is_trusted
-        if self._alias == DEFAULT_DB_ALIAS:
-            return self._probe(target) != self._first_queried[self._alias]
-        return not any(map(self._probe, self._rivals))
+        can_probe = self._knows_alias and threading.current_thread() is self._thread
+        return can_probe and all(map(self._probe, self._rivals_for(target)))
 
-    @property
-    def _is_trusted(self) -> bool:
-        """True if a write is allowed where no probe can run: a plain `migrate` makes it, too."""
-        return self._alias == DEFAULT_DB_ALIAS and not self._ignores_alias
-
-    def _probe(self, alias: str) -> str:
-        """Return the database that the run for this alias queries first, "" if it returns without a query."""
-        if alias not in self._first_queried:
-            self._running_for = alias
-            try:
-                with self._watch.nested():
-                    self._run(connections[alias].schema_editor())
-            except (_Queried, Exception):
-                self._first_queried.setdefault(alias, alias)
-            finally:
-                self._running_for = self._alias
-        return self._first_queried.setdefault(alias, "")
+    def _probe(self, alias: str) -> bool:
+        """Return True if the run for this alias returns without a query or another effect. End it before the first."""
+        if alias not in self._is_idle:
+            self._probed = alias
+            with suppress(_Acted, Exception), self._watch.nested():  # code that fails is not idle
+                self._run(connections[alias].schema_editor())
+                self._is_idle.setdefault(alias, True)
+            self._probed = ""
+        return self._is_idle.setdefault(alias, False)
 
     def _execute_if_harmless(self, statement: Statement) -> Any:
         """Allow a statement that finds no row to change. Raise RepeatedMigration for any other."""
@@ -183,14 +202,15 @@ class AliasGuard:
         rival = self._refused if self._refused in self._rivals else self._rivals[0]
         needless = rival if self._alias == DEFAULT_DB_ALIAS else self._alias
         needed = self._alias if needless == rival else self._rivals[0]
+        target = f"database {self._refused!r}" if self._refused else f"the file {self._refused_file}"
         error = RepeatedMigration(
-            f"Migration {self._migration} was stopped, because it could change database {self._refused!r} twice. It "
-            f"runs for {self._alias!r} and for {rival!r}, and its code uses {self._refused!r} while {self._alias!r} is "
+            f"Migration {self._migration} was stopped, because it could change {target} twice. It "
+            f"runs for {self._alias!r} and for {rival!r}, and its code uses {target} while {self._alias!r} is "
             f"migrated. If {needless!r} needs no tables of the app {self._migration.app_label!r}, let allow_migrate() "
             "of a router in DATABASE_ROUTERS return False for that database and app. Otherwise, let the code write "
             f"only to schema_editor.connection.alias, or return at once unless that alias is {needed!r}."
         )
-        error.has_written = bool(self._written)
+        error.has_written = self._has_written
         return error
 
 
@@ -204,16 +224,3 @@ def _migrated_besides(alias: str) -> list[str]:
         if connections.settings[other]["NAME"] != own_name
         if connections.settings[other]["ENGINE"] != "django.db.backends.dummy"
     ]
-
-
-def _ignores_editor(function: object) -> bool:
-    """Return True if the function certainly never reads its second argument, which names the database."""
-    if not inspect.isfunction(function) or function.__code__.co_argcount < 2:
-        return False
-    code = function.__code__
-    used = set(code.co_cellvars)
-    for instruction in dis.get_instructions(code):
-        if instruction.opcode in dis.haslocal:
-            # Since Python 3.13, an instruction can name two variables.
-            used.update(instruction.argval if isinstance(instruction.argval, tuple) else [instruction.argval])
-    return code.co_varnames[1] not in used and {"locals", "vars"}.isdisjoint(code.co_names)

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from django.db import connections
 from django.db.backends.signals import connection_created
 
+from litefs_django._litefs.system.authorizers import set_authorizers
 from litefs_django.db.write_detection import may_write
 
 # CREATE and DROP insert into sqlite_master, or delete from it.
@@ -68,7 +69,7 @@ class StatementWatch:
             connection.execute_wrappers.insert(0, self._wrap)
             self._undo.callback(connection.execute_wrappers.remove, self._wrap)
         if connection.vendor == "sqlite" and connection.connection is not None:
-            connection.connection.set_authorizer(partial(self._authorize, connection.alias))
+            set_authorizers(connection.connection, partial(self._authorize, connection.alias))
             self._undo.callback(_remove_authorizer, connection.connection)
 
     def _wrap(self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
@@ -92,4 +93,4 @@ class StatementWatch:
 
 def _remove_authorizer(connection: sqlite3.Connection) -> None:
     with suppress(sqlite3.ProgrammingError):  # the connection is closed
-        connection.set_authorizer(None)
+        set_authorizers(connection)

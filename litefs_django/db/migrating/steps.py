@@ -221,7 +221,7 @@ class _Guarded(Operation):
             method(self._migration.app_label, schema_editor, *states)
 
         parts = _python_parts(self._operation)
-        guard = AliasGuard(self._migration, parts, run, editor.connection.alias, is_backwards=is_backwards)
+        guard = AliasGuard(self._migration, parts, run, editor.connection.alias)
         # Leaving out a SeparateDatabaseAndState would also leave out its other operations.
         guard.run(editor, may_skip=is_backwards and list(database_operations([self._operation])) == parts)
 

@@ -19,6 +19,7 @@ from functools import partial, update_wrapper
 from typing import Any
 from urllib.parse import quote, urlencode
 
+from litefs_django._litefs.system import authorizers
 from litefs_django.deploy.isolation import callers, real_paths
 from litefs_django.deploy.isolation.rules import Isolation
 
@@ -41,6 +42,7 @@ class StandIns:
         _wrap(self._open_descriptor, "open", os)
         _wrap(self._mkdir, "mkdir", os)
         _wrap(self._connect, "connect", sqlite3, sqlite3.dbapi2)
+        authorizers.permanent.append(self._authorize)
         for name in ("rename", "replace"):
             _wrap(self._rename, name, os)
         for name in ("chmod", "utime"):

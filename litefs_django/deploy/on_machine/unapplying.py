@@ -16,7 +16,7 @@ from django.apps import apps
 from django.contrib.contenttypes.management import RenameContentType
 from django.core.management import CommandError, call_command
 from django.core.management.commands import migrate
-from django.db import DatabaseError, connections, transaction
+from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, transaction
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.migrations import CreateModel, Migration
 from django.db.migrations.exceptions import InconsistentMigrationHistory
@@ -48,7 +48,8 @@ def copy_and_unapply(known: Collection[str], directory: Path) -> None:
             if reasons := [*obstacles(chain(*later.values()), known), *reasons]:
                 raise DeployError(f"The migrations cannot be unapplied: {'; '.join(dict.fromkeys(reasons))}.")
             _copy_once(directory)
-            for way in later:
+            # "default" is first: only its run may change it (db/migrating/DESIGN.md).
+            for way in sorted(later, key=lambda way: way.connection.alias != DEFAULT_DB_ALIAS):
                 _unapply(way.connection.alias, known)
     except DeployError:
         raise

@@ -10,6 +10,8 @@ import pytest
 from tests.support.migrating_site import ITEM, MigratingSite
 
 CODE = """
+import os, shutil
+from pathlib import Path
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from django.db import connection, connections, transaction
@@ -98,7 +100,15 @@ def test_a_stopped_operation_that_has_written_does_not_run_again(shop: Migrating
     assert prices(shop) == [500, 500]
 
 
-@pytest.mark.parametrize("first", ["pass", "assert editor.connection.vendor"])
+@pytest.mark.parametrize(
+    "first",
+    [
+        "pass",
+        "assert editor.connection.vendor",
+        "items.using(editor.connection.alias).count()",
+        "return editor.connection.vendor and connections['other'].cursor().executescript(SQL)",
+    ],
+)
 def test_a_model_in_the_second_database(shop: MigratingSite, first: str) -> None:
     assert not shop.migrate()
     write(shop, f"{first}\nitems.using('other').update(price=CENTS)")
@@ -133,7 +143,7 @@ def test_code_that_runs_for_one_alias_changes_all(shop: MigratingSite, only: str
     [
         (f"items.count()\n{OWN_UPDATE}", {}, [500, 500]),
         ("items.filter(price=5).update(price=CENTS)", {}, [500, 5]),
-        ("items.update(price=500)\neditor.execute('SELECT 1')", {"litefs_repeatable": True}, [500, 5]),
+        ("editor.execute('SELECT 1')\nitems.update(price=500)", {"litefs_repeatable": True}, [500, 5]),
     ],
 )
 def test_harmless_code(shop: MigratingSite, body: str, hints: dict[str, bool], expected: list[int]) -> None:
@@ -142,11 +152,11 @@ def test_harmless_code(shop: MigratingSite, body: str, hints: dict[str, bool], e
     assert prices(shop) == expected
 
 
-def test_only_the_run_for_default_also_changes_another(shop: MigratingSite) -> None:
+def test_two_runs_that_change_the_second_database(shop: MigratingSite) -> None:
     assert not shop.migrate()
     write(shop, f"{OWN_UPDATE}\nif editor.connection.alias == 'default': items.using('other').update(price=7)")
-    assert not shop.migrate()
-    assert prices(shop) == [500, 700]
+    assert f"{STOPPED} 'other' twice" in shop.migrate()
+    assert prices(shop) == [5, 5]
 
 
 def test_tenants_share_the_cache_and_the_uploads(shop: MigratingSite) -> None:
@@ -177,3 +187,54 @@ def test_backwards_no_work_of_a_tenant_is_skipped(shop: MigratingSite) -> None:
     ended = shop.run("call_command('litefs_migrate')\ntasks.unapply(['shop.0001'], 'copies')")
     assert "DeployError: Unapplying shop.0002 failed: RepeatedMigration" in ended.stderr
     assert shop.sql("SELECT price FROM shop_item") == [500, 100]
+
+
+@pytest.mark.parametrize(
+    "change",
+    ["file.rename(f'{file}x')", "file.write_text(file.read_text() + 'x')", "file.unlink()", "shutil.rmtree('media')"],
+)
+def test_an_old_migration_changes_no_file_again(shop: MigratingSite, change: str) -> None:
+    write(shop, f"for file in list(Path('media').glob('*')):\n    with suppress(Exception): {change}")
+    assert not shop.manage("migrate")
+    upload = shop.path / "media" / "upload"
+    upload.parent.mkdir()
+    upload.write_text("kept")
+    assert "shop.0002 was stopped, because it could change the file" in shop.migrate()
+    assert upload.read_text() == "kept"
+
+
+def test_files_that_each_run_may_change(shop: MigratingSite) -> None:
+    lines = [
+        "import logging, tempfile",
+        "logging.FileHandler('log').close()",
+        "Path(tempfile.mkstemp(dir='.')[1]).rename('scratch').unlink()",
+        "shutil.rmtree(tempfile.mkdtemp(dir='.'))",
+        "Path('last').write_text(editor.connection.alias)",
+    ]
+    write(shop, "\n".join(lines))
+    assert not shop.migrate()
+    assert (shop.path / "last").read_text() == "other"
+
+
+@pytest.mark.parametrize("effect", ["print(file=open('calls', 'a'), flush=True)", "os.system('echo >> calls')"])
+def test_a_probe_has_no_effect(shop: MigratingSite, effect: str) -> None:
+    write(shop, f"if editor.connection.alias == 'default': {effect}\nelse: {UPDATE}")
+    shop.migrate()
+    assert (shop.path / "calls").read_text() == "\n"
+
+
+def test_a_trial_still_refuses_to_attach_a_real_file(shop: MigratingSite) -> None:
+    attach = "with suppress(Exception): connections[alias].cursor().execute(\"ATTACH 'real' AS real\")"
+    write(shop, f"alias = editor.connection.alias\n{attach}")
+    ended = shop.run(f"""
+        from contextlib import suppress
+        from litefs_django.deploy.isolation import rules, stand_ins
+        pathlib.Path("trial").mkdir()
+        isolation = rules.Isolation(pathlib.Path("trial"))
+        stand_ins.StandIns(isolation, is_confined=False).install()
+        call_command("litefs_migrate")
+        alias = "other"
+        {attach}
+    """)
+    assert ended.returncode == 0, ended.stderr
+    assert not (shop.path / "real").exists()

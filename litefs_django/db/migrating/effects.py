@@ -1,0 +1,91 @@
+"""Intercepts what the code of this thread does outside of the databases, through Python's audit events."""
+
+from __future__ import annotations
+
+import os
+import sys
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import cache
+from typing import Any
+
+# The number of paths with which the arguments of each event begin.
+_EVENTS = {
+    "open": 1,
+    "os.mkdir": 1,
+    "os.remove": 1,
+    "os.rename": 2,
+    "os.truncate": 1,
+    "shutil.rmtree": 1,
+    "os.posix_spawn": 0,
+    "os.system": 0,
+    "socket.connect": 0,
+    "sqlite3.connect": 0,
+    "subprocess.Popen": 0,
+}
+# The effects of these modules are not the site's data.
+_IGNORED = (
+    "logging.",
+    "loguru.",
+    "importlib.",
+    "django.core.cache.",
+    "django.db.backends.",
+    "litefs_django.db.backends.",
+)
+
+
+class EffectWatch:
+    """Calls `check` before each effect, which an exception prevents.
+
+    The argument is the file that will change, if it existed before the watch. Otherwise, it is "".
+    """
+
+    def __init__(self, check: Callable[[str], None]) -> None:
+        self._check = check
+        self._created: set[str] = set()
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        _install_hook()
+        token = _current.set(self)
+        try:
+            yield
+        finally:
+            _current.reset(token)
+
+    def notice(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "open" and not arguments[2] & (os.O_WRONLY | os.O_RDWR):
+            return
+        if _is_ignored():
+            return
+        paths = [os.path.abspath(os.fsdecode(it)) for it in arguments[: _EVENTS[event]] if not isinstance(it, int)]
+        self._created.update(path for path in paths if not os.path.lexists(path))
+        can_change = os.path.exists if event in ("os.rename", "shutil.rmtree") else os.path.isfile
+        self._check(next((path for path in paths if path not in self._created and can_change(path)), ""))
+
+
+_current: ContextVar[EffectWatch | None] = ContextVar("effect_watch", default=None)
+
+
+@cache
+def _install_hook() -> None:
+    """Python cannot remove a hook, so one serves all watches."""
+
+    def hook(event: str, arguments: tuple[Any, ...]) -> None:
+        if event in _EVENTS and (watch := _current.get()):
+            watch.notice(event, arguments)
+
+    sys.addaudithook(hook)
+
+
+def _is_ignored() -> bool:
+    """Look at the callers up to the migration, or up to the probe that has called it."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        module = f"{frame.f_globals.get('__name__')}."
+        if module.startswith(_IGNORED):
+            return True
+        if module == "litefs_django.db.migrating.steps.":
+            break
+    return False
