@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import ipaddress
 import os
 import socket
 import sys
@@ -35,6 +36,7 @@ _CHANGES: dict[str, list[tuple[Any, ...]]] = {
 _CONNECTIONS = ("socket.connect", "socket.sendto", "socket.sendmsg")
 _LOOKUPS = ("socket.getaddrinfo", "socket.gethostbyname")
 _PROGRAMS = ("subprocess.Popen", "os.system", "os.exec", "os.posix_spawn")
+_SIGNALS = ("os.kill", "os.killpg")
 
 _guard: _Guard | None = None
 
@@ -107,6 +109,7 @@ class _Guard:
         self._checks |= dict.fromkeys(_CONNECTIONS, self._check_connection)
         self._checks |= dict.fromkeys(_LOOKUPS, self._check_lookup)
         self._checks |= dict.fromkeys(_PROGRAMS, self._check_program)
+        self._checks |= dict.fromkeys(_SIGNALS, self._check_signal)
         for descriptor, inode in self._sockets.items():
             with suppress(OSError):  # it is closed already
                 _disconnect(descriptor, inode)
@@ -156,8 +159,15 @@ class _Guard:
         if host == socket.gethostname():  # for ALLOWED_HOSTS; this fails only if /etc/hosts lacks the name
             if callers.is_loading_settings():
                 self._isolation.record("own name", "it looks up this computer's address")
-        elif host != "localhost":
+        elif host != "localhost" and not _is_address(host):
             self._isolation.refuse("service", f"it connects to {host}")
+
+    def _check_signal(self, event: str, arguments: tuple[Any, ...]) -> None:
+        """A site may stop or reload the process of a real PID file. The trial's own processes share its group."""
+        target, number = arguments
+        is_own = event == "os.kill" and target > 0 and os.getpgid(target) == os.getpgrp()
+        if number and not is_own:
+            self._isolation.refuse("service", "it sends a signal to another process")
 
     def _check_program(self, event: str, arguments: tuple[Any, ...]) -> None:
         program = "a shell" if event == "os.system" else str(arguments[0])  # a command line may contain a secret
@@ -167,6 +177,15 @@ class _Guard:
         if not is_confined or not callers.is_starting() or callers.running_migration():
             self._isolation.refuse("program", f"it runs {program}")
         self._isolation.record("program", f"it runs {program}")  # the kernel may make it fail
+
+
+def _is_address(host: str) -> bool:
+    """Return True if a lookup needs no name server. Clients for metrics do one at import."""
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True
 
 
 def _disconnect(descriptor: int, inode: int) -> None:

@@ -31,12 +31,13 @@ class Isolated(PermissionError):
 
 @dataclass(frozen=True)
 class Refusal:
-    """`migration` names the one that was running."""
+    """`migration` names the one that was running. `is_at_start` tells a page's refusal from an equal one before."""
 
     kind: Kind
     reason: str
     migration: str
     is_in_settings: bool
+    is_at_start: bool
 
 
 @dataclass(frozen=True)
@@ -54,7 +55,10 @@ class Isolation:
 
     def variables(self) -> dict[str, str]:
         """Return the environment variables for `inherited`."""
-        return {VARIABLE: json.dumps(asdict(self), default=str)}
+        return {
+            VARIABLE: json.dumps(asdict(self), default=str),
+            "SQLITE_TMPDIR": str(self.directory),  # SQLite may read it at import, before the guard sets TMPDIR
+        }
 
     @classmethod
     def inherited(cls) -> Isolation:
@@ -79,7 +83,9 @@ class Isolation:
         """Store a refusal in a file, because the site may catch the exception."""
         if callers.is_reporting():
             return
-        refusal = Refusal(kind, reason, callers.running_migration(), callers.is_loading_settings())
+        refusal = Refusal(
+            kind, reason, callers.running_migration(), callers.is_loading_settings(), callers.is_starting()
+        )
         with open(self.directory / "refusals", "a", encoding="utf-8") as file:
             file.write(f"{json.dumps(asdict(refusal))}\n")
 

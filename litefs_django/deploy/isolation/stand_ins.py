@@ -16,6 +16,7 @@ import tempfile
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial, update_wrapper
+from types import ModuleType
 from typing import Any
 from urllib.parse import quote, urlencode
 
@@ -23,7 +24,7 @@ from litefs_django._litefs.system import authorizers
 from litefs_django.deploy.isolation import callers, real_paths
 from litefs_django.deploy.isolation.rules import Isolation
 
-MAX_SIZE = 100 << 20  # bytes of a file that is copied
+MAX_SIZE = 100 << 20  # bytes of a file that is copied; the local nodes copy each SQLite file
 _SUPPORTS = (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks, os.supports_effective_ids)
 _Function = Callable[..., Any]
 
@@ -40,6 +41,7 @@ class StandIns:
     def install(self) -> None:
         _wrap(self._open, "open", builtins, io)
         _wrap(self._open_descriptor, "open", os)
+        _wrap(self._open_temporary, "NamedTemporaryFile", tempfile)
         _wrap(self._mkdir, "mkdir", os)
         _wrap(self._connect, "connect", sqlite3, sqlite3.dbapi2)
         authorizers.permanent.append(self._authorize)
@@ -72,6 +74,12 @@ class StandIns:
         if dir_fd is not None:
             path = real_paths.of_entry(path, dir_fd)  # the audit event lacks dir_fd
         return call(self._for_writing(path, needs_content=not flags & os.O_TRUNC), flags, mode)
+
+    def _open_temporary(self, call: _Function, *args: Any, **kwargs: Any) -> Any:
+        """tempfile removes the file with the original os.unlink, so it needs the stand-in's own path."""
+        if "dir" in kwargs:
+            kwargs["dir"] = self._for_writing(kwargs["dir"], needs_content=False)
+        return call(*args, **kwargs)
 
     def _mkdir(self, call: _Function, path: Any, mode: int = 0o777, *, dir_fd: Any = None) -> None:
         if self._removed and real_paths.of_entry(path, dir_fd) in self._removed:
@@ -155,7 +163,7 @@ class StandIns:
             return name
         own = self._prepare(real)
         if os.path.exists(real) and not os.path.exists(own):
-            if not _is_small_file(real):
+            if not _is_small_file(real) and not self._isolation.has_services:
                 return name
             # Not with SQLite's backup: even a reader creates files beside a database.
             for suffix in ("-wal", "-journal", ""):
@@ -180,10 +188,17 @@ def _gets_stand_ins() -> bool:
     return callers.is_logging() or (callers.is_starting() and not callers.running_migration())
 
 
-def _wrap(wrapper: _Function, name: str, *modules: object) -> None:
+class _Replacement(staticmethod):  # type: ignore[type-arg]
+    """Like a built-in function, it gets no `self` if a class stores it, and is copied and pickled by its name."""
+
+    def __reduce__(self) -> str:
+        return self.__name__
+
+
+def _wrap(wrapper: _Function, name: str, *modules: ModuleType) -> None:
     original = getattr(modules[0], name)
-    # Like a built-in function, a static method gets no `self` if a class stores it.
-    wrapped = staticmethod(update_wrapper(partial(wrapper, original), original))
+    wrapped = _Replacement(update_wrapper(partial(wrapper, original), original))
+    wrapped.__module__ = modules[0].__name__
     for module in modules:
         setattr(module, name, wrapped)
     for functions in _SUPPORTS:

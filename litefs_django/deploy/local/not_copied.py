@@ -32,7 +32,7 @@ def describe(site: LocalSite, linked: Iterable[Path]) -> str:
     if read_only := [*_outside_storages(), *_outside_directories(site), *directories]:
         lines.append(f"- {', '.join(read_only)}: the nodes read the real files, and cannot change them.")
     if not kernel.can_confine_writes():
-        lines.append("- Programs and C libraries can change files outside the copy, because Linux lacks Landlock here.")
+        lines.append("- Programs and C libraries can change your real files, because Linux lacks Landlock here.")
     lines.append("- Any service that your code calls is real. Django's mail is printed here instead of sent.")
     return "\n".join(lines)
 

@@ -10,7 +10,7 @@ from textwrap import dedent
 
 import pytest
 
-from litefs_django.deploy.isolation.rules import Isolation
+from litefs_django.deploy.isolation.rules import ISOLATED_PYTHON, Isolation
 from tests.support.fork_server import FORKED
 from tests.unit.deploy import oracle_ways as ways
 from tests.unit.deploy.oracle import Oracle, snapshot
@@ -104,6 +104,52 @@ def test_ordinary_code(oracle: Oracle, tmp_path: Path) -> None:
         run(oracle, code, isolation)
     assert Path(isolation.stand_in(f"{oracle.outside}/var/log/a")).read_text() == "logged\n"
     assert isolation.refusals() == []
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "import sqlite3; sqlite3.connect('').execute('CREATE TABLE large AS SELECT randomblob(9000000)')",
+        "import socket; socket.getaddrinfo('127.0.0.1', 8125)",
+        "import os, pickle; assert pickle.loads(pickle.dumps([open, os.stat])) == [open, os.stat]",
+        "import os, tempfile; tempfile.NamedTemporaryFile(dir=os.path.dirname(__file__)).close()",
+    ],
+    ids=["temporary file of SQLite", "lookup of an address", "pickled function", "test of a directory"],
+)
+def test_harmless_calls_at_the_start(tmp_path: Path, code: str) -> None:
+    script = tmp_path / "script.py"
+    script.write_text(code)
+    isolation = Isolation(tmp_path / "trial")
+    variables = os.environ | {"SQLITE_TMPDIR": str(tmp_path)} | isolation.variables()
+    subprocess.run([*ISOLATED_PYTHON, script], env=variables, check=True)
+    assert isolation.refusals() == []
+
+
+def test_a_signal_to_a_real_process(oracle: Oracle, tmp_path: Path) -> None:
+    oracle.checkout.add({"trial.py": SETTINGS})
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=True) as worker:
+        code = f"""
+            import contextlib, signal
+            os.kill(os.getpid(), signal.SIGCONT)
+            os.kill({worker.pid}, 0)
+            for send in (os.kill, os.killpg):
+                with contextlib.suppress(PermissionError):
+                    send({worker.pid}, signal.SIGTERM)
+        """
+        run(oracle, code, Isolation(tmp_path / "trial"))
+    assert worker.returncode == 0
+
+
+def test_a_large_database_on_a_local_node(oracle: Oracle, tmp_path: Path) -> None:
+    oracle.checkout.add({"trial.py": SETTINGS})
+    code = """
+        from litefs_django.deploy.isolation import stand_ins
+        stand_ins.MAX_SIZE = 1
+        with closing(sqlite3.connect(real / "sqlite/db")) as queue:
+            queue.executescript("INSERT INTO task VALUES (1)")
+    """
+    with oracle.unchanged():
+        run(oracle, code, Isolation(tmp_path / "trial", has_services=True))
 
 
 def test_a_connection_of_the_settings_ends_with_them(oracle: Oracle, tmp_path: Path) -> None:

@@ -75,6 +75,8 @@ def test_a_migration_that_waits_for_a_service(site: Oracle) -> None:
 
 def test_a_page_that_needs_a_service(site: Oracle) -> None:
     site.add_migration("import sys; assert 'manage.py' in sys.argv")
+    # The start catches the same refusal.
+    site.checkout.add({"shop/models.py": f"from shop import ways\nways.attempt(['tcp'], '', {site.port})"})
     site.add_page(f"ways.connect({site.port})")
     found = rehearse(site)
     assert (found["untried"], found["is_measured"]) == ([f"the page / was not tried, because {REASON}"], True)
