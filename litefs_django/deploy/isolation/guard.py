@@ -12,7 +12,7 @@ from contextlib import suppress
 from importlib import import_module
 from typing import Any
 
-from litefs_django.deploy.isolation import callers, kernel, real_paths, services
+from litefs_django.deploy.isolation import callers, kernel, libraries, real_paths, services
 from litefs_django.deploy.isolation.real_paths import of_content, of_entry
 from litefs_django.deploy.isolation.rules import Isolation
 from litefs_django.deploy.isolation.stand_ins import StandIns
@@ -55,7 +55,8 @@ def enter(isolation: Isolation, *, may_mount: bool = False) -> None:
 def load_settings(isolation: Isolation, module: str, *, may_mount: bool = False) -> dict[str, Any]:
     """Begin the trial, and return the settings of a module. Pass them to `services.replaced_settings` next."""
     enter(isolation, may_mount=may_mount)
-    settings = {name: value for name, value in vars(import_module(module)).items() if name.isupper()}
+    with libraries.explaining_failure(isolation):
+        settings = {name: value for name, value in vars(import_module(module)).items() if name.isupper()}
     assert _guard is not None
     if isolation.has_services:
         services.protect_outside_storages(isolation)
@@ -63,6 +64,7 @@ def load_settings(isolation: Isolation, module: str, *, may_mount: bool = False)
         _guard.go_offline()
         services.skip_log_servers()
         services.refuse_database_servers(isolation)
+        libraries.explain_failed_migrations(isolation)
     return settings
 
 

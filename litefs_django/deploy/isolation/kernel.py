@@ -49,6 +49,17 @@ def leave_network() -> bool:
     return _landlock_version() >= 4 and _restrict(struct.pack("QQ", 0, _CONNECT_TCP), {})
 
 
+def count_refused_connections() -> int:
+    """Return how often this thread's empty network had no route. In any other network, return 0."""
+    try:
+        names, values = Path("/proc/thread-self/net/snmp").read_text().splitlines()[:2]
+    except OSError:  # not Linux
+        return 0
+    counters = dict(zip(names.split(), values.split(), strict=True))
+    is_empty = counters["InReceives"] == "0"
+    return int(counters["OutNoRoutes"]) if is_empty else 0
+
+
 def _enter_empty_network() -> bool:
     unshare = ctypes.CDLL(None).unshare
     if unshare(_NEW_NETWORK) == 0:

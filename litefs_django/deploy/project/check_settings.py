@@ -9,7 +9,7 @@ from functools import partial
 from django.apps import AppConfig
 
 from litefs_django.deploy import layout
-from litefs_django.deploy.isolation import guard
+from litefs_django.deploy.isolation import guard, libraries
 from litefs_django.deploy.isolation.rules import Isolation
 
 _isolation = Isolation.inherited()
@@ -29,7 +29,8 @@ def _run_until_refused(ready: Callable[[], None]) -> None:
     """Let the checks continue without the rest of a `ready()` that needs a service. The machines run all of it."""
     before = len(_isolation.attempts())
     try:
-        ready()
+        with libraries.explaining_failure(_isolation):
+            ready()
     except Exception:
         if len(_isolation.attempts()) == before:
             raise

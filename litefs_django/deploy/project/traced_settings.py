@@ -14,6 +14,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from litefs_django.deploy import layout
+from litefs_django.deploy.isolation.libraries import explaining_failure
+from litefs_django.deploy.isolation.rules import Isolation
 
 _MAX_DEPTH = 8
 
@@ -39,6 +41,7 @@ def _settings(namespace: Mapping[str, object]) -> dict[str, Any]:
 
 def _trace(text: str, filename: str, base: str) -> dict[str, Any]:
     """Return the fields of `LoadedSettings`."""
+    isolation = Isolation.inherited()
     variables: list[str] = []
     opened: list[str] = []
     own: dict[str, Any] = {}
@@ -66,7 +69,8 @@ def _trace(text: str, filename: str, base: str) -> dict[str, Any]:
     namespace: dict[str, Any] = {"__name__": layout.SETTINGS_MODULE, "__file__": filename}
     namespace["__builtins__"] = vars(builtins) | {"__import__": import_and_copy}
     try:
-        exec(compile(text, filename, "exec"), namespace)
+        with explaining_failure(isolation):
+            exec(compile(text, filename, "exec"), namespace)
     except (Exception, SystemExit) as error:
         failure = error
     read = list(variables)

@@ -66,3 +66,19 @@ def test_settings_that_fetch_secrets(oracle: Oracle) -> None:
     assert "The settings were loaded with the network and .env.production." in result.stdout
     assert "A part of the site's start was not tried here" in result.stdout
     assert oracle.take_contacts()
+
+
+@pytest.mark.slow
+def test_settings_that_fetch_secrets_through_a_library(oracle: Oracle) -> None:
+    """Google's Secret Manager uses gRPC, which connects in C."""
+    settings = """
+        import ctypes, socket, struct
+        if "PORT" in os.environ:
+            address = struct.pack("H", socket.AF_INET) + struct.pack("!H4B8x", int(os.environ["PORT"]), 127, 0, 0, 1)
+            with socket.socket() as client:
+                assert ctypes.CDLL(None).connect(client.fileno(), address, len(address)) == 0
+    """
+    oracle.checkout.add({".env.production": f"PORT={oracle.port}", "shop/settings.py": settings})
+    result = oracle.checkout.deploy(*FIRST)
+    assert result.has_begun, result.refusal
+    assert "The site has failed without a network, and it uses the network through a library." in result.stdout

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from litefs_django.deploy.isolation import kernel
 from tests.unit.deploy.oracle import Oracle
 
 SETTINGS = """
@@ -65,6 +66,21 @@ def test_a_migration_that_needs_a_service(site: Oracle) -> None:
     assert found["untried"][0] == f"shop.0001_change was not tried, because {REASON}"
     assert "later migrations and the page were not tried" in found["untried"][1]
     assert (found["aliases"], found["is_measured"]) == (["default"], False)
+
+
+@pytest.mark.skipif(not kernel.can_confine_writes(), reason="Linux lacks Landlock")
+@pytest.mark.parametrize(
+    ("code", "reason"),
+    [
+        ("import psycopg; psycopg.connect(host='127.0.0.1', port={port})", "it uses the network through a library"),
+        ("import os; os.mkfifo('{outside}/pipe')", "it lacks the permission for a file"),  # it has no audit event
+    ],
+)
+def test_a_migration_that_the_kernel_refuses(site: Oracle, code: str, reason: str) -> None:
+    site.add_migration(code.format(port=site.port, outside=site.outside))
+    with site.unchanged():
+        found = rehearse(site)
+    assert found["untried"][0] == f"shop.0001_change was not tried, because {reason}."
 
 
 def test_a_migration_that_waits_for_a_service(site: Oracle) -> None:
