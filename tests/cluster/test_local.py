@@ -108,7 +108,9 @@ def test_a_project_with_its_data(local: Local, server: str) -> None:
         hint = f"To start it again, run: python manage.py litefs_local start {local.primary}"
         assert local.run("kill", local.primary) == f"{local.primary} is down. {hint}\n"
         assert local.get(first, data=b"name=new").startswith("old new ")
-        assert "Not healthy" in local.run("status")
+        status = local.run("status")
+        assert "Not healthy" in status
+        assert hint in status
         assert local.run("manage", "shell", "-v0", "-c", "print(Group.objects.count())") == "2\n"
         assert " serves at " in local.run("start", local.primary)
         wait_until(lambda: local.get(local.primary).startswith("old new "), "the node has the write")

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
 from django.conf import settings
+from django.core.files.storage import FileSystemStorage
 from django.db import connections
 
 from litefs_django import conf
@@ -29,9 +30,17 @@ def of_node(root: Path) -> Iterator[Finding]:
         code = str(warning.id).removeprefix("litefs_django.")
         yield Finding(code, warning.msg.replace(f"{root}/", ""), warning.hint or "")
     if on_disk := local_storages() | further_storages():
-        message = f"{listing(on_disk)}: an upload is stored only on the disk of the node that receives it."
-        yield Finding("W006", message, f"Use object storage, or {node_settings.STORAGE}.")
+        yield _as_uploads_on_disk(on_disk)
     yield from check_uploads(root, deploy_settings(settings.LITEFS_DEPLOY), "your settings")  # type: ignore[misc]
+
+
+def _as_uploads_on_disk(storages: Mapping[str, object]) -> Finding:
+    message = f"{listing(storages)}: a new upload is on one node only, and static() serves none, because DEBUG is off."
+    if 'STORAGES["default"]' in storages and type(storages['STORAGES["default"]']) is not FileSystemStorage:
+        hint = "Use object storage, or Django's own default storage, whose files the nodes keep in the database."
+    else:
+        hint = f"Use object storage, or {node_settings.STORAGE}."
+    return Finding("W006", message, hint)
 
 
 def of_settings(site: LocalSite) -> Iterator[Finding]:
@@ -110,7 +119,7 @@ def summarize(findings: Iterable[Finding], site: LocalSite) -> str:
             lines.append(f"- {finding.message} ({finding.id})")
             lines.append(f"  {finding.hint if finding.lines else _first_sentence(finding.hint)}")
             lines += [f"      {line}" for line in finding.lines]
-    return "\n".join(["\nWith these settings, the site would have problems on machines:", *lines]) if lines else ""
+    return "\n".join(["\nThese settings cause problems on several nodes:", *lines]) if lines else ""
 
 
 def _first_sentence(text: str) -> str:

@@ -31,8 +31,8 @@ def run_on_primary(workspace: Workspace, arguments: Sequence[str], timeout: floa
             return code
         if not is_worker or not workspace.addresses():
             raise NodeError(
-                f"{arguments[0]} has ended, because {name} has stopped. A command that must always run on the "
-                'primary belongs into LITEFS_DEPLOY["WORKERS"].'
+                f"{arguments[0]} has ended, because {name} has stopped. It may not have finished. If it is a worker, "
+                'add it to LITEFS_DEPLOY["WORKERS"].'
             )
         sys.stderr.write(f"{name} is no longer the primary. {arguments[0]} starts again on the next one.\n")
 

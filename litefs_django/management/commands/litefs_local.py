@@ -63,13 +63,18 @@ class Command(LiteFSCommand):
         if action == "status":
             name = next((name for name, it in nodes.items() if answers(it.port, "/litefs/liveness")), NAMES[0])
             code = node_commands.run(workspace, name, ["litefs_status"])
+            for stopped in (each for each in nodes if nodes[each].pid is None):
+                self._say_down(stopped)
             sys.exit(f"{name} has stopped. Try again." if code is None else code)
         if action == "manage":
             sys.exit(node_commands.run_on_primary(workspace, [options["name"], *options["arguments"]], _TIMEOUT))
         workspace.request(name := options["node"], action)
         if action == "kill":
-            self.log(f"{name} is down. To start it again, run: python manage.py litefs_local start {name}")
+            self._say_down(name)
         elif wait_for(lambda: answers(nodes[name].port, "/litefs/liveness"), _TIMEOUT, pause=0.1):
             self.log(f"{name} serves at http://127.0.0.1:{nodes[name].port}/")
         else:
             raise CommandError(f"{name} does not serve yet. It may need a second node. See the log of litefs_local.")
+
+    def _say_down(self, name: str) -> None:
+        self.log(f"{name} is down. To start it again, run: python manage.py litefs_local start {name}")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from django.core.files.storage import FileSystemStorage
 from django.test import override_settings
 
 from litefs_django.deploy.local import disks, findings, log, not_copied
@@ -82,3 +83,15 @@ def test_the_first_deploy_keeps_the_workers(tmp_path: Path) -> None:
     checkout.add({"shop/settings.py": 'LITEFS_DEPLOY = {"WORKERS": ["python work.py"]}'})
     assert checkout.deploy(*FIRST, "--noinput").has_begun
     assert '"WORKERS": ["python work.py"]' in (checkout.path / "litefs_settings.py").read_text()
+
+
+class OwnStorage(FileSystemStorage):
+    pass
+
+
+def test_a_default_storage_that_stays_on_the_disk(tmp_path: Path) -> None:
+    storages = {"default": {"BACKEND": f"{__name__}.OwnStorage"}}
+    with override_settings(STORAGES=storages, MEDIA_ROOT=tmp_path):
+        found = next(each for each in findings.of_node(tmp_path) if each.id == "litefs_django.W006")
+    assert "DEBUG is off" in found.message
+    assert "Django's own default storage" in found.hint
