@@ -124,7 +124,7 @@ def test_a_snapshot_just_before_a_read_without_sql(
     replace_history = diverge(pair)
     connection = django_connection(pair.replica)
     read(raw(connection))
-    checks = iter([replace_history, raw(connection).raise_if_replaced])
+    checks = iter([replace_history, connection.connection.raise_if_replaced])
     with monkeypatch.context() as patch:
         patch.setattr(GuardedConnection, "raise_if_replaced", lambda _: next(checks)())
         with pytest.raises(sqlite3.OperationalError, match="replaced the database"):
