@@ -20,7 +20,7 @@ class Memory:
     - `token`, `last`: its last process that was the owner, and the highest TXID that it has begun to store
     - `refusal`: why it does not take over; `needs_consent`: True if the owner's node can end that refusal
     - `next_token`, `next_last`: a takeover that may not have reached the mark
-    - `watched`, `silence`: a mark, and the seconds for which this node has seen it unchanged
+    - `watched`, `silence`: a mark, and how many seconds this node has seen it unchanged
     """
 
     token: str = ""

@@ -15,7 +15,7 @@ _LEAST_WATCH = 10.0  # seconds after a restart, in which an owner can repeat a h
 class SilenceWatch:
     """An old mark proves little: the storage may have been away, and the clocks may differ.
 
-    The times for which this node has watched the same mark add up, so that frequent restarts do not stop the backup.
+    The node adds up its time watching the same mark, so that frequent restarts do not stop the backup.
     """
 
     def __init__(self, mark: Mark, record: NodeRecord) -> None:

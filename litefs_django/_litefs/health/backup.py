@@ -107,7 +107,7 @@ def backup_problems(reports: Iterable[BackupReport]) -> Iterator[Problem]:
 
 
 def problem_age(reports: Iterable[BackupReport]) -> float:
-    """Return the seconds for which a backup that is behind or failing has been a problem."""
+    """Return how long a late or failing backup has been a problem, in seconds."""
     durations = (max(report.behind, report.failing_for) for report in reports if not report.is_left_out)
     return max(0.0, max(durations, default=0.0) - _PATIENCE)
 

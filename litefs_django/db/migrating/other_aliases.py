@@ -85,7 +85,7 @@ class AliasGuard:
 
     @contextmanager
     def _observing(self, schema_editor: BaseDatabaseSchemaEditor) -> Iterator[None]:
-        """Set `_knows_alias`. RunPython's own question to the routers does not count."""
+        """Set `_knows_alias`. RunPython's own use of the connection, for the routers, does not count."""
         original = type(schema_editor)
 
         def get_attribute(editor: BaseDatabaseSchemaEditor, name: str) -> Any:

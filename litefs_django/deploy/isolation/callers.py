@@ -43,7 +43,7 @@ def is_called_by(module: str) -> bool:
 
 
 def running_migration() -> str:
-    """Return its name, also in a thread that it may have started."""
+    """Return the name of the migration that the main thread is applying, or ""."""
     for frame in _frames(sys._current_frames().get(threading.main_thread().ident or 0)):
         function = frame.f_code.co_name
         if function == "apply_migration" and "migration" in frame.f_locals:

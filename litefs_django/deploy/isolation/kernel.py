@@ -1,4 +1,4 @@
-"""Linux's part of the isolation, which also binds libraries in C and other programs. It needs no privileges.
+"""Linux's part of the isolation, which also confines C libraries and other programs. It needs no privileges.
 
 The numbers are those of linux/landlock.h, linux/prctl.h and linux/sched.h.
 """
@@ -43,7 +43,7 @@ def confine_writes(directories: Iterable[str]) -> bool:
 
 
 def leave_network() -> bool:
-    """Take the network from this thread and its descendants, or else at least TCP. Return True on success."""
+    """Block the network for this thread and its descendants, or else at least TCP. Return True on success."""
     if sys.platform == "linux" and _enter_empty_network():
         return True
     return _landlock_version() >= 4 and _restrict(struct.pack("QQ", 0, _CONNECT_TCP), {})

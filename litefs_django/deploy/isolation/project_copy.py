@@ -17,7 +17,7 @@ _OF_ENVIRONMENTS = {"pyvenv.cfg", "conda-meta"}
 
 @dataclass
 class _Tree:
-    """`files` have their sizes. `linked` are symbolic links, and the directories that become one."""
+    """The result of a scan. `files` maps paths to sizes. The paths in `linked` become symbolic links."""
 
     directories: list[str] = field(default_factory=list)
     files: dict[str, int] = field(default_factory=dict)

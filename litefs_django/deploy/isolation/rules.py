@@ -31,7 +31,7 @@ class Isolated(PermissionError):
 
 @dataclass(frozen=True)
 class Refusal:
-    """`migration` names the one that was running. `is_at_start` tells a page's refusal from an equal one before."""
+    """A refused call, and the `migration` that made it. `is_at_start` is True if the site was still loading."""
 
     kind: Kind
     reason: str
@@ -44,8 +44,8 @@ class Refusal:
 class Isolation:
     """A trial writes only below `directory` and `also_writable`. It reads everywhere.
 
-    It reaches no service and runs no program, unless it `has_services`. With `has_online_settings`, it may do both
-    until the settings are loaded.
+    Services and programs are allowed with `has_services`. With `has_online_settings`, they are allowed until the
+    settings are loaded. Otherwise, a program may run only while the site starts, and only if the kernel confines it.
     """
 
     directory: Path
@@ -96,7 +96,7 @@ class Isolation:
         raise error
 
     def refusals(self) -> list[Refusal]:
-        """Return those of all processes, in order, and each once."""
+        """Return the refusals of all processes, in order, and each once."""
         return list(dict.fromkeys(self.attempts()))
 
     def last_refusal_time(self) -> float | None:

@@ -1,4 +1,4 @@
-"""Django's ways to services: mail, caches, logs, storages and database servers.
+"""Replaces or blocks the services that Django uses: mail, caches, logs, storages and database servers.
 
 Django is still loading the settings, so this module must not read `django.conf.settings`.
 """

@@ -15,7 +15,7 @@ from typing import Any
 
 from litefs_django.deploy.isolation.project_copy import copy_project
 
-NO_PATH = re.compile("URL|COOKIE|SCRIPT_NAME|PREFIX", re.IGNORECASE)  # settings whose "/media/" is no directory
+NO_PATH = re.compile("URL|COOKIE|SCRIPT_NAME|PREFIX", re.IGNORECASE)  # settings whose "/media/" is not a directory
 _LINKED_LEVELS = 2  # above the project, where sites look for an .env or a front end
 
 

@@ -52,7 +52,7 @@ class LocalSite:
 
     @cached_property
     def engines(self) -> dict[str, str]:
-        """The ENGINE of each alias that keeps it on the nodes, because it extends this app's."""
+        """Each ENGINE that extends this app's backend, by alias. The nodes keep these."""
         databases = [*settings.DATABASES.items(), *self.deployed.get("DATABASES", {}).items()]
         return {alias: it["ENGINE"] for alias, it in databases if conf.uses_litefs(it) and it["ENGINE"] != conf.ENGINE}
 

@@ -56,5 +56,5 @@ class Roles:
             return "There is no primary. Reads continue, and writes wait while the nodes elect one."
         text = f"{self._primary} is the primary now, after {time.monotonic() - self._last_seen:.1f} s. Writes continue."
         if self._has_workers and len(running) < len(NAMES):
-            text += " The workers follow after a delay, so that they never run twice."
+            text += " The workers start after a delay, so that they do not run on two nodes at once."
         return text

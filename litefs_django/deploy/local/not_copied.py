@@ -1,4 +1,4 @@
-"""Names the services and directories of which the local nodes have no copy. It shows no value: URLs have passwords."""
+"""Lists the real services and directories that the local nodes use. Omits values, because URLs contain passwords."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The offline settings, for the checks on the owner's computer. These judge the real mail and caches, so both stay."""
+"""The offline settings for the deploy's checks. Mail and cache settings stay, because the checks inspect them."""
 
 from __future__ import annotations
 

@@ -77,7 +77,7 @@ def base_module(text: str) -> str:
 
 @dataclass(frozen=True)
 class Loader:
-    """`project` is the directory of manage.py. `variables` are all that it gets. It writes only in `temporary`."""
+    """`project` is the directory of manage.py. Its process gets only `variables`, and writes only in `temporary`."""
 
     project: Path
     variables: Mapping[str, str]
@@ -159,7 +159,7 @@ class Loader:
         except DeployError as error:
             if refused := [each.reason for each in isolation.refusals() if not each.is_in_settings]:
                 raise type(error)(
-                    f"{error}\nThe checks let the site change nothing real, but {refused[-1]}. If that is the cause, "
+                    f"{error}\nThe checks run the site in isolation, but {refused[-1]}. If that is the cause, "
                     f'skip this code if "{layout.REHEARSAL}" is in os.environ.'
                 ) from error
             raise

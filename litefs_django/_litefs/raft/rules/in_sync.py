@@ -105,7 +105,7 @@ class InSync:
         others = [name for name in self.nodes if name != node]
         if not others:
             return f"its disk lacks data that it had before. Restore the disk, or run {accept_data_loss(node)}"
-        # It does not help to start a standby: it has forgotten what it has confirmed.
+        # Starting a standby does not help: it has lost the record of what it confirmed.
         needed = [name for name in others if name not in self.receivers] or others
         absent = [name for name in needed if name not in connected]
         names = " or ".join(needed)
