@@ -11,16 +11,15 @@ from django.conf import settings
 from django.contrib.staticfiles import finders
 from django.core.exceptions import SuspiciousFileOperation
 from django.core.management import call_command
-from django.core.wsgi import get_wsgi_application
 from django.http import HttpRequest
 from django.http.response import HttpResponseBase
 from django.urls import get_resolver
 from django.utils._os import safe_join
 from django.utils.deprecation import MiddlewareMixin
-from django.utils.module_loading import import_string
 from django.views.static import serve
 
 from litefs_django import conf
+from litefs_django.deploy.on_machine.application import import_application
 from litefs_django.deploy.on_machine.site_log import print_warnings
 
 
@@ -33,7 +32,7 @@ def migrate() -> None:
 def load(path: str) -> Any:
     """Return the site's application, for gunicorn."""
     settings.INSTALLED_APPS  # noqa: B018  # loads the settings, before wsgi.py can name those of the real database
-    application = import_string(path) if path else get_wsgi_application()
+    application = import_application(path)
     get_resolver().url_patterns  # noqa: B018  # as on the machines, a site whose views cannot be imported does not start
     print_warnings()
     return application

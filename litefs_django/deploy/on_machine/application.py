@@ -13,8 +13,15 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+import django
 from django.conf import settings
-from django.core.exceptions import BadRequest, ImproperlyConfigured, PermissionDenied, SuspiciousOperation
+from django.core.exceptions import (
+    AppRegistryNotReady,
+    BadRequest,
+    ImproperlyConfigured,
+    PermissionDenied,
+    SuspiciousOperation,
+)
 from django.core.signals import got_request_exception
 from django.core.wsgi import get_wsgi_application
 from django.http import Http404
@@ -36,7 +43,8 @@ def post_worker_init(worker: object) -> None:
 
 
 def wsgi(path: str, trusted_proxies: Sequence[str] = ()) -> Callable[..., Any]:
-    site, proxies = _prepare(import_string(path) if path else get_wsgi_application()), Proxies(trusted_proxies)
+    site = _prepare(import_application(path))
+    proxies = Proxies(trusted_proxies)
 
     def application(environ: dict[str, Any], start_response: Callable[..., object]) -> Any:
         if _has_expired(environ.get("HTTP_X_REQUEST_START", "")):
@@ -52,7 +60,8 @@ def wsgi(path: str, trusted_proxies: Sequence[str] = ()) -> Callable[..., Any]:
 
 
 def asgi(path: str, trusted_proxies: Sequence[str] = ()) -> Callable[..., Any]:
-    site, proxies = _prepare(import_string(path)), Proxies(trusted_proxies)
+    site = _prepare(import_application(path))
+    proxies = Proxies(trusted_proxies)
 
     async def application(scope: dict[str, Any], receive: Any, send: Any) -> None:
         headers = dict(scope.get("headers", ()))
@@ -70,6 +79,18 @@ def asgi(path: str, trusted_proxies: Sequence[str] = ()) -> Callable[..., Any]:
             await site({**scope, "client": (client, 0), "headers": kept}, receive, send)
 
     return application
+
+
+def import_application(path: str) -> Any:
+    """Import the site's application. Its module comes before django.setup(), because it may prepare the environment."""
+    if not path:
+        return get_wsgi_application()
+    try:
+        return import_string(path)
+    except AppRegistryNotReady:
+        # Many sites import their consumers and models first, which works with runserver.
+        django.setup(set_prefix=False)
+    return import_string(path)
 
 
 def _prepare(site: Callable[..., Any]) -> Callable[..., Any]:

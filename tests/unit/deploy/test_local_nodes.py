@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -95,3 +98,11 @@ def test_a_default_storage_that_stays_on_the_disk(tmp_path: Path) -> None:
         found = next(each for each in findings.of_node(tmp_path) if each.id == "litefs_django.W006")
     assert "DEBUG is off" in found.message
     assert "Django's own default storage" in found.hint
+
+
+def test_an_application_that_imports_models_first(tmp_path: Path) -> None:
+    checkout = Checkout(tmp_path)
+    checkout.add({"shop/routing.py": "from django.contrib.auth.models import User\napplication = User.__name__"})
+    code = "from litefs_django.deploy.local.application import load; print(load('shop.routing.application'))"
+    variables = os.environ | {"DJANGO_SETTINGS_MODULE": "shop.settings"}
+    assert subprocess.check_output([sys.executable, "-c", code], cwd=checkout.path, env=variables) == b"User\n"
