@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -13,7 +14,7 @@ from django.db import connections
 
 from litefs_django import conf
 from litefs_django.checks.caches_sessions_uploads import local_storages
-from litefs_django.deploy import layout, node_settings
+from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.local.local_site import LocalSite, deploy_settings, further_storages
 from litefs_django.deploy.project.project import Project
@@ -39,15 +40,18 @@ def _as_uploads_on_disk(storages: Mapping[str, object]) -> Finding:
     if 'STORAGES["default"]' in storages and type(storages['STORAGES["default"]']) is not FileSystemStorage:
         hint = "Use object storage, or Django's own default storage, whose files the nodes keep in the database."
     else:
-        hint = f"Use object storage, or {node_settings.STORAGE}."
+        hint = 'Use object storage or the database, as in "Store uploaded files" in the manual.'
     return Finding("W006", message, hint)
 
 
 def of_settings(site: LocalSite) -> Iterator[Finding]:
     """Yield the findings that need the site's own settings."""
+    aliases = defaultdict(list)
     for alias in replaced_engines():
         if alias not in site.engines:
-            yield as_replaced_engine(alias, is_deployed=bool(site.deployed))
+            aliases[settings.DATABASES[alias]["ENGINE"]].append(alias)
+    for each in aliases.values():
+        yield as_replaced_engine(each, is_deployed=bool(site.deployed))
     project = Project(
         directory=site.directory,
         root=site.root,
@@ -93,20 +97,21 @@ def replaced_engines() -> list[str]:
     ]
 
 
-def as_replaced_engine(alias: str, *, is_deployed: bool) -> Finding:
-    engine = settings.DATABASES[alias]["ENGINE"]
-    place = f'DATABASES["{alias}"]["ENGINE"]'
+def as_replaced_engine(aliases: Sequence[str], *, is_deployed: bool) -> Finding:
+    """Return the finding for aliases that have the same ENGINE."""
+    engine = settings.DATABASES[aliases[0]]["ENGINE"]
+    places = [f'DATABASES["{alias}"]["ENGINE"]' for alias in aliases]
     lines = [
         "# litefs_backend/base.py, beside manage.py",
         f"from {engine} import base",
         f"from {conf.ENGINE} import base as litefs",
         "class DatabaseWrapper(litefs.DatabaseWrapper, base.DatabaseWrapper): pass",
         f"# at the end of {layout.SETTINGS_FILE if is_deployed else 'your settings'}",
-        f'{place} = "litefs_backend"',
+        *(f'{place} = "litefs_backend"' for place in places),
     ]
     if not is_deployed and not hasattr(settings, "LITEFS"):
-        lines.append('LITEFS = {"ENABLED": False}')
-    message = f"{place}: the nodes need this app's backend, and so lack what {engine!r} adds."
+        lines.append('LITEFS = {"ENABLED": False}  # for runserver; the nodes enable it')
+    message = f"{listing(places)}: the nodes need this app's backend, and so lack what {engine!r} adds."
     return Finding("W117", message, "Combine the two:", lines)
 
 

@@ -88,6 +88,11 @@ class Launcher:
         """Return the primary. Also print the findings after a failure, which they may explain."""
         if site.deployment_error:
             self._console.note(f"Warning: the nodes ignore {layout.SETTINGS_FILE}. {site.deployment_error}")
+        if site.online_reason:
+            self._console.note(
+                f"Warning: {layout.SETTINGS_FILE} was loaded with the network and production's secrets, because "
+                f"{site.online_reason}."
+            )
         with self._console.step("Copying the project and its data"):
             linked = self._copy(site)
         self._console.note(f"{not_copied.describe(site, linked)}\n\n")
@@ -103,7 +108,7 @@ class Launcher:
 
     def _check(self) -> None:
         if "default" not in self._databases and "default" in findings.replaced_engines():
-            raise DeployError(str(findings.as_replaced_engine("default", is_deployed=False)))
+            raise DeployError(str(findings.as_replaced_engine(["default"], is_deployed=False)))
         if "default" not in self._databases:
             raise DeployError(
                 f'DATABASES["default"] in {settings.SETTINGS_MODULE} is no SQLite file, and LiteFS replicates only '
@@ -147,6 +152,8 @@ class Launcher:
             )
         except NodeError as error:
             reason = str(error).partition("\n")[2].removeprefix("CommandError: ")
+            if set(findings.replaced_engines()) - set(site.engines):
+                reason = f"{reason.rstrip()}\nThe site may need its own ENGINE. See litefs_django.W117."
             raise DeployError(f"The site fails with the settings of a node:\n{reason}") from error
         if output.strip():
             self._console.note(output.rstrip())

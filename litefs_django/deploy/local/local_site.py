@@ -42,12 +42,16 @@ class LocalSite:
         self.loaded = _current_settings()
         self.deployed: Mapping[str, Any] = {}
         self.deployment_error = ""
+        self.online_reason = ""
         file = SettingsFile.read(directory, PRODUCTION)
         if file.text:
             try:
-                self.deployed = file.load(Loader.for_checkout(directory, temporary))[1].values
+                loaded = file.load(Loader.for_checkout(directory, temporary))[1]
             except DeployError as error:
                 self.deployment_error = str(error)
+            else:
+                self.deployed = loaded.values
+                self.online_reason = loaded.online_reason
         self.deploy = deploy_settings((self.deployed or self.loaded.values).get("LITEFS_DEPLOY", {}))
 
     @cached_property
