@@ -52,6 +52,7 @@ class Isolation:
     also_writable: Sequence[Path] = ()
     has_services: bool = False
     has_online_settings: bool = False
+    has_own_tmp: bool = False  # True if each write below /tmp gets a stand-in
 
     def variables(self) -> dict[str, str]:
         """Return the environment variables for `inherited`."""
@@ -74,6 +75,9 @@ class Isolation:
 
     def may_write(self, real_path: str) -> bool:
         return f"{real_path}/".startswith(self.writable) or _NO_FILE.fullmatch(real_path) is not None
+
+    def is_in_own_tmp(self, path: str) -> bool:
+        return self.has_own_tmp and path.startswith(("/tmp/", "/var/tmp/")) and not self.may_write(path)
 
     def stand_in(self, real_path: str) -> str:
         """Return the trial's own path for one outside of it."""

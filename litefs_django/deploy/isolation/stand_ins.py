@@ -12,6 +12,7 @@ import logging
 import os
 import shutil
 import sqlite3
+import stat
 import tempfile
 from collections.abc import Callable
 from contextlib import suppress
@@ -54,6 +55,7 @@ class StandIns:
         for name in ("access", "listdir", "scandir", "stat"):
             _wrap(self._use, name, os)
         _wrap(self._use, "lexists", os.path)  # not os.lstat, with which the guard resolves links
+        _wrap(self._use, "rmtree", shutil)
         initialize = logging.FileHandler.__init__
 
         def initialize_log(handler: logging.FileHandler, filename: Any, *args: Any, **kwargs: Any) -> None:
@@ -96,6 +98,10 @@ class StandIns:
                 src = self._for_writing(src, needs_content=True)
             if self._is_outside(dst) and not self._is_outside(src):
                 dst = self._for_writing(dst, needs_content=False)
+        elif not kwargs:
+            src = self._for_reading(src)
+            if self._isolation.is_in_own_tmp(real_paths.of_entry(dst)):
+                dst = self._for_writing(dst, needs_content=False)
         call(src, dst, **kwargs)
 
     def _remove(self, call: _Function, path: Any, *, dir_fd: Any = None) -> None:
@@ -121,9 +127,14 @@ class StandIns:
         return call(path, *args, **kwargs)
 
     def _for_reading(self, path: Any) -> Any:
-        if self._known and isinstance(path, str | os.PathLike):
-            return self._known.get(os.path.abspath(path), path)
-        return path
+        if not isinstance(path, str | os.PathLike):
+            return path
+        name = os.fsdecode(path)
+        if self._isolation.is_in_own_tmp(name):  # another process of the node may have written it
+            own = self._isolation.stand_in(os.path.normpath(name))
+            if _mode(own) and not stat.S_ISDIR(_mode(name)):
+                return own
+        return self._known.get(os.path.abspath(path), path) if self._known else path
 
     def _for_writing(self, path: Any, *, needs_content: bool) -> Any:
         """Return the path that the call should use."""
@@ -136,7 +147,7 @@ class StandIns:
         if self._isolation.may_write(entry) and os.path.isfile(real):  # a link in the copy of the project
             _copy(real, entry, os.replace)
             return path
-        if not _gets_stand_ins():
+        if not (self._isolation.is_in_own_tmp(real) or _gets_stand_ins()):
             return path
         own = self._prepare(real)
         if os.path.isdir(real):  # the site still reads the real one
@@ -204,6 +215,14 @@ def _wrap(wrapper: _Function, name: str, *modules: ModuleType) -> None:
     for functions in _SUPPORTS:
         if original in functions:
             functions.add(wrapped)
+
+
+def _mode(path: str) -> int:
+    """Return 0 if there is no such file. Unlike os.stat, os.lstat sees no stand-ins."""
+    try:
+        return os.lstat(path).st_mode
+    except OSError:
+        return 0
 
 
 def _is_small_file(path: str) -> bool:

@@ -50,7 +50,7 @@ def create_nodes(site: LocalSite, workspace: Path, ports: Mapping[str, int], bin
     for name, of_node in node_variables(workspace, ports).items():
         disk = Disk(workspace / name, site.places)
         variables = _with_own_paths(disk, paths) | shared | of_node
-        variables |= Isolation(disk.directory, has_services=True).variables()
+        variables |= Isolation(disk.directory, has_services=True, has_own_tmp=True).variables()
         arguments = [*workers, "--", *waiting, *_server(ports[name])]
         # litefs_run mounts LiteFS, which ISOLATED_PYTHON forbids. The settings isolate it.
         node = Node(name, ports[name], [sys.executable, "manage.py"], arguments, variables)

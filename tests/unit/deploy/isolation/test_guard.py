@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from textwrap import dedent
 
 import pytest
@@ -59,6 +60,33 @@ def test_without_the_kernel(oracle: Oracle, tmp_path: Path, has_services: bool) 
     """
     with oracle.unchanged():
         run(oracle, code, Isolation(tmp_path / "trial", has_services=has_services))
+
+
+def test_fixed_paths_in_tmp(oracle: Oracle, tmp_path: Path) -> None:
+    """A view leaves files for a worker, in a directory that runserver has created."""
+    oracle.checkout.add({"trial.py": SETTINGS})
+    isolation = Isolation(tmp_path / "trial", has_services=True, has_own_tmp=True)
+    with TemporaryDirectory(dir="/tmp") as directory:
+        Path(directory, "report").write_text("real")
+        before = snapshot(Path(directory))
+        view = f"""
+            spool = Path({directory!r})
+            os.makedirs(spool / "new/events", exist_ok=True)
+            (spool / "part").write_text("event")
+            (spool / "part").rename(spool / "new/events/1")
+            (spool / "report").write_text("own")
+        """
+        worker = f"""
+            spool = Path({directory!r})
+            assert (spool / "report").read_text() == "own"
+            assert [each.read_text() for each in (spool / "new/events").iterdir()] == ["event"]
+            (spool / "report").unlink()
+            shutil.rmtree(spool / "new")
+            assert not os.path.exists(spool / "new")
+        """
+        run(oracle, view, isolation)
+        run(oracle, worker, isolation)
+        assert snapshot(Path(directory)) == before
 
 
 def test_ordinary_code(oracle: Oracle, tmp_path: Path) -> None:
