@@ -13,6 +13,7 @@ from tempfile import SpooledTemporaryFile
 from typing import IO, Any
 
 from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
 from django.core.handlers.asgi import ASGIRequest
 from django.core.handlers.wsgi import WSGIRequest
 from django.http import HttpRequest, UnreadablePostError
@@ -155,7 +156,14 @@ class OriginalRequest(ABC):
 
 def keep_original(request: HttpRequest) -> OriginalRequest:
     """Store the current state of the request, and remove the headers that nodes send each other."""
-    return _AsgiOriginal(request) if isinstance(request, ASGIRequest) else _WsgiOriginal(request)
+    if isinstance(request, ASGIRequest):
+        return _AsgiOriginal(request)
+    if not hasattr(request, "environ"):
+        raise ImproperlyConfigured(
+            f"litefs_django cannot forward the requests of {type(request).__module__}. Let Django's own handler serve "
+            'HTTP. With Channels, add "http": get_asgi_application() to the ProtocolTypeRouter.'
+        )
+    return _WsgiOriginal(request)
 
 
 def _pop_our_headers(meta: dict[str, Any]) -> tuple[str | None, str | None, str]:

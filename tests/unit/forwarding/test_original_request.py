@@ -4,6 +4,7 @@ import io
 from typing import Any
 
 import pytest
+from django.core.exceptions import ImproperlyConfigured
 from django.core.handlers.asgi import ASGIRequest
 from django.core.handlers.wsgi import WSGIRequest
 from django.http import HttpRequest
@@ -149,3 +150,9 @@ def test_a_body_from_djangos_test_client() -> None:
     original = keep_original(request)
     original.read_small_body()
     assert request.POST["name"] == original.copy().POST["name"] == "Ada"
+
+
+def test_a_request_of_another_handler() -> None:
+    """Channels 3 has its own, for a router without "http"."""
+    with pytest.raises(ImproperlyConfigured, match="get_asgi_application"):
+        keep_original(HttpRequest())
