@@ -28,6 +28,7 @@ from litefs_django.deploy.isolation.rules import Isolation
 MAX_SIZE = 100 << 20  # bytes of a file that is copied; the local nodes copy each SQLite file
 _SUPPORTS = (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks, os.supports_effective_ids)
 _Function = Callable[..., Any]
+_real_lstat = os.lstat
 
 
 class StandIns:
@@ -54,7 +55,8 @@ class StandIns:
             _wrap(self._remove, name, os)
         for name in ("access", "listdir", "scandir", "stat"):
             _wrap(self._use, name, os)
-        _wrap(self._use, "lexists", os.path)  # not os.lstat, with which the guard resolves links
+        _wrap(self._use, "lexists", os.path)
+        _wrap(self._lstat, "lstat", os)
         _wrap(self._use, "rmtree", shutil)
         initialize = logging.FileHandler.__init__
 
@@ -125,6 +127,16 @@ class StandIns:
         if kwargs.get("dir_fd") is None:
             path = self._for_reading(path)
         return call(path, *args, **kwargs)
+
+    def _lstat(self, call: _Function, path: Any, *, dir_fd: Any = None) -> Any:
+        """The guard resolves links with this call. So a stand-in must neither hide a real file, nor be a link."""
+        try:
+            return call(path, dir_fd=dir_fd)
+        except FileNotFoundError:
+            own = self._for_reading(path)
+            if dir_fd is not None or own is path or stat.S_ISLNK(_mode(own)):
+                raise
+            return call(own)
 
     def _for_reading(self, path: Any) -> Any:
         if not isinstance(path, str | os.PathLike):
@@ -218,9 +230,9 @@ def _wrap(wrapper: _Function, name: str, *modules: ModuleType) -> None:
 
 
 def _mode(path: str) -> int:
-    """Return 0 if there is no such file. Unlike os.stat, os.lstat sees no stand-ins."""
+    """Return 0 if there is no such file. Ignore the stand-ins."""
     try:
-        return os.lstat(path).st_mode
+        return _real_lstat(path).st_mode
     except OSError:
         return 0
 

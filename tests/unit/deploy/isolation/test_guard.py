@@ -72,6 +72,7 @@ def test_fixed_paths_in_tmp(oracle: Oracle, tmp_path: Path) -> None:
         view = f"""
             spool = Path({directory!r})
             os.makedirs(spool / "new/events", exist_ok=True)
+            assert os.lstat(spool / "new/events").st_uid == os.getuid()
             (spool / "part").write_text("event")
             (spool / "part").rename(spool / "new/events/1")
             (spool / "report").write_text("own")
