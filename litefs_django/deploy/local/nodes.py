@@ -89,14 +89,15 @@ class Node:
                         sys.stdout.flush()
 
     def is_running(self) -> bool:
-        return self.process is not None and self.process.poll() is None
+        return self.process is not None and not _has_exited(self.process)
 
     def take_exit_code(self) -> int | None:
         """Return the return code once, if the node has ended without `kill` or `stop`."""
-        code = self.process.poll() if self.process is not None else None
-        if code is not None:
-            self.process = None
-        return code
+        process = self.process
+        if process is None or not _has_exited(process):
+            return None
+        self.process = None
+        return process.wait()
 
     def kill(self) -> None:
         """Kill all processes of the node, as in a power failure."""
@@ -123,7 +124,7 @@ class Node:
         """Return this node. Raise NodeError, with its output, if it has exited."""
         if not self.is_running():
             wait([self._reading], 1)
-            self.process = None
+            self.take_exit_code()
             raise NodeError(f"{self.name} has exited during its start:\n{''.join(self.output).rstrip()}")
         return self
 
@@ -150,6 +151,14 @@ class Node:
         if ended.returncode:
             raise NodeError(f"manage.py {arguments[0]} failed on {self.name}:\n{ended.stdout.rstrip()}")
         return ended.stdout
+
+
+def _has_exited(process: subprocess.Popen[str]) -> bool:
+    """Avoid Popen.poll(): Ctrl-C in that method can leave its lock taken, and wait() then never returns."""
+    try:
+        return os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
+    except ChildProcessError:  # it has been waited for
+        return True
 
 
 def answers(port: int, path: str) -> bool:

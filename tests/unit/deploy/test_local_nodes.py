@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from django.core.files.storage import FileSystemStorage
@@ -13,6 +14,7 @@ from django.test import override_settings
 
 from litefs_django.deploy.local import disks, findings, log, not_copied
 from litefs_django.deploy.local.local_site import LocalSite
+from litefs_django.deploy.local.nodes import Node
 from litefs_django.deploy.review.findings import Finding
 from tests.unit.deploy.checkout import FIRST, Checkout
 
@@ -106,3 +108,17 @@ def test_an_application_that_imports_models_first(tmp_path: Path) -> None:
     code = "from litefs_django.deploy.local.application import load; print(load('shop.routing.application'))"
     variables = os.environ | {"DJANGO_SETTINGS_MODULE": "shop.settings"}
     assert subprocess.check_output([sys.executable, "-c", code], cwd=checkout.path, env=variables) == b"User\n"
+
+
+def test_ctrl_c_during_a_check_of_a_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The fake stands for a signal just after Popen has taken its lock. The node could then never be stopped."""
+    node = Node("web1", 8001, ["sh", "-c", "exec sleep 60"], [], {})
+    node.start()
+    try:
+        with monkeypatch.context() as patch:
+            patch.setattr(node.process, "_waitpid_lock", Mock(acquire=Mock(side_effect=InterruptedError)))
+            assert node.is_running()
+            assert node.take_exit_code() is None
+    finally:
+        node.stop()
+    assert not node.is_running()
