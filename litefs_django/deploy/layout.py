@@ -37,6 +37,7 @@ NEWEST_GENERATION = STATE / "newest_generation"  # the highest one that another 
 SCHEDULED = STATE / "scheduled"  # the last result of each scheduled command
 DOWNLOAD = STATE / "download"
 RESTORED = STATE / "restored"
+RESTORED_MOMENTS = STATE / "litefs/restored.json"  # from litefs_recover
 READER_COPY = STATE / "reader_copy"
 
 RUN = Path("/run/litefs-site")

@@ -19,7 +19,11 @@ _OPTIONS: dict[str, tuple[Sequence[str], str | None, str]] = {
     "--dry-run": (["", "--rollback", "--restore"], None, "Print the plan, and change nothing."),
     "--update-requirements": (_DEPLOYING, None, "Deploy with the newest versions that the requirements allow."),
     "--keep-serving": (_DEPLOYING, None, "Let the old release serve during the migrations, with the new tables."),
-    "--replace-secrets": (_DEPLOYING, None, "Let the deploy remove variables, revert them, or change SECRET_KEY."),
+    "--replace-secrets": (
+        [*_DEPLOYING, "--rollback", "--restore"],
+        None,
+        "Let the command remove variables, revert them, or change SECRET_KEY.",
+    ),
     "--node": (["--logs", "--manage"], "NODE", "Use this node."),
     "--since": (["--logs"], "TIME", "The start, like 17:59, or an age like 15m."),
     "--until": (["--logs"], "TIME", "The end."),

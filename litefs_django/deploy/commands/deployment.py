@@ -132,6 +132,7 @@ class Deployment:
                 data if copies_data else None,
                 clearance.dns,
                 keeps_serving=keeps_serving,
+                replaces_secrets=replaces_secrets,
                 is_new_site=self._is_new_site,
                 has_alert_urls="alerts" in site.extras,
                 has_database_cache=site.has_database_cache,
@@ -147,12 +148,12 @@ class Deployment:
             time = datetime.now(UTC).isoformat() if updates_requirements else time
             return builder.write(archive, secrets["LITEFS_SECRET"], replaced, time), archive
 
-    def roll_back(self) -> None:
+    def roll_back(self, *, replaces_secrets: bool) -> None:
         with self._locks() as stack:
             self._check_rollback(stack)
             if self.cluster.newest is not None:
                 installing.claim_machines(self.cluster, installing.cluster_secrets(self.cluster))
-            roll_back(self.cluster, self._console, self._temporary)
+            roll_back(self.cluster, self._console, self._temporary, replaces_secrets=replaces_secrets)
 
     def _check_rollback(self, stack: ExitStack | None) -> None:
         with self._console.step("Checking the machines"):

@@ -19,6 +19,7 @@ from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout import migrating, rollback, switching
 from litefs_django.deploy.rollout.history import History
 from litefs_django.deploy.rollout.installing import fetch_stored, find_stored, names
+from litefs_django.deploy.rollout.old_secrets import IN_THE_DATA, OldSecrets
 from litefs_django.moments import format_moment, parse_moment
 
 # Not a task, because earlier releases would lack it.
@@ -73,6 +74,7 @@ def plan_rollback(cluster: Cluster, directory: Path) -> Iterator[str]:
     target = rollback.choose_links(cluster, history)[0]
     release = fetch_stored(cluster, target, directory, cluster.deploy.machines)[0]
     yield f"Release: {release.id}, {'as now' if release.id == history.deployed else f'in place of {history.deployed}'}."
+    yield from OldSecrets.find(cluster, history.deployed, target).describe()
     sources = rollback.find_sources(cluster, history, {target, release.id})
     if primary is None or not {target, *sources} <= set(primary.facts.releases):
         yield "Migrations and writes: unknown until the rollback has a primary with both releases."
@@ -93,6 +95,7 @@ def plan_restore(cluster: Cluster, restore: Restore, directory: Path) -> Iterato
     def describe_release(id: str, nodes: list[str] | None = None) -> Iterator[str]:
         release = fetch_stored(cluster, id, directory, nodes)[0]
         yield f"Release: {release.id}."
+        yield from OldSecrets.find(cluster, restore.current, id).describe()
         yield from _describe_restarts(cluster, release, _lease_ttl(find_stored(cluster, id), id), cluster.running)
 
     if restore.needs_only_switch:
@@ -106,6 +109,7 @@ def plan_restore(cluster: Cluster, restore: Restore, directory: Path) -> Iterato
     if not state["has_backup"]:
         raise DeployError('The site has no backup. For the future, set LITEFS["BACKUP"], and deploy.')
     yield f"Data: as of {moment}. {restore.primary.name} keeps a copy of the present data."
+    yield IN_THE_DATA
     yield _describe_hold(cluster)
     yield from describe_release(restore.current)
     yield "Migrations: the release applies those that the restored data lacks."

@@ -17,6 +17,7 @@ from litefs_django.deploy.rollout import installing
 from litefs_django.deploy.rollout.dns_setup import DnsSetup
 from litefs_django.deploy.rollout.final_check import finish
 from litefs_django.deploy.rollout.history import History
+from litefs_django.deploy.rollout.old_secrets import describe_survivors
 from litefs_django.deploy.rollout.starting import check_lost, start_nodes
 from litefs_django.deploy.rollout.switching import Switch
 
@@ -64,6 +65,7 @@ class Removal:
         self._directory = directory
         self._dns = DnsSetup(cluster, console, project)
         self._remaining = remaining
+        self._environment_file = remaining.environment_path(project)
         for machine in list(cluster.machines):
             try:
                 preflight.check_owner(cluster, machine)
@@ -108,6 +110,8 @@ class Removal:
         survivors = [machine for machine in cluster.data_nodes if machine.facts.generation]
         if cluster.primary is None:
             check_lost(cluster, survivors[0], self._remaining.machines)
+            if warning := describe_survivors(cluster, self._history.deployed, self._environment_file):
+                console.note(warning)
             lost = [name for name in cluster.deploy.machines if name not in self._remaining.machines]
             removal = f" This removes {', '.join(lost)} from {file}." * bool(lost)
             console.confirm(

@@ -16,6 +16,7 @@ from litefs_django.deploy.rollout import installing
 from litefs_django.deploy.rollout.data_change import change_data
 from litefs_django.deploy.rollout.history import History
 from litefs_django.deploy.rollout.migrating import require_space
+from litefs_django.deploy.rollout.old_secrets import IN_THE_DATA, OldSecrets
 from litefs_django.deploy.rollout.switching import Switch
 
 # Not a task: those of earlier releases fail in the same way for missing migrations as for any other error.
@@ -53,9 +54,9 @@ class Restore:
         is_other = self._earlier not in ("", self.current)
         return self._earlier if is_other and installing.can_run(self._cluster, self._earlier, nodes) else ""
 
-    def run(self) -> None:
+    def run(self, *, replaces_secrets: bool = False) -> None:
         cluster = self._cluster
-        release, switch = self._switch_again() if self.needs_only_switch else self._replace_data()
+        release, switch = self._switch_again() if self.needs_only_switch else self._replace_data(replaces_secrets)
         switch.complete(cluster.running)
         cluster.each(lambda machine: machine.change("configure_public", release.id), cluster.data_nodes, may_die=True)
         cluster.mark_as_done()
@@ -73,7 +74,7 @@ class Restore:
         switch.one_by_one()
         return release, switch
 
-    def _replace_data(self) -> tuple[Release, Switch]:
+    def _replace_data(self, replaces_secrets: bool) -> tuple[Release, Switch]:
         console, primary, release = self._console, self.primary, self._install(self.current)
         with console.step("Reading the backup"):
             found = primary.task(release.id, "restore_copies", moment=self.moment)
@@ -89,6 +90,10 @@ class Restore:
             console.insist(problem, "Restore again")
         console.note("\n".join(found["lines"]))
         release, previous = (release, self._previous) if fits else self._choose_for_older_data(release)
+        console.note(IN_THE_DATA)
+        is_begun = self.last.action == "--restore" and not self.last.is_done and self.last.target == release.id
+        secrets = OldSecrets.find(self._cluster, self.current, release.id)
+        secrets.confirm(console, has_consent=replaces_secrets or is_begun)
         console.confirm(f"Replace the site's data, and keep the present data on {primary.name}")
         switch = self._begin(release, previous, values=[self._typed], moment=exact, changes_data=True)
         with console.step("Replacing the data, while writes wait"):

@@ -23,6 +23,7 @@ SUBCOMMANDS = {
     "--download": Subcommand("download", "Get the databases and the uploads.", "DIRECTORY", "?"),
     "--shrink": Subcommand("shrink", "Return a database's unused space to the disks.", "ALIAS", "?"),
     "--secret-key": Subcommand("secret-key", "Print the site's SECRET_KEY."),
+    "--get-secrets": Subcommand("get-secrets", "Write a lost .env.production again."),
     "--stop": Subcommand("stop", "Stop a node.", "NODE"),
     "--restart": Subcommand("restart", "Start or restart a node.", "NODE"),
     "--resync": Subcommand("resync", "Replace a node's data with a copy of the primary's.", "NODE"),

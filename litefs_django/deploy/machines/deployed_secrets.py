@@ -11,6 +11,10 @@ from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.environment_file import from_shell
 
 
+def read_variables(machine: Machine, release: str) -> dict[str, str]:
+    return from_shell(machine.ask("release_file", release, "environment"))
+
+
 @dataclass(frozen=True)
 class DeployedSecrets:
     """`replaced` has digests of the values that earlier deploys have replaced. They reveal an old file."""
@@ -25,11 +29,11 @@ class DeployedSecrets:
     @classmethod
     def read(cls, machine: Machine) -> DeployedSecrets:
         facts = machine.facts
-        script, manifest = (machine.ask("release_file", facts.current, it) for it in ("environment", "release.json"))
-        fields = json.loads(manifest)
+        variables = read_variables(machine, facts.current)
+        fields = json.loads(machine.ask("release_file", facts.current, "release.json"))
         replaced, time = fields.get("replaced_secrets", []), fields.get("requirements_time", "")
         warnings = fields.get("known_warnings", ())
-        return cls(from_shell(script), replaced, facts.secret_key, facts.litefs_secret, time, warnings)
+        return cls(variables, replaced, facts.secret_key, facts.litefs_secret, time, warnings)
 
     def changed(self, new: Mapping[str, str]) -> list[str]:
         """Return the names of the variables that are added, changed or removed."""

@@ -56,6 +56,15 @@ class Leftovers:
         columns -= {each.column for each in meta.local_fields}
         return [_Field(meta.app_label, meta.model_name, column) for column in columns]
 
+    def newer_than_release(self) -> list[str]:
+        """Return those of `unknown` that no known migration of their app follows, as one follows deleted old ones."""
+        last: dict[str, int] = {}
+        for name, id in self._ids.items():
+            if name in self._known:
+                app = name.partition(".")[0]
+                last[app] = max(id, last.get(app, 0))
+        return [it for it in self.unknown if it not in self._ids or self._ids[it] > last.get(it.partition(".")[0], 0)]
+
     def lost_columns(self, pending: Iterable[Migration], migrated: sqlite3.Connection) -> list[str]:
         """Return the columns of `unknown` that `pending` has dropped or overwritten in the `migrated` copy."""
         after, added = set(migrated.execute(_COLUMNS)), set(_added_fields(pending))

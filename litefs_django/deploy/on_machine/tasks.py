@@ -22,9 +22,11 @@ from litefs_django.deploy import layout
 from litefs_django.deploy.common.site import check_texts
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.on_machine import copies, migrations, unapplying
+from litefs_django.deploy.on_machine.key_hash import record_key
 from litefs_django.deploy.on_machine.migrations import plan_way_back
 from litefs_django.deploy.on_machine.old_uploads import import_uploads
 from litefs_django.deploy.on_machine.rehearsal import rehearse
+from litefs_django.deploy.on_machine.restored_data import inspect_restored
 from litefs_django.deploy.on_machine.stored_domains import check_stored_domains
 from litefs_django.deploy.on_machine.trial import try_server
 
@@ -87,8 +89,10 @@ _ALL: list[Callable[..., object]] = [
     copies.sizes,
     databases_with_tables,
     import_uploads,
+    inspect_restored,
     migrations.known_migrations,
     plan_way_back,
+    record_key,
     rehearse,
     trial,
     unapply,

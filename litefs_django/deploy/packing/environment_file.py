@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 import subprocess
@@ -100,6 +101,33 @@ def check_not_committed(path: Path) -> None:
                 f"{path} contains secrets, but git does not ignore it. Add {path.name} to .gitignore. If it is "
                 f'committed, also run "git rm --cached {shlex.quote(path.name)}", and change the secrets.'
             )
+
+
+def create_environment_file(path: Path, variables: Mapping[str, str]) -> None:
+    """Write a new file that only this user can read. Raise DeployError, or OSError if it exists."""
+    text = "".join(_as_line(name, variables) for name in variables)
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    check_not_committed(path)
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    try:
+        with open(descriptor, "w", encoding="utf-8") as file:
+            file.write(text)
+            file.flush()
+            os.fsync(descriptor)
+    except BaseException:
+        path.unlink()
+        raise
+
+
+def _as_line(name: str, variables: Mapping[str, str]) -> str:
+    """Return a line that gives exactly this value; if possible, also in dotenv libraries. There are no escapes."""
+    value = variables[name]
+    quotes = ("'", '"', "") if re.search(r"""[\s#$'"]""", value) else ("",)
+    entries = (_ENTRY.match(f"{name}={quote}{value}{quote}\n") for quote in quotes)
+    exact = [entry for entry in entries if entry and entry["name"] == name and _value(entry) == value]
+    if not exact:
+        raise DeployError(f"An environment file cannot hold the value of {name}. Nothing was written.")
+    return min(exact, key=lambda entry: bool(_doubt(entry, variables))).string
 
 
 def as_shell(variables: Mapping[str, str]) -> str:

@@ -12,7 +12,7 @@ from litefs_django.deploy.machines import health
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.release import Release
-from litefs_django.deploy.rollout import installing, new_cluster
+from litefs_django.deploy.rollout import installing, new_cluster, rebuilding
 from litefs_django.deploy.rollout.dns_setup import DnsSetup
 from litefs_django.deploy.rollout.final_check import finish
 from litefs_django.deploy.rollout.first_data import LocalData
@@ -42,6 +42,7 @@ class Rollout:
         dns: DnsSetup,
         *,
         keeps_serving: bool,
+        replaces_secrets: bool,
         is_new_site: bool,
         has_alert_urls: bool,
         has_database_cache: bool,
@@ -61,9 +62,9 @@ class Rollout:
         if has_alert_urls:
             self._check_alerts(release)
         dns.install(release)
-        self._start(release)
+        self._start(release, backup)
         if not self._current:
-            data = self._choose_first_data(release, backup, data, had_data=had_data)
+            data = self._choose_first_data(release, backup, data, had_data=had_data, replaces_secrets=replaces_secrets)
         if data is not None:
             with self._console.step(f"Copying {data}"):
                 data.copy_to(cluster, cluster.wait_for_primary(), release, self._directory, self._console)
@@ -73,6 +74,8 @@ class Rollout:
         if not self._current:
             self._check_stored_domains(release)
         dns.hand_over()
+        if backup:
+            rebuilding.record_key(cluster, self._console, release)
         finish(cluster, self._console, release, dns)
 
     def _rehearse_and_switch(
@@ -103,13 +106,19 @@ class Rollout:
                 )
             self._console.insist(problem, "Deploy nevertheless")
 
-    def _start(self, release: Release) -> None:
+    def _start(self, release: Release, backup: str) -> None:
         """Without a primary, the trial could not compare the release with the tables."""
         cluster = self._cluster
         is_repair = cluster.primary is None or is_any_pinned(cluster)
+        had_data = any(machine.facts.has_data for machine in cluster.data_nodes)
         if cluster.primary is None or not self._current:
             cluster.store_intent(self._history.plan(release.id, generation=cluster.next_generation()))
             start_nodes(cluster, self._console, release, is_new_cluster=not self._current)
+        if backup and self._current:
+            if not any(machine.facts.generation for machine in cluster.data_nodes):  # only a witness has survived
+                rebuilding.check_restored(cluster, self._console, release, replaces_secrets=False)
+            elif not had_data:
+                rebuilding.note_moments(cluster, self._console)
         if is_repair and self._current not in ("", release.id):
             self._check_not_older(release, self._current, may_be_broken=True)
 
@@ -139,7 +148,7 @@ class Rollout:
             self._console.note(f"Warning: {warning}")
 
     def _choose_first_data(
-        self, release: Release, backup: str, data: LocalData | None, *, had_data: bool
+        self, release: Release, backup: str, data: LocalData | None, *, had_data: bool, replaces_secrets: bool
     ) -> LocalData | None:
         """Say which data the site starts with, and return what to copy. Raise DeployError if a backup is missing."""
         cluster, note = self._cluster, self._console.note
@@ -149,10 +158,12 @@ class Rollout:
             if data is None:
                 reason = f"{backup} contains no backup" if backup else "there is no backup to restore"
                 note(f"The site starts with an empty database: the machines are new, and {reason}.")
-        elif not backup or (had_data and new_cluster.is_new_site(cluster)):  # an earlier deploy may have copied it
+        elif not backup or (had_data and new_cluster.is_new_site(cluster) and not rebuilding.restored_moments(cluster)):
+            # An earlier deploy has copied it.
             note("The site starts with the data that the machines already have.")
         else:
             note(f"The site starts with the data of the backup in {backup}.")
+            rebuilding.check_restored(cluster, self._console, release, replaces_secrets=replaces_secrets)
             if data is not None and data.uploads is not None:
                 note(f"Skipped {data.uploads}: the backup has the site's uploads.")
                 return replace(data, uploads=None)

@@ -52,7 +52,7 @@ class DnsSetup:
         cluster, deploy = self._cluster, self._cluster.deploy
         if not deploy.dns:
             return
-        deployed = _read_configs(cluster)
+        deployed = read_configs(cluster)
         same = next((each for each in deployed if each.provider == deploy.dns), None)
         options = dns_options(deploy.environment_path(self._project)) or (same.options if same else {})
         zones = {domain: zone for domain, zone in same.zones.items() if domain in deploy.domains} if same else {}
@@ -70,7 +70,7 @@ class DnsSetup:
 
     def update_machines(self, release: Release) -> None:
         """Give the deployed service the site's present machines. Call this instead of the other steps."""
-        if deployed := _read_configs(self._cluster):
+        if deployed := read_configs(self._cluster):
             self._set_machines(deployed[0], deployed)
             keeping = next(machine for machine in self._cluster.machines if machine.facts.has_dns)
             self.install(release, keeping.ask("link_name", str(layout.DNS_PROGRAM)))
@@ -240,7 +240,7 @@ def _as_deploy_error(error: ProviderError, job: Job, place: str, env_file: str) 
     )
 
 
-def _read_configs(cluster: Cluster) -> list[Config]:
+def read_configs(cluster: Cluster) -> list[Config]:
     """Return the machines' configurations, the newest first. A new token alone changes no generation."""
     machines = [each for each in cluster.machines if each.facts.has_dns]
     texts = cluster.each(lambda machine: machine.ask("content", str(layout.DNS_CONFIG)), machines)

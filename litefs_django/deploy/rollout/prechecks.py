@@ -139,7 +139,10 @@ class Clearance:
         path, old = self._cluster.deploy.environment_path(self._file.project), deployed.variables if deployed else {}
         if not exists(path):
             if old:
-                self._console.note(f"This computer has no {path.name}, so the machines keep their variables.")
+                self._console.note(
+                    f"This computer has no {path.name}, so the machines keep their variables. "
+                    "`litefs_deploy get-secrets` writes that file again."
+                )
             return old
         with self.refusals.collecting():
             check_not_committed(path)

@@ -21,6 +21,7 @@ from litefs_django.deploy.rollout.data_change import change_data
 from litefs_django.deploy.rollout.final_check import finish
 from litefs_django.deploy.rollout.history import History
 from litefs_django.deploy.rollout.installing import names
+from litefs_django.deploy.rollout.old_secrets import OldSecrets
 from litefs_django.deploy.rollout.starting import start_nodes
 from litefs_django.deploy.rollout.switching import Switch
 
@@ -51,7 +52,7 @@ class _WayBack:
         return [name for name in self.names if self.own_code is None or name in self.own_code or name not in new]
 
 
-def roll_back(cluster: Cluster, console: Console, directory: Path) -> None:
+def roll_back(cluster: Cluster, console: Console, directory: Path, *, replaces_secrets: bool) -> None:
     """Finish an interrupted rollback, undo a deploy that has not served, or return to the release before."""
     history = History(cluster)
     last, (target, previous) = history.last, choose_links(cluster, history)
@@ -59,6 +60,8 @@ def roll_back(cluster: Cluster, console: Console, directory: Path) -> None:
         console.note(f"The last rollback or restore has not reached {names(history.late)}. The site keeps its release.")
     if last.action == "--rollback" and last.is_done and target != history.good:
         console.confirm(f"The last rollback, to release {history.good}, is complete. Go further back, to {target}")
+    is_begun = last.action == "--rollback" and not last.is_done
+    OldSecrets.find(cluster, history.deployed, target).confirm(console, has_consent=replaces_secrets or is_begun)
     release = _go_back(cluster, console, directory, history, (target, previous), cluster.machines)
     finish(cluster, console, release)
 
@@ -101,6 +104,9 @@ def roll_back_failure(
         cluster.each(Machine.read_facts, may_die=True)
         cluster.read_status()
         history, links = History(cluster, has_failed=True), (failed.last_good, failed.earlier)
+        # The site may be down, so this does not wait for an answer.
+        secrets = OldSecrets.find(cluster, failed.target, failed.last_good)
+        secrets.confirm(console, has_consent=True)
         release = _go_back(cluster, console, directory, history, links, machines, new)
         cluster.mark_as_done()
     except DeployError as second:
@@ -108,7 +114,7 @@ def roll_back_failure(
             f"{error}\nThe site was not rolled back, and may be unable to save anything. Correct the release, and "
             f"deploy again. {_EDITS_ARE_SKIPPED}\n{second}"
         )
-    return DeployError(f"{error} All machines run release {release.id} again.")
+    return DeployError("\n".join([f"{error} All machines run release {release.id} again.", *secrets.describe()]))
 
 
 def _go_back(

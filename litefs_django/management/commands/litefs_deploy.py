@@ -18,6 +18,7 @@ import litefs_django.management.unix_only  # noqa: F401
 from litefs_django.deploy.commands import cluster_secret, download, logs, nodes, shrinking, status, upgrade_os
 from litefs_django.deploy.commands.arguments import Parser, choose_action, quoted
 from litefs_django.deploy.commands.deployment import Deployment
+from litefs_django.deploy.commands.getting_secrets import get_secrets
 from litefs_django.deploy.commands.restoring import Restore
 from litefs_django.deploy.common import tracebacks
 from litefs_django.deploy.console import Console
@@ -81,8 +82,8 @@ def _run(console: Console, options: dict[str, Any], temporary: Path) -> None:
         _run(console, options | {"remove": None, "recover": False}, temporary)
 
 
-def _dispatch(action: str, deployment: Deployment, console: Console, options: dict[str, Any], temporary: Path) -> int:
-    """Return the exit code."""
+def _run_unlocked(action: str, deployment: Deployment, console: Console, options: dict[str, Any]) -> int:
+    """Return the exit code of a subcommand that takes no lock."""
     match action:
         case "--manage":
             return status.manage(deployment.cluster, options["manage"], options["node"])
@@ -93,10 +94,20 @@ def _dispatch(action: str, deployment: Deployment, console: Console, options: di
             logs.show_logs(deployment.cluster, console, options["node"], selection, follows=sys.stdout.isatty())
         case "--secret-key":
             console.note(status.secret_key(deployment.cluster))
+        case "--get-secrets":
+            get_secrets(deployment.cluster, console, find_manage_py("litefs_deploy").parent)
+    return 0
+
+
+def _dispatch(action: str, deployment: Deployment, console: Console, options: dict[str, Any], temporary: Path) -> int:
+    """Return the exit code."""
+    match action:
+        case "--manage" | "--status" | "--logs" | "--secret-key" | "--get-secrets":
+            return _run_unlocked(action, deployment, console, options)
         case _ if options["dry_run"]:
             _plan(action, deployment, options)
         case "--rollback":
-            deployment.roll_back()
+            deployment.roll_back(replaces_secrets=options["replace_secrets"])
         case "--remove":
             deployment.remove(list(dict.fromkeys(options["remove"])))
         case "--recover":
@@ -135,7 +146,9 @@ def _operate(action: str, cluster: Cluster, console: Console, options: dict[str,
         nodes.stop(cluster, console, options["stop"])
     else:
         operations: dict[str, Callable[[], None]] = {
-            "--restore": lambda: Restore(cluster, console, options["restore"], temporary).run(),
+            "--restore": lambda: Restore(cluster, console, options["restore"], temporary).run(
+                replaces_secrets=options["replace_secrets"]
+            ),
             "--shrink": lambda: shrinking.shrink(cluster, console, options["shrink"] or "default"),
             "--update": lambda: upgrade_os.update(cluster, console),
             "--restart": lambda: nodes.restart(cluster, console, options["restart"]),

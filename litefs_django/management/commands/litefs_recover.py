@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import json
 import sqlite3
 import time
 from collections.abc import Collection, Iterator
@@ -17,7 +18,7 @@ from litefs_django._litefs.backup.node_record import NodeRecord, Permit
 from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.databases.transaction_files import ltx_files, read_header
 from litefs_django._litefs.errors import MountError
-from litefs_django._litefs.system.atomic_file import AtomicFile
+from litefs_django._litefs.system.atomic_file import AtomicFile, write_atomically
 from litefs_django._litefs.system.paths import exists
 from litefs_django._litefs.system.supervised import is_supervised
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
@@ -178,6 +179,8 @@ class Command(LiteFSCommand):
                     raise _NoTables(f"{file} had no tables at that time.")
             if _has_tables(database):
                 return
+            if file in database_names().values():
+                self._record_moment(file, chosen.end.time / 1000)
             try:
                 call_command("litefs_import", database.database_file.path, part.path, interactive=False, verbosity=0)
             except CommandError:
@@ -186,6 +189,14 @@ class Command(LiteFSCommand):
                 self._wait_until_saved(database)
                 return  # unless it has the import, the next primary repeats it
         self.log(f"Restored {file} as it was after its last transaction at {format_moment(chosen.end.time / 1000)}.")
+
+    def _record_moment(self, file: str, moment: float) -> None:
+        """Store the Unix time for litefs_deploy. This precedes the import, which no later start repeats."""
+        path = self._settings.data_path / "restored.json"
+        moments = {}
+        with suppress(FileNotFoundError, ValueError):
+            moments = json.loads(path.read_text())
+        write_atomically(path, json.dumps(moments | {file: moment}))
 
 
 @contextmanager

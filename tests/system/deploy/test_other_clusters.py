@@ -105,11 +105,21 @@ def test_loss_of_all_machines(project: Project, machines: Machines) -> None:
     machines.run(1, "sed -i '1i printf Welcome' /root/.bashrc")
     undo_a_mistake(project, machines)
     machines.run(1, "sed -i 1d /root/.bashrc")
+    key = project.deploy("secret-key").splitlines()[-1]
     lose_the_machine(machines, 2)
     project.replace(SETTINGS, "root@10.0.0.1", "root@10.0.0.2")
     project.manage("migrate", "--verbosity=0")
     project.write("media/local.txt", "for development")
+    output = project.deploy(DOMAIN, "root@10.0.0.2", "--noinput", "--copy-data", code=1)
+    assert "was used with another SECRET_KEY" in output
+    assert request(machines, 2)[0] == 0
+    project.write(".env.production", f"SECRET_KEY={key}\n")
     output = project.deploy("--noinput", "--copy-data")
+    assert "SECRET_KEY" not in output
+    assert "Restored db.sqlite3 as it was after its last transaction at " in output
+    (project.path / ".env.production").unlink()
+    assert key not in project.deploy("get-secrets")
+    assert (project.path / ".env.production").read_text() == f"SECRET_KEY={key}\n"
     assert "The site starts with the data of the backup in file:///backup." in output
     assert output.endswith("Healthy.\n")
     assert texts(machines, 2) == ["since", "kept"]
@@ -148,7 +158,7 @@ def test_witness_and_mistakes_around_the_loss_of_all_machines(project: Project, 
     assert f"litefs_deploy {DOMAIN} root@10.0.0.2 root@10.0.0.3 --witness=root@10.0.0.4\n" in output
     assert request(machines, 2)[0] == 0
     project.replace(SETTINGS, "///typo", "///backup")
-    output = project.deploy("--copy-data")
+    output = project.deploy("--copy-data", "--replace-secrets")
     assert "starts with the data of the backup" in output
     assert "the cluster already has data" in output
     assert texts(machines, 2) == texts(machines, 3) == ["kept"]

@@ -121,6 +121,7 @@ class World:
         self.primary = "web1"
         self.applied: list[str] = []
         self.restored: set[str] = set()  # the databases with data from the backup
+        self.environments: dict[str, str] = {}  # the script of each version of the code
         self.position = 1
         self.undone: set[str] = set()  # migrations that no deploy has asked for since they were unapplied
         self.is_unsettled = False  # the data has changed, and no machine is switched to its release
@@ -250,6 +251,8 @@ class World:
         match function:
             case "facts":
                 return self.facts(name)
+            case "release_file" if words[1] == "environment":
+                return self.environments.get(code_of(words[0]), "")
             case "release_file":
                 return json.dumps(manifest(words[0])) if words[1] == "release.json" else _ARCHIVES[words[0]]
             case "await_server":

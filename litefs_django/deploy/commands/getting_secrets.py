@@ -1,0 +1,35 @@
+"""Writes the environment file again, from the variables that the machines have."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from litefs_django.deploy.commands import status
+from litefs_django.deploy.console import Console
+from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.machines.cluster import Cluster
+from litefs_django.deploy.machines.deployed_secrets import read_variables
+from litefs_django.deploy.packing.environment_file import create_environment_file
+from litefs_django.deploy.records.files import VARIABLE_PREFIX
+from litefs_django.deploy.rollout.dns_setup import read_configs
+
+
+def get_secrets(cluster: Cluster, console: Console, project: Path) -> None:
+    path = cluster.deploy.environment_path(project)
+    if os.path.lexists(path):
+        raise DeployError(f"{path} exists, and this command overwrites no file. Move it away first.")
+    machines = status.deployed(cluster)
+    release = machines[0].facts.current
+    variables = read_variables(machines[0], release)
+    if configs := read_configs(cluster):
+        variables |= {f"{VARIABLE_PREFIX}{name.upper()}": value for name, value in configs[0].options.items()}
+    elif cluster.deploy.dns:
+        console.note("Warning: no machine that answers has the variables of the DNS provider.")
+    if not cluster.has_majority(machines):
+        console.note("Warning: most machines do not answer. The others may have missed a deploy with newer values.")
+    if not variables:
+        console.note(f"Release {release} has no variables, so {path.name} was not written.")
+        return
+    create_environment_file(path, variables)
+    console.note(f"Wrote {path} with the variables of release {release}: {', '.join(variables)}")

@@ -1,0 +1,76 @@
+"""A salted hash of SECRET_KEY in the backup, by which a rebuild recognises the key (../DESIGN.md, "Going back")."""
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from django.conf import settings
+from django.utils.encoding import force_bytes
+
+from litefs_django import conf
+from litefs_django._litefs.backup.errors import BackupError
+from litefs_django._litefs.system.threads import run_in_thread
+from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.waiting import wait_for
+
+if TYPE_CHECKING:
+    from litefs_django._litefs.backup.store import BackupStore
+
+_FILE = "litefs_django.key.json"
+_VERSION = 1
+_ITERATIONS = 100_000
+_BEGIN_TIMEOUT = 5.0  # seconds
+_TIMEOUT = 20.0
+
+
+def record_key() -> None:
+    """Raise DeployError, also if the storage hangs."""
+    try:
+        run_in_thread(_record).result(_TIMEOUT)
+    except TimeoutError:
+        raise DeployError("The backup's storage does not answer.") from None
+    except BackupError as error:
+        raise DeployError(str(error)) from error
+
+
+def _record() -> None:
+    # Only the backup process begins a backup: the directory may be the mount point of a missing disk.
+    if not wait_for(_has_begun, _BEGIN_TIMEOUT):
+        raise DeployError("The backup has not begun, or cannot be read.")
+    salt = secrets.token_hex(16)
+    _open_store().write_json(_FILE, {"version": _VERSION, "salt": salt, "hash": _hash(salt)})
+
+
+def is_recorded_key() -> bool | None:
+    """Return None if the backup has no usable hash, as with 001e453a and older."""
+    try:
+        record = _open_store().read_json(_FILE)
+    except BackupError:
+        return None
+    if record.get("version") != _VERSION:
+        return None
+    return bool(record["hash"] == _hash(record["salt"]))
+
+
+def _hash(salt: str) -> str:
+    return hashlib.pbkdf2_hmac("sha256", force_bytes(settings.SECRET_KEY), salt.encode(), _ITERATIONS).hex()
+
+
+def _has_begun() -> bool:
+    from litefs_django._litefs.backup.catalog import Catalog  # needs the extra "backup"
+
+    with suppress(BackupError):  # the directory does not exist yet
+        return Catalog(_open_store()).mark is not None
+    return False
+
+
+def _open_store() -> BackupStore:
+    """Return the backup of the first database."""
+    from litefs_django._litefs.backup.store import BackupStore, database_url  # needs the extra "backup"
+
+    litefs = conf.read()
+    assert litefs.backup is not None
+    return BackupStore(database_url(litefs.backup, litefs.databases[0].name), mkdir=False)

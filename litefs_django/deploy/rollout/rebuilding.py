@@ -1,0 +1,92 @@
+"""Checks the data that new machines have restored, before a release serves it (DESIGN.md, "Going back")."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from typing import Any
+
+from litefs_django.deploy import layout
+from litefs_django.deploy.console import Console
+from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.machines.cluster import Cluster
+from litefs_django.deploy.packing.release import Release
+from litefs_django.deploy.rollout.old_secrets import IN_THE_DATA
+from litefs_django.moments import format_moment
+
+_NOT_STARTED = "Nothing was migrated or served."
+_COST_OF_NEW_KEY = (
+    "With another key, all users are logged out, signed links to uploads fail, also in stored text, and encrypted "
+    "data is unreadable."
+)
+
+
+def restored_moments(cluster: Cluster) -> dict[str, float]:
+    """Return the Unix time of each restored database's last transaction. Any node may have restored it."""
+    texts = cluster.each(lambda machine: machine.ask("content", str(layout.RESTORED_MOMENTS)), cluster.data_nodes)
+    moments: dict[str, float] = {}
+    for text in texts.values():
+        with suppress(ValueError):  # this node has restored nothing
+            for file, moment in json.loads(text).items():
+                moments[file] = max(moment, moments.get(file, 0))
+    return moments
+
+
+def note_moments(cluster: Cluster, console: Console) -> None:
+    moments = restored_moments(cluster)
+    for file, moment in moments.items():
+        console.note(f"Restored {file} as it was after its last transaction at {format_moment(moment)}.")
+    if moments:
+        console.note(IN_THE_DATA)
+
+
+def check_restored(cluster: Cluster, console: Console, release: Release, *, replaces_secrets: bool) -> None:
+    """Print the moment. Raise DeployError unless the release's migrations and key fit the data, or the owner agrees."""
+    note_moments(cluster, console)
+    primary = cluster.wait_for_primary()
+    found = primary.task(release.id, "inspect_restored", generated_key=primary.facts.secret_key)
+    _check_migrations(console, found)
+    if cluster.newest is None:  # otherwise, a witness has survived, and the deploy has compared its secrets
+        _check_key(console, found["has_same_key"], cluster.deploy.env_file, has_consent=replaces_secrets)
+
+
+def _check_migrations(console: Console, found: dict[str, Any]) -> None:
+    if found["other_apps"]:
+        console.note(
+            f"Warning: the backup has tables of apps that this release lacks: {', '.join(found['other_apps'])}. Unless "
+            "you have removed these apps, this checkout is older than the site."
+        )
+    if found["pending"]:
+        console.note(f"Migrations that the backup lacks, and this release applies: {', '.join(found['pending'])}.")
+    if not found["later"]:
+        return
+    problem = f"The backup has migrations that this release lacks: {', '.join(found['later'])}. Its queries may fail."
+    if found["endangered_columns"]:
+        problem += f" Its own migrations may erase these columns: {', '.join(found['endangered_columns'])}."
+    console.insist(
+        f"{problem} {_NOT_STARTED} Deploy the version that the site ran last. If a rollback has left these migrations "
+        "applied, confirm this deploy in a terminal.",
+        "Deploy nevertheless",
+    )
+
+
+def _check_key(console: Console, has_same_key: bool | None, env_file: str, *, has_consent: bool) -> None:
+    if has_same_key is None:
+        console.note(f"Warning: the backup does not show whether the site had this SECRET_KEY. {_COST_OF_NEW_KEY}")
+        if not has_consent:
+            console.confirm("Start the site with this key")
+    elif not has_same_key:
+        console.note(f"Warning: the backup's data was used with another SECRET_KEY. {_COST_OF_NEW_KEY}")
+        if not has_consent and not console.agrees("Start the site with this key nevertheless"):
+            raise DeployError(
+                f"{_NOT_STARTED} Put the site's last SECRET_KEY into {env_file}, and deploy again. If that key is lost "
+                "or has leaked, add --replace-secrets."
+            )
+
+
+def record_key(cluster: Cluster, console: Console, release: Release) -> None:
+    """Let a later rebuild recognise the key. A storage that fails must not stop the deploy."""
+    try:
+        cluster.wait_for_primary().task(release.id, "record_key")
+    except DeployError as error:
+        console.note(f"Warning: the hash of SECRET_KEY in the backup is not updated until the next deploy. {error}")
