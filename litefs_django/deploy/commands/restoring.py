@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.site import read_result
@@ -107,7 +109,7 @@ class Restore:
         note = self._console.note
         if earlier := self.find_earlier(current.nodes):
             older = self._install(earlier, nodes=current.nodes)
-            if _fits(self.primary, older.id):
+            if _fits(self.primary, older.id) and not _is_too_new(self.primary, current.id, older.id):
                 note(f"That was before the migrations of release {current.id}, so the site returns to {older.id}.")
                 return older, ""
         note(f"Warning: release {current.id} will apply its later migrations to this data again.")
@@ -116,5 +118,16 @@ class Restore:
 
 def _fits(machine: Machine, release: str) -> bool:
     """Return True if the restored copies have all migrations of this release."""
+    return bool(_run_on_copies(machine, release, "-c", _FITS))
+
+
+def _is_too_new(machine: Machine, current: str, older: str) -> bool:
+    """Return True if the copies have some of the current release's migrations, with which the older one cannot run."""
+    arguments = json.dumps({"known": machine.task(older, "known_migrations")}).encode()
+    way = _run_on_copies(machine, current, "manage.py", "litefs_deploy", "--task=plan_way_back", data=arguments)
+    return bool(way["names"] or way["obstacles"])
+
+
+def _run_on_copies(machine: Machine, release: str, *arguments: str, data: bytes = b"") -> Any:
     variables = [f"{name}={value}" for name, value in layout.offline_variables(layout.RESTORED).items()]
-    return bool(read_result(machine.change("run", release, "env", *variables, "python", "-c", _FITS)))
+    return read_result(machine.change("run", release, "env", *variables, "python", *arguments, data=data))

@@ -1,4 +1,4 @@
-"""A salted hash of SECRET_KEY in the backup, by which a rebuild recognises the key (../DESIGN.md, "Going back")."""
+"""Stores a salted hash of SECRET_KEY in the backup, for a later rebuild (../DESIGN.md, "Going back")."""
 
 from __future__ import annotations
 
@@ -60,10 +60,10 @@ def _hash(salt: str) -> str:
 
 
 def _has_begun() -> bool:
-    from litefs_django._litefs.backup.catalog import Catalog  # needs the extra "backup"
+    from litefs_django._litefs.backup.records import read_mark  # needs the extra "backup"
 
     with suppress(BackupError):  # the directory does not exist yet
-        return Catalog(_open_store()).mark is not None
+        return read_mark(_open_store()) is not None
     return False
 
 

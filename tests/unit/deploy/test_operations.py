@@ -274,7 +274,7 @@ def test_a_repair_with_an_older_checkout(
     monkeypatch.setattr(deploying, "start_nodes", lambda *_, **__: setattr(cluster, "status", deployed().status))
     monkeypatch.setattr(Machine, "task", Mock(side_effect=[["shop.0001"], later]))
     with pytest.raises(DeployError, match=error) if error else nullcontext():
-        Rollout(cluster, QUIET, tmp_path)._start(Mock(id="older"))
+        Rollout(cluster, QUIET, tmp_path)._start(Mock(id="older"), "")
 
 
 def test_a_repeated_repair_with_an_older_checkout(deployed: MakeCluster, tmp_path: Path) -> None:
@@ -283,7 +283,7 @@ def test_a_repeated_repair_with_an_older_checkout(deployed: MakeCluster, tmp_pat
     machine.facts = Facts(generation=1, current="older", previous="a", last_served="a")
     machine.task = Mock(side_effect=[["shop.0001"], {"names": ["shop.0002"]}])
     with pytest.raises(DeployError, match=r"this release lacks: shop\.0002"):
-        Rollout(cluster, QUIET, tmp_path)._start(Mock(id="older"))
+        Rollout(cluster, QUIET, tmp_path)._start(Mock(id="older"), "")
     assert machine.task.call_args.args == ("a", "plan_way_back")
 
 

@@ -122,6 +122,7 @@ class World:
         self.applied: list[str] = []
         self.restored: set[str] = set()  # the databases with data from the backup
         self.environments: dict[str, str] = {}  # the script of each version of the code
+        self.is_backup_half_migrated = False
         self.position = 1
         self.undone: set[str] = set()  # migrations that no deploy has asked for since they were unapplied
         self.is_unsettled = False  # the data has changed, and no machine is switched to its release
@@ -388,6 +389,8 @@ class World:
         if release not in self.disks[name].releases:
             raise Failed(f"{release} is not installed")
         migrations = MIGRATIONS[code_of(release)]
+        if command[0] == "env" and command[-1] == "--task=plan_way_back":
+            return RESULT + json.dumps({"names": migrations if self.is_backup_half_migrated else [], "obstacles": []})
         if command[0] == "env":  # the backup is from before the migrations
             if migrations and "--check" in command:
                 raise Failed
