@@ -98,8 +98,8 @@ class DatabaseStorage(SqliteStorage):
             return data, cursor.lastrowid
 
     def ack(self, receipt: int) -> None:
-        """Delete a task that has ended."""
-        self._write_or_postpone("DELETE FROM schedule WHERE id = ?", [receipt])
+        """Delete a task that has ended. After an import, a task that still waits can have its id."""
+        self._write_or_postpone("DELETE FROM schedule WHERE id = ? AND timestamp = ?", [receipt, _RUNNING])
 
     def delete_data(self, key: str) -> bool:
         """Delete a value, for example a lock. A lock that remained would stop its task from running again."""
@@ -107,7 +107,8 @@ class DatabaseStorage(SqliteStorage):
 
     def repeat_later(self, receipt: int) -> None:
         """Schedule a running task again, as soon as this worker can write."""
-        self._postponed.statements.append(("UPDATE schedule SET timestamp = 0 WHERE id = ?", [receipt]))
+        sql = "UPDATE schedule SET timestamp = 0 WHERE id = ? AND timestamp = ?"
+        self._postponed.statements.append((sql, [receipt, _RUNNING]))
 
     def write_postponed(self) -> None:
         """Run the statements that this worker could not run. Raise OperationalError if it still cannot."""

@@ -107,6 +107,7 @@ def test_the_last_primary_stops_before_an_old_replica_starts(start_cluster: Make
     promote = ("litefs_promote", replica.name, "--accept-data-loss")
     asked = replica.run_command(*promote)
     assert asked.returncode == 1
+    assert "may get the ids and names of lost ones" in asked.stdout
     assert re.search(rf"Continue with the data of {replica.name}, which ends at \d{{4}}-.* UTC", asked.stdout)
     assert not replica.is_primary()
     assert replica.succeed(*promote, "--noinput").splitlines()[-1] == f"{replica.name} is the primary now."

@@ -45,6 +45,19 @@ def test_a_task_is_saved_with_the_data_of_its_transaction(huey: DatabaseHuey) ->
     assert huey.dequeue() is None
 
 
+def test_a_task_that_ends_after_an_import_leaves_the_one_that_has_its_id(huey: DatabaseHuey) -> None:
+    name = huey.task()(lambda name: name)
+    name("running")
+    running = huey.dequeue()
+    huey.storage.flush_schedule()
+    huey.add_schedule(name.s("imported", delay=3600))
+    huey.storage.repeat_later(running.receipt)
+    huey.storage.write_postponed()
+    huey.ack(running)
+    huey.read_schedule()
+    assert [task.args for task in huey.scheduled()] == [("imported",)]
+
+
 def test_the_next_consumer_repeats_interrupted_tasks(huey: DatabaseHuey) -> None:
     name = huey.task()(lambda name: name)
     name("ended")

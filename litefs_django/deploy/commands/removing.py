@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from litefs_django.db.handed_out import MAY_BE_REUSED
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.common.intent import Intent
 from litefs_django.deploy.console import Console
@@ -117,7 +118,7 @@ class Removal:
             console.confirm(
                 f"The site continues with the data of {installing.names(survivors)}. Writes that only other machines "
                 f"have are lost.{removal} Make sure that the lost machines stay off: they could become a second site."
-                "\nContinue"
+                f"\n{MAY_BE_REUSED}\nContinue"
             )
         elif not self._continues:
             self._check_only_leaving([])

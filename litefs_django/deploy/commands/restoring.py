@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from litefs_django.db.handed_out import MAY_BE_REUSED
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.site import read_result
 from litefs_django.deploy.console import Console
@@ -91,6 +92,11 @@ class Restore:
             )
             console.insist(problem, "Restore again")
         console.note("\n".join(found["lines"]))
+        if not found.get("keeps_ids"):  # 5fa90df5 and older
+            console.note(
+                f"Warning: release {release.id} has an earlier version of litefs_django. {MAY_BE_REUSED} To prevent "
+                "that, deploy this version first."
+            )
         release, previous = (release, self._previous) if fits else self._choose_for_older_data(release)
         console.note(IN_THE_DATA)
         is_begun = self.last.action == "--restore" and not self.last.is_done and self.last.target == release.id

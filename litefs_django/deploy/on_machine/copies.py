@@ -20,7 +20,10 @@ from django.template.defaultfilters import filesizeformat
 
 from litefs_django import conf, node
 from litefs_django._litefs.databases.mount import LiteFSMount
+from litefs_django._litefs.databases.transaction_files import ltx_files, read_header
+from litefs_django._litefs.errors import LiteFSError
 from litefs_django._litefs.peers.peers import peers_from_settings
+from litefs_django.db.handed_out import MAY_BE_REUSED
 from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.on_machine.migrations import known_migrations
@@ -110,7 +113,27 @@ def restore_copies(moment: str) -> dict[str, object]:
             _check_not_newer(name, path)
             found[name] = str(settings.mount_path / name)
             lines.append(said.getvalue().splitlines()[0].removeprefix(f"{path}: "))
-    return {"files": list(found.values()), "lines": lines, "moment": parse_moment(moment).isoformat(" ")}
+            if name not in configured and (doubt := _carry_over_if_deleted(settings.backup, name, path)):
+                lines.append(f"Warning: {name}: {doubt} {MAY_BE_REUSED}")
+    exact = parse_moment(moment).isoformat(" ")
+    return {"files": list(found.values()), "lines": lines, "moment": exact, "keeps_ids": True}
+
+
+def _carry_over_if_deleted(url: str, name: str, copy: Path) -> str:
+    """Take the used ids from the backup if litefs_import will find none on the node. Return any doubt, or ""."""
+    from litefs_django._litefs.backup.restore import PATIENCE
+    from litefs_django._litefs.backup.store import BackupStore, database_url
+    from litefs_django.db.handed_out.from_backup import carry_over_newest
+
+    files = ltx_files(conf.read().data_path, name)
+    try:
+        last = files.ending(files.last)
+        if last is not None and read_header(last).size > 1:  # more than the schema's page
+            return ""
+        store = BackupStore(database_url(url, name), mkdir=False, patience=PATIENCE)
+        return carry_over_newest(store, copy, copy.with_name(f"{name}-newest"))
+    except (LiteFSError, OSError, sqlite3.Error) as error:
+        raise DeployError(f"The last state of {name} cannot be read ({error}). Nothing was changed.") from error
 
 
 def _check_not_newer(name: str, path: Path) -> None:

@@ -123,7 +123,7 @@ class _SplittingLoader(MigrationLoader):
             each.dependencies, each.replaces, each.operations = each.replaces, [], []
 
 
-def plan_way_back(known: Collection[str]) -> dict[str, list[str]]:
+def plan_way_back(known: Collection[str]) -> dict[str, list[str] | bool]:
     """Return what a rollback to a release with the `known` migrations needs.
 
     - `names`: the migrations to unapply
@@ -132,6 +132,7 @@ def plan_way_back(known: Collection[str]) -> dict[str, list[str]]:
     - `endangered`: applied migrations that this release lacks, and that unapplying `names` may damage
     - `own_code`: those of `names` that run the site's own code or SQL
     - `warnings`: sentences for the person who confirms
+    - `keeps_ids`: True, because a table that this release drops continues with its ids if it is created again
     """
     ways = [WayBack(connections[alias], known=known) for alias in conf.databases()]
     later = {way: way.later() for way in ways}
@@ -146,6 +147,7 @@ def plan_way_back(known: Collection[str]) -> dict[str, list[str]]:
     return {
         "names": list(map(str, needed)),
         "kept": [] if needed else sorted({str(each) for own in later.values() for each in own}),
+        "keeps_ids": True,
         "endangered": sorted(endangered),
         "obstacles": [*obstacles(needed, known), *unfinished],
         "own_code": [str(each) for each in needed if any(map(has_own_code, each.operations))],

@@ -29,6 +29,7 @@ from litefs_django._litefs.system.file_lock import migration_lock_path
 from litefs_django._litefs.system.paths import exists
 from litefs_django.db.backends.sqlite3.writing.write_locks import open_lock
 from litefs_django.db.evidence import confirmed_reads
+from litefs_django.db.handed_out.schema_changes import remember_dropped
 from litefs_django.db.migrating import progress
 from litefs_django.db.migrating.steps import Hook, Steps, UncertainMigration, run_deferred_sql
 from litefs_django.deploy.errors import DeployError
@@ -93,7 +94,8 @@ def _unapply(alias: str, known: Collection[str]) -> None:
     originals = {name: getattr(migrate, name) for name in replaced}
     vars(migrate).update(replaced)
     try:
-        call_command(migrate.Command(), database=alias, interactive=False, verbosity=0)
+        with connections[alias].execute_wrapper(remember_dropped):
+            call_command(migrate.Command(), database=alias, interactive=False, verbosity=0)
     finally:
         vars(migrate).update(originals)
 

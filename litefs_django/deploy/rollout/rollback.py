@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from litefs_django._litefs.system.json_records import from_json
+from litefs_django.db.handed_out import MAY_BE_REUSED
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.intent import Intent
 from litefs_django.deploy.console import Console
@@ -34,6 +35,7 @@ class _WayBack:
 
     `own_code` is None for an earlier version of litefs_django, whose task `unapply` takes no `directory`.
     `kept` are the migrations that stay applied. 001e453a and older do not report them.
+    `keeps_ids` is False for 5fa90df5 and older, where a dropped table starts again with the id 1.
     """
 
     source: str = ""
@@ -43,6 +45,7 @@ class _WayBack:
     warnings: Sequence[str] = ()
     own_code: Sequence[str] | None = None
     kept: Sequence[str] | None = None
+    keeps_ids: bool = False
 
     def describe_kept(self) -> str:
         return f"Migrations that stay applied: {', '.join(self.kept or ())}. {_EDITS_ARE_SKIPPED}"
@@ -235,6 +238,8 @@ def _ask(console: Console, history: History, way: _WayBack, intent: Intent, new:
         f"Migrations to unapply: {', '.join(way.names)}. Data in the tables and columns that they added will remain "
         f"only in a copy of the databases, in {intent.place_of_copy}."
     )
+    if not way.keeps_ids:
+        console.note(f"Warning: release {way.source} has an earlier version of litefs_django. {MAY_BE_REUSED}")
     for warning in way.warnings:
         console.note(f"Warning: {warning}")
     if new is None:

@@ -17,6 +17,7 @@ from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.databases.page_checksums import EMPTY
 from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.databases.transaction_files import last_positions
+from litefs_django.db.handed_out import MAY_BE_REUSED
 from litefs_django.management.backup_options import (
     add_url_argument,
     database_names,
@@ -157,6 +158,7 @@ class Command(LiteFSCommand):
                         raise CommandError(f"litefs_run has not taken over {where}. {reason}".strip())
                     time.sleep(0.2)
                 self.log(f"{file}: this node now writes {where}. litefs_status shows when the backup is complete.")
+                self.log(f"It continues without any writes that only the backup has. {MAY_BE_REUSED}")
         finally:
             for record in granted.values():
                 record.revoke()

@@ -16,6 +16,8 @@ from litefs_django._litefs.system.paths import exists
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
 from litefs_django.db.backends.sqlite3.writing.large_transactions import extend
+from litefs_django.db.handed_out import MAY_BE_REUSED, upload_names
+from litefs_django.db.handed_out.carrying import carry_over
 from litefs_django.exceptions import CommitOutcomeUnknown
 from litefs_django.management import copying, replacing
 from litefs_django.management.base import LiteFSCommand, add_noinput_argument, command_errors, confirm, format_size
@@ -56,10 +58,12 @@ class Command(LiteFSCommand):
                     raise CommandError("Nothing was imported. Use --noinput to import without a question.")
                 with self.progress() as progress:
                     source = _convert(database, part.path, directory, stack, progress)
-                    done = _replace(database, source, directory if replaced else None, stack, progress)
+                    done = _replace(database, source, directory, stack, progress)
+            if done.damage:
+                self.stderr.write(f"Warning: the old content of {name} is damaged ({done.damage}). {MAY_BE_REUSED}")
             kept = f" The old content is kept in {done.kept}." if done.kept else ""
             with command_errors(f"{file} was imported.{kept}"), self.progress() as progress:
-                checked = _verify(database, content, done, progress)
+                checked = _verify(database, _expected_rows(content, source), done, progress)
         with command_errors(f"{file} was imported.{kept}"), self.progress() as progress:
             _checkpoint(database, progress)  # after the temporary copies are deleted: it needs their space
         self.log(f"Imported {file} ({content}) into {name}, now at {done.new.position}; {checked}.{kept}")
@@ -80,11 +84,15 @@ class _Content:
 
 @dataclass(frozen=True, slots=True)
 class _Done:
-    """A committed import. `kept` is the file with the old content, None if there was none."""
+    """A committed import. `kept` is the file with the old content, None if there was none.
+
+    `damage` is the error that has hidden used ids or upload names of the old content, or "".
+    """
 
     old: Position
     new: Snapshot
     kept: Path | None
+    damage: str
 
 
 def _file_size(database: DatabaseWrapper, file: Path) -> int:
@@ -163,7 +171,7 @@ def _convert(
 
 
 def _replace(
-    database: DatabaseWrapper, path: Path, keep_in: Path | None, stack: ExitStack, progress: InterruptibleProgress
+    database: DatabaseWrapper, path: Path, keep_in: Path, stack: ExitStack, progress: InterruptibleProgress
 ) -> _Done:
     """Keep the old content and import the new, with no write in between, under the writer lock and the commit lock."""
     kept: Path | None = None
@@ -172,15 +180,17 @@ def _replace(
 
     def exchange() -> _Done:
         nonlocal kept, is_committed
-        _pad(path, copying.database_size(database))
+        size = copying.database_size(database)
         old = begin_snapshot(old_reader)
-        if keep_in is not None:
+        if size:
             kept = _keep(database, old, keep_in, progress)
         old.connection.execute("ROLLBACK")
+        damage = carry_over(kept, path) if kept else ""
+        _pad(path, size)
         replacing.write_pages(database, path, buffer, progress, "Importing")
         is_committed = True
         try:
-            return _Done(old.position, begin_snapshot(new_reader), kept)
+            return _Done(old.position, begin_snapshot(new_reader), kept, damage)
         except (LiteFSError, DatabaseError, sqlite3.Error) as error:
             raise CommitOutcomeUnknown(f"The import was committed, but then: {error}", database.alias) from error
 
@@ -217,7 +227,17 @@ def _keep(database: DatabaseWrapper, old: Snapshot, directory: Path, progress: I
     return target
 
 
-def _verify(database: DatabaseWrapper, content: _Content, done: _Done, progress: InterruptibleProgress) -> str:
+def _expected_rows(content: _Content, imported: Path) -> dict[str, int]:
+    """Return the number of rows per table: those of FILE, and the markers that its copy has received."""
+    with_markers = {upload_names.FILES_TABLE, upload_names.WAITING_TABLE}
+    rows = {table: count for table, count in content.rows.items() if table not in with_markers}
+    with closing(copying.open_plain_file(imported, "mode=ro")) as file:
+        for table in with_markers.intersection(copying.table_names(file.cursor(), "main")):
+            (rows[table],) = file.execute(f"SELECT count(*) FROM {table}").fetchone()
+    return rows
+
+
+def _verify(database: DatabaseWrapper, rows: dict[str, int], done: _Done, progress: InterruptibleProgress) -> str:
     """Return the result of the integrity check. Raise CopyError unless the database has the imported content."""
     if done.new.position.txid <= done.old.txid:
         raise CopyError(f"LiteFS's position has not changed: it is {done.new.position}.")
@@ -225,7 +245,7 @@ def _verify(database: DatabaseWrapper, content: _Content, done: _Done, progress:
     progress.step("Checking the database")
     cursor = done.new.connection.cursor()
     checked = copying.check_integrity(cursor, "The imported database")
-    if copying.count_rows(cursor) != content.rows:
+    if copying.count_rows(cursor) != rows:
         raise CopyError("The tables do not have as many rows as in the imported file.")
     return checked
 

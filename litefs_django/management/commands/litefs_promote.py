@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 
 from django.core.management.base import CommandError, CommandParser
 
 import litefs_django.management.unix_only  # noqa: F401
 from litefs_django import node as nodes
 from litefs_django._litefs.config.settings import LiteFSSettings
+from litefs_django.db.handed_out import MAY_BE_REUSED
 from litefs_django.management.base import LiteFSCommand, add_noinput_argument, confirm, require_settings
 
 
@@ -31,7 +33,7 @@ class Command(LiteFSCommand):
         settings = require_settings()
         name = node or settings.cluster.this_name
         if accept_data_loss:
-            _check_loss(settings, name, interactive=interactive)
+            _check_loss(settings, name, self.log, interactive=interactive)
         try:
             result = nodes.accept_data_loss(name, self.log) if accept_data_loss else nodes.promote(name, self.log)
         except KeyboardInterrupt:
@@ -41,7 +43,7 @@ class Command(LiteFSCommand):
         self.log(self.style.SUCCESS(result))
 
 
-def _check_loss(settings: LiteFSSettings, name: str, *, interactive: bool) -> None:
+def _check_loss(settings: LiteFSSettings, name: str, log: Callable[[str], None], *, interactive: bool) -> None:
     """Raise CommandError if the data that only other nodes have cannot be given up, or the user does not agree."""
     if not settings.has_lease_process:
         raise CommandError(
@@ -58,6 +60,7 @@ def _check_loss(settings: LiteFSSettings, name: str, *, interactive: bool) -> No
         raise CommandError(f"{status.primary.name} is the primary. Run litefs_promote without --accept-data-loss.")
     end = f"ends at {node.written_at:%Y-%m-%d %H:%M:%S} UTC" if node.written_at else "has an unknown age"
     question = f"Continue with the data of {name}, which {end}, and give up anything written later on other nodes"
+    log(MAY_BE_REUSED)
     if interactive and not confirm(question):
         hint = "" if sys.stdin.isatty() else " Use --noinput to continue without a question."
         raise CommandError(f"Nothing was changed.{hint}")

@@ -6,6 +6,7 @@ import time
 from collections.abc import Collection, Iterator
 from contextlib import closing, contextmanager, suppress
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 from django.core.management import call_command
@@ -23,6 +24,7 @@ from litefs_django._litefs.system.paths import exists
 from litefs_django._litefs.system.supervised import is_supervised
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.evidence import Evidence, describe_doubt
+from litefs_django.db.handed_out import MAY_BE_REUSED
 from litefs_django.management import copying
 from litefs_django.management.backup_options import database_names, find_url, offering_moments, open_store
 from litefs_django.management.base import LiteFSCommand, command_errors, require_settings
@@ -177,6 +179,8 @@ class Command(LiteFSCommand):
             with suppress(sqlite3.Error), closing(sqlite3.connect(part.path)) as restored:
                 if not copying.table_names(restored.cursor(), "main"):
                     raise _NoTables(f"{file} had no tables at that time.")
+            if not (chosen.is_newest and chosen.is_current):
+                self._carry_over_newest(file, part.path)
             if _has_tables(database):
                 return
             if file in database_names().values():
@@ -189,6 +193,17 @@ class Command(LiteFSCommand):
                 self._wait_until_saved(database)
                 return  # unless it has the import, the next primary repeats it
         self.log(f"Restored {file} as it was after its last transaction at {format_moment(chosen.end.time / 1000)}.")
+        self.log(f"Any writes that had not reached the backup are lost. {MAY_BE_REUSED}")
+
+    def _carry_over_newest(self, file: str, copy: Path) -> None:
+        from litefs_django.db.handed_out.from_backup import carry_over_newest
+
+        scratch = self._settings.data_path / f"{file}-newest"
+        with self.progress() as progress:
+            report = partial(progress.step, "Reading the ids of the newest state")
+            doubt = carry_over_newest(open_store(self._url, file), copy, scratch, report)
+        if doubt:
+            self.stderr.write(f"WARNING: {file}: {doubt} {MAY_BE_REUSED}")
 
     def _record_moment(self, file: str, moment: float) -> None:
         """Store the Unix time for litefs_deploy. This precedes the import, which no later start repeats."""

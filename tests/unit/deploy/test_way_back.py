@@ -71,6 +71,17 @@ def test_migrations_that_stay_applied_are_named(shop: MigratingSite, is_reported
     assert (way.names, way.kept) == ([], ["shop.0002"])
 
 
+def test_a_table_that_returns_continues_with_its_ids(shop: MigratingSite) -> None:
+    shop.write("shop.0002", 'm.CreateModel("Order", [("id", models.AutoField(primary_key=True))])', "shop.0001")
+    assert not shop.migrate()
+    shop.sql("INSERT INTO shop_order VALUES (7)")
+    assert plan(shop)["keeps_ids"]
+    assert not unapply(shop)
+    assert not shop.migrate()
+    shop.sql("INSERT INTO shop_order DEFAULT VALUES")
+    assert shop.sql("SELECT id FROM shop_order") == [8]
+
+
 def test_own_code_and_warnings(shop: MigratingSite) -> None:
     shop.write("shop.0002", STARS, "shop.0001")
     shop.write("shop.0003", 'm.SeparateDatabaseAndState([m.RunSQL("SELECT 1", m.RunSQL.noop)])', "shop.0002")

@@ -36,6 +36,7 @@ from litefs_django.db.backends.sqlite3.features import DatabaseFeatures
 from litefs_django.db.backends.sqlite3.interrupted_steps import InterruptibleWrapper
 from litefs_django.db.backends.sqlite3.operations import DatabaseOperations
 from litefs_django.db.backends.sqlite3.retrying import RetryingCursor, RetryingDebugCursor
+from litefs_django.db.handed_out.schema_changes import DatabaseSchemaEditor
 from litefs_django.exceptions import ForwardRequest, NotPrimaryError
 
 if TYPE_CHECKING:
@@ -75,12 +76,13 @@ class DatabaseWrapper(InterruptibleWrapper):
     creation_class = DatabaseCreation
     features_class = DatabaseFeatures
     ops_class = DatabaseOperations
+    SchemaEditorClass = DatabaseSchemaEditor
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         """Keep the parts of a backend that follows this one in the base classes (docs/reference/backend.md)."""
         super().__init_subclass__(**kwargs)
         backends = [it for it in cls.__bases__ if issubclass(it, base.DatabaseWrapper)]
-        for name in ("creation_class", "features_class", "ops_class"):
+        for name in ("creation_class", "features_class", "ops_class", "SchemaEditorClass"):
             if getattr(cls, name) is getattr(DatabaseWrapper, name) and name not in vars(cls):
                 setattr(cls, name, _combine([getattr(it, name) for it in backends]))
         added = [it for it in cls.__mro__ if it not in DatabaseWrapper.__mro__]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 from datetime import UTC, datetime
 from pathlib import Path
@@ -13,15 +14,22 @@ from litefs_django._litefs.backup.records import Mark, write_mark
 from litefs_django._litefs.backup.store import BackupStore, database_url
 from tests.released import THIRD, unpack
 from tests.support.backups import add_names, backup_status, restored_names, wait_until_stored
+from tests.support.connections import run_python
 from tests.support.damage import execute
 from tests.support.fixtures import LONG_LEASE, MakeCluster
 from tests.support.health import problems, wait_until_healthy
 from tests.support.machine import ROOT, wait_until
 from tests.support.node import DATABASE, Node
-from tests.support.plain import names_in
+from tests.support.plain import names_in, select
 from tests.support.variants import exhaustive
 
 ODD = "-Müller & Söhne #1 100%25+?[*].db"
+RESTORE_COPIES = """
+import json, pathlib
+from litefs_django.deploy.on_machine import copies
+copies.layout.RESTORED = pathlib.Path({directory!r})
+print(json.dumps(copies.restore_copies({moment!r})))
+"""
 
 
 def wait_for_all(node: Node) -> None:
@@ -59,6 +67,9 @@ def test_all_machines_are_lost(url: str, make_cluster: MakeCluster, tmp_path: Pa
     first.database("gone").unlink()
     add_names(first, "b", database="journal", journal="DELETE")
     early = moment(first)
+    for name in (DATABASE, ODD):
+        table = "CREATE TABLE orders (id INTEGER PRIMARY KEY AUTOINCREMENT)"
+        execute(first.database(name), table, "INSERT INTO orders VALUES (7)")
     for name in (ODD, "later"):
         add_names(first, "b", database=name)
     wait_for_all(first)
@@ -86,6 +97,8 @@ def test_all_machines_are_lost(url: str, make_cluster: MakeCluster, tmp_path: Pa
     second.start_and_wait("--restore", early)
     assert content(second) == {DATABASE: "a", ODD: "a", "journal": "ab"}
     assert second.found("later is not restored: its backup begins after that time")
+    for name in (DATABASE, ODD):
+        assert second.query("SELECT seq FROM sqlite_sequence WHERE name = 'orders'", quote(name)) == [[7]]
     add_names(second, "c", database="gone")
     wait_for_all(second)
     second.stop()
@@ -103,6 +116,7 @@ def test_life_of_a_database(url: str, start_cluster: MakeCluster, tmp_path: Path
     old, new = cluster.primary, cluster.replica
     add_names(old, "a", database="acme")
     execute(old.database("acme"), "CREATE TABLE large AS SELECT randomblob(2e6)", "PRAGMA wal_checkpoint")
+    execute(old.database("acme"), "CREATE TABLE orders (id INTEGER PRIMARY KEY AUTOINCREMENT)")
     wait_for_all(old)
     cluster.promote(new)
     add_names(new, "b", database="acme")
@@ -112,10 +126,18 @@ def test_life_of_a_database(url: str, start_cluster: MakeCluster, tmp_path: Path
     assert names_in(copy) == ["a", "b"]
     copy.unlink()
 
+    execute(new.database("acme"), "INSERT INTO orders VALUES (7)")
+    add_names(new, "later")  # otherwise, a restore waits until the primary confirms the moment
+    moment(new)
     new.database("acme").unlink()
     wait_for_all(new)
+    found = json.loads(run_python(new, RESTORE_COPIES.format(directory=str(tmp_path / "restored"), moment=before)))
+    assert found["keeps_ids"]
+    assert found["lines"][-1].startswith("Warning: acme: It was deleted")
+    assert select(tmp_path / "restored" / "acme", "SELECT seq FROM sqlite_sequence") == [7]
     assert "acme was deleted at" in old.run_command("litefs_restore", "acme", f"--output={copy}").stdout
     old.succeed("litefs_restore", "acme", f"--output={copy}", f"--at={before}")
+    assert select(copy, "SELECT seq FROM sqlite_sequence") == []
     cluster.promote(old)
     old.succeed("litefs_import", "acme", str(copy))
     add_names(old, "c", database="acme")

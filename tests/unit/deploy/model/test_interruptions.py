@@ -183,6 +183,25 @@ def test_a_rollback_names_the_migrations_that_stay(owner: Owner, monkeypatch: py
     assert "Migrations that stay applied: shop.0002. A deploy skips an applied migration even if you edit it" in output
 
 
+@pytest.mark.parametrize("command", ["rollback", RESTORE])
+@pytest.mark.parametrize("is_earlier", [True, False])
+def test_a_release_that_reuses_ids_causes_a_warning(
+    owner: Owner, monkeypatch: pytest.MonkeyPatch, command: str, is_earlier: bool
+) -> None:
+    world = prepare(owner, 1, "B")
+    task = World.task
+
+    def keeping_ids(self: World, name: str, migrations: list[str], kind: str, known: list[str]) -> object:
+        result = task(self, name, migrations, kind, known)
+        return result | {"keeps_ids": True} if isinstance(result, dict) else result
+
+    if not is_earlier:
+        monkeypatch.setattr(World, "task", keeping_ids)
+    code, output = owner.run(world, command)
+    assert code == 0
+    assert ("may get the ids and names of lost ones" in output) == is_earlier
+
+
 def test_own_code_is_unapplied_only_by_a_person(owner: Owner) -> None:
     world = World(3)
     code, output = owner.run(world, "G")

@@ -1,0 +1,59 @@
+"""Carries the used ids and upload names from a newer state of a database into the copy that replaces it."""
+
+from __future__ import annotations
+
+import inspect
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+from django.db.backends.sqlite3.base import SQLiteCursorWrapper
+
+from litefs_django.db.handed_out import sequences, upload_names
+
+
+def carry_over(newer: Path, copy: Path) -> str:
+    """Change the temporary file `copy`. Return the damage that hides a part of `newer`, or "".
+
+    Both are plain files. Raise sqlite3.Error for other errors.
+    """
+    damage = ""
+    with _open(newer) as source, _open(copy) as target:
+        target.execute("PRAGMA journal_mode = MEMORY")
+        target.execute("PRAGMA synchronous = OFF")
+        target.execute("BEGIN")
+        for carry in (_carry_ids, _carry_names):  # in this order, because markers get ids
+            try:
+                carry(source, target)
+            except sqlite3.DatabaseError as error:
+                # Text that is not UTF-8 gives an error without a code.
+                code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT) & 0xFF
+                if code not in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
+                    raise
+                damage = str(error)
+        target.execute("COMMIT")
+    return damage
+
+
+def _carry_ids(source: sqlite3.Cursor, target: sqlite3.Cursor) -> None:
+    last_ids = sequences.read(source)
+    sequences.advance(target, last_ids)
+    newer_tables = sequences.counting_tables(source)
+    copied_tables = sequences.counting_tables(target)
+    # A table that only the copy has may have been renamed to any table that the copy lacks.
+    highest = max((last_ids.get(table, 0) for table in newer_tables - copied_tables), default=0)
+    if highest:
+        sequences.advance(target, dict.fromkeys(copied_tables - newer_tables, highest))
+
+
+def _carry_names(source: sqlite3.Cursor, target: sqlite3.Cursor) -> None:
+    upload_names.mark(target, upload_names.read(source))
+
+
+@contextmanager
+def _open(path: Path) -> Iterator[sqlite3.Cursor]:
+    # A monitoring tool may return a proxy.
+    opened = inspect.unwrap(sqlite3.connect(f"{path.absolute().as_uri()}?mode=rw", uri=True, isolation_level=None))
+    with closing(opened) as connection:
+        yield connection.cursor(SQLiteCursorWrapper)

@@ -1,0 +1,45 @@
+"""Takes the used ids and upload names from the backup, if no node has the database. Needs the extra "backup"."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+from litefs_django._litefs.backup.errors import DamagedBackup, NotInBackup
+from litefs_django._litefs.backup.litestream_format import SECOND
+from litefs_django._litefs.backup.restore import Report, restore
+from litefs_django._litefs.backup.store import BackupStore
+from litefs_django._litefs.system.atomic_file import AtomicFile
+from litefs_django.db.handed_out.carrying import carry_over
+
+
+def carry_over_newest(store: BackupStore, copy: Path, scratch: Path, report: Report = lambda done, total: None) -> str:
+    """Change the temporary file `copy`. Return a sentence about what the backup cannot tell, or "".
+
+    The download is a temporary file beside `scratch`. Raise BackupError if the storage does not answer.
+    """
+    with AtomicFile(scratch) as newest:
+        try:
+            doubt = _restore_last_content(store, newest.path, report)
+        except (DamagedBackup, OSError) as error:  # the owner may have chosen an earlier moment for this reason
+            return f"Its newest state cannot be read ({error})."
+        damage = carry_over(newest.path, copy)
+    return f"Its newest state is damaged ({damage})." if damage else doubt
+
+
+def _restore_last_content(store: BackupStore, target: Path, report: Report) -> str:
+    """Restore the last state that has tables, if there is one. Return why later writes may be missing, or ""."""
+    try:
+        end = restore(store, target, report=report).end
+    except NotInBackup as error:
+        moment = error.before
+        doubt = str(error)
+    else:
+        if end.size > 1:  # more than the schema's page
+            return ""
+        moment = end.time // SECOND - 1
+        doubt = "It was deleted, and the backup may lack its last writes."
+    if moment is not None:
+        with suppress(NotInBackup):  # the doubt covers this
+            restore(store, target, moment, report=report)
+    return doubt

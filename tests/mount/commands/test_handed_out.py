@@ -1,0 +1,171 @@
+"""Ids and upload names stay used after litefs_import, and through the migrations that follow it."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from litefs_django.db.handed_out import MAY_BE_REUSED
+from tests.support.commands import run
+from tests.support.connections import run_python
+from tests.support.fixtures import MakeCluster
+from tests.support.node import Node
+from tests.support.plain import make_file, names_in, names_on, select
+
+PRELUDE = """
+from django.core.files.base import ContentFile
+from django.core.management import call_command
+from django.db import connection, migrations, models
+from django.db.migrations.state import ProjectState
+from litefs_django.db.handed_out.schema_changes import remember_dropped
+from litefs_django.files.deployed_storage import DeployedStorage
+from litefs_django.management.commands import litefs_import
+
+storage = DeployedStorage()
+
+def manage(*arguments):
+    call_command(*arguments, "--noinput", verbosity=0)
+
+def export(name):
+    manage("litefs_export", "default", f"{DIRECTORY}/{name}")
+
+def go_to(name):
+    manage("litefs_import", "default", f"{DIRECTORY}/{name}")
+
+def sql(text):
+    with connection.cursor() as cursor:
+        cursor.execute(text)
+        return cursor.lastrowid
+
+def insert(model):
+    return sql(f"INSERT INTO shop_{model} (id) VALUES (NULL)")
+
+def create(model):
+    return migrations.CreateModel(model, [("id", models.AutoField(primary_key=True))])
+
+def apply(state, *operations):
+    migration = migrations.Migration("any", "shop")
+    migration.operations = operations
+    with connection.schema_editor() as editor:
+        return migration.apply(state.clone(), editor)
+
+def upload(name):
+    return storage.save(storage.generate_filename(name), ContentFile(b"content"))
+
+def is_used(name):
+    return storage.generate_filename(name) != name
+"""
+
+IDS = """
+first = apply(ProjectState(), create("order"), create("cart"))
+insert("cart")
+export("early")
+later = [
+    migrations.AddField("order", "stars", models.IntegerField(null=True, default=1)),  # copies the table
+    migrations.RenameModel("cart", "basket"),
+    create("bill"),
+    migrations.AddField("bill", "stars", models.IntegerField(null=True, default=1)),
+]
+apply(first, *later)
+for model, last in {"order": 10, "basket": 30, "bill": 20}.items():
+    sql(f"INSERT INTO shop_{model} (id) VALUES ({last})")
+sql("CREATE TABLE large AS SELECT zeroblob(3000000)")
+export("late")
+go_to("early")
+print(insert("cart"))
+manage("litefs_shrink")
+apply(first, *later)
+print(insert("order"), insert("basket"), insert("bill"))
+go_to("late")
+print(insert("order"), insert("basket"), insert("bill"))
+"""
+
+UPLOADS = """
+sql("CREATE TABLE other (x)")
+export("without")
+manage("migrate", "litefs_files")
+upload("a/kept")
+export("early")
+upload("a/undone")
+storage.delete(upload("a/deleted"))
+export("late")
+
+go_to("early")
+assert storage.listdir("a") == ([], ["kept"])
+assert is_used("a/undone") and is_used("a/deleted") and not is_used("a/next")
+upload("a/next")
+go_to("late")
+assert storage.listdir("a") == ([], ["kept", "undone"])
+assert is_used("a/next")
+
+go_to("without")
+go_to("without")
+manage("migrate", "litefs_files")
+assert is_used("a/kept") and is_used("a/next")
+
+upload("a/last")
+with connection.execute_wrapper(remember_dropped):
+    manage("migrate", "litefs_files", "zero")
+manage("migrate", "litefs_files")
+assert is_used("a/kept") and is_used("a/last")
+assert "litefs_used_names" not in connection.introspection.table_names()
+"""
+
+LATE_WRITE = """
+def write_and_replace(*arguments, replace=litefs_import._replace):
+    sql("CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT, name)")
+    sql("INSERT INTO t VALUES (7, 'late')")
+    return replace(*arguments)
+
+litefs_import._replace = write_and_replace
+go_to("plain")
+"""
+
+
+@pytest.fixture
+def node(start_cluster: MakeCluster) -> Node:
+    primary = start_cluster(1, bare=True).primary
+    primary.django["INSTALLED_APPS"] = ["litefs_django", "litefs_django.files"]
+    return primary
+
+
+def play(node: Node, directory: Path, code: str) -> list[str]:
+    return run_python(node, f"DIRECTORY = {str(directory)!r}{PRELUDE}{code}").splitlines()
+
+
+def test_ids_of_altered_renamed_and_missing_tables(node: Node, tmp_path: Path) -> None:
+    assert play(node, tmp_path, IDS) == ["31", "11 32 21", "12 33 22"]
+    assert select(tmp_path / "early", "SELECT seq FROM sqlite_sequence") == [1]
+
+
+def test_upload_names(node: Node, tmp_path: Path) -> None:
+    play(node, tmp_path, UPLOADS)
+
+
+def test_a_database_that_gets_its_first_table_during_the_import(node: Node, tmp_path: Path) -> None:
+    make_file(tmp_path / "plain", "imported")
+    play(node, tmp_path, LATE_WRITE)
+    assert [names_in(kept) for kept in node.data.glob("replaced/*")] == [["late"]]
+    assert select(node.database(), "SELECT seq FROM sqlite_sequence") == [7]
+
+
+def test_a_damaged_database_is_replaced_with_a_warning(node: Node, tmp_path: Path) -> None:
+    tables = """
+        CREATE TABLE litefs_files_mediafile (id INTEGER PRIMARY KEY AUTOINCREMENT, name);
+        INSERT INTO litefs_files_mediafile VALUES (7, 'a');
+    """
+    damaged = make_file(tmp_path / "damaged", before=tables)
+    with damaged.open("r+b") as file:
+        file.seek(4096)  # the first table's page
+        file.write(b"\xff" * 100)
+    with closing(sqlite3.connect(damaged)) as source, closing(sqlite3.connect(node.database())) as target:
+        target.execute("PRAGMA journal_mode = WAL")
+        source.backup(target)
+    code, _, errors = run(node, "litefs_import", "default", make_file(tmp_path / "plain", "imported"), "--noinput")
+    assert code == 0
+    assert errors.endswith(f"is damaged (database disk image is malformed). {MAY_BE_REUSED}\n")
+    assert names_on(node) == ["imported"]
+    assert select(node.database(), "SELECT seq FROM sqlite_sequence") == [7]
