@@ -122,7 +122,8 @@ class UploadTests(TestCase):
             self.assertNotContains(self.client.get(reverse("message-list")), f'<img src="{message.attachment.url}"')
             response = self.client.get(message.attachment.url)
             self.assertEqual(response.getvalue(), SCRIPT)
-            self.assertEqual(response["Content-Type"], "application/octet-stream")
+            expected = "image/svg+xml" if name == "a.svg" else "application/octet-stream"
+            self.assertEqual(response["Content-Type"], expected)
             self.assertRegex(response["Content-Disposition"], "^attachment; filename")
 
     def test_html_named_as_a_picture_is_not_rendered(self) -> None:

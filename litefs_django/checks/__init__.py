@@ -6,7 +6,15 @@ tests and other commands also run on machines without LiteFS.
 
 from __future__ import annotations
 
-from litefs_django.checks import alerts, caches_sessions_uploads, configuration, forwarding, machine, other_packages  # noqa: F401  # registers the checks
+from litefs_django.checks import (  # noqa: F401  # registers the checks
+    alerts,
+    caches_sessions_uploads,
+    configuration,
+    files_app,
+    forwarding,
+    machine,
+    other_packages,
+)
 from litefs_django.checks.base import TAG
 
 __all__ = ["TAG"]

@@ -2,23 +2,34 @@
 
 from __future__ import annotations
 
-import hashlib
+import errno
+import os
+import posixpath
 from contextlib import suppress
+from fnmatch import fnmatchcase
 from pathlib import PurePosixPath
-from typing import Any
+from typing import IO, Any
+from urllib.parse import quote
 
 from django.apps import apps
 from django.conf import settings
-from django.core.exceptions import ImproperlyConfigured
+from django.core.exceptions import ImproperlyConfigured, SuspiciousFileOperation
+from django.core.files.base import File
+from django.core.files.uploadedfile import UploadedFile
+from django.core.files.utils import validate_file_name
 from django.core.signing import BadSignature, Signer
+from django.db import IntegrityError
+from django.utils._os import safe_join
 from django.utils.deconstruct import deconstructible
+from django.utils.http import RFC3986_SUBDELIMS
 from django.utils.module_loading import import_string
 
-from litefs_django.files import read_only_copies
+from litefs_django.files import copy_sweeper, media_url, read_only_copies, thumbnails, used_names
 from litefs_django.files.models import DELETED, MediaFile
 from litefs_django.files.storage import DatabaseStorage
 
 _SALT = "litefs_django.files"
+_NAME_MAX = 255  # bytes in each part of a path, on Linux
 
 
 @deconstructible
@@ -29,22 +40,33 @@ class DeployedStorage(DatabaseStorage):
     """
 
     def url(self, name: str | None) -> str:
-        if not name or (is_listed(str(name)) and not requires_login()):
+        name = _name_in_url(name)
+        url = self.unsigned_url(name)
+        if not name or not _needs_signature(name):
+            return url
+        return f"{url}?signature={Signer(salt=_SALT).signature(name)}"
+
+    def unsigned_url(self, name: str) -> str:
+        if not hasattr(settings, "SITE_URLCONF"):
             return super().url(name)
-        return f"{super().url(name)}?signature={Signer(salt=_SALT).signature(name)}"
+        return media_url.base_url() + quote(name, safe=f"{RFC3986_SUBDELIMS}/~:@")  # as reverse() quotes
 
     def exists(self, name: str) -> bool:
-        if not apps.ready:
-            raise ImproperlyConfigured(
-                f"An app asks for the upload {name!r} while Django starts, but uploads are in the database, which a "
-                "node opens later. Use object storage, or keep the uploads on the disk of one machine: at the end of "
-                'litefs_settings.py, set STORAGES["default"] to Django\'s FileSystemStorage, and add MEDIA_ROOT to '
-                'LITEFS_DEPLOY["DIRECTORIES"].'
-            )
-        return super().exists(name)
+        name = _stored_name(name)
+        if is_stored(name) or _is_directory(name):
+            return True
+        used_names.expect_replacement(name)
+        return False
+
+    def listdir(self, path: str) -> tuple[list[str], list[str]]:
+        name = _stored_name(path)
+        if is_stored(name) and not _is_directory(name):
+            raise _as_os_error(errno.ENOTDIR, name)
+        return super().listdir(name)
 
     def path(self, name: str) -> str:
         """Return a read-only copy. Raise NotImplementedError, as remote storages do, if there is none."""
+        copy_sweeper.start()
         try:
             return str(read_only_copies.copy_of(self._find(name)))
         except FileNotFoundError:
@@ -54,26 +76,128 @@ class DeployedStorage(DatabaseStorage):
         raise NotImplementedError(f"{name!r} has no path: {reason}.")
 
     def generate_filename(self, filename: Any) -> str:
-        """Add a random suffix if another visitor could already have a signature for the name.
+        """Add a random suffix if another visitor could have a signature for the name.
 
-        A deleted file's URL still has a valid signature. And a visitor can get one for any name without a directory:
-        after an invalid form, the page may show the URL of the unsaved file.
+        After an invalid form, 001e453a and older have signed any name without a directory.
         """
-        name = super().generate_filename(filename)
-        if "/" in name and not MediaFile.objects.filter(name__in=[name, _marker(name)]).exists():
-            return name
+        name = _stored_name(super().generate_filename(filename))
+        return self._with_suffix(name) if "/" not in name or is_stored(name) or _may_be_known(name) else name
+
+    def save(self, name: str | None, content: IO[Any], max_length: int | None = None) -> str:
+        name = os.fspath(content.name if name is None else name)
+        validate_file_name(name, allow_relative_path=True)
+        name = _stored_name(posixpath.normpath(name.replace("\\", "/")))
+        is_named_by_visitor = isinstance(content, UploadedFile) and content.name == posixpath.basename(name)
+        if is_named_by_visitor and _may_be_known(name):
+            name = self._with_suffix(name)
+        try:
+            return super().save(name, content, max_length)
+        finally:
+            used_names.expect_no_replacement()
+
+    def is_name_available(self, name: str, max_length: int | None = None) -> bool:
+        if max_length and len(name) > max_length:
+            return False
+        name = _stored_name(name)
+        return not (is_stored(name) or _is_directory(name) or _is_retired(name))
+
+    def delete(self, name: str) -> None:
+        if not name:
+            raise ValueError("The name must be given to delete().")
+        name = _stored_name(name)
+        if file := MediaFile.objects.filter(name=name).first():
+            used_names.mark(name)
+            with suppress(OSError):  # the sweeper tries again, and logs the error
+                read_only_copies.remove_copy(file)
+            file.delete()
+        elif _is_directory(name):
+            raise _as_os_error(errno.ENOTEMPTY, name)
+        used_names.expect_replacement(name)
+
+    def _save(self, name: str, content: File[Any]) -> str:
+        """Refuse the names that a disk refuses: such a file could have no path, and could not be exported."""
+        path = PurePosixPath(name)
+        if "\0" in name:
+            raise ValueError(f"The name {name!r} contains a null byte.")
+        if any(len(part.encode()) > _NAME_MAX for part in path.parts):
+            raise _as_os_error(errno.ENAMETOOLONG, name)
+        if MediaFile.objects.filter(name__in=[str(each) for each in path.parents]).exists():
+            raise _as_os_error(errno.ENOTDIR, name)
+        return super()._save(name, content)
+
+    def _publish(self, file: MediaFile) -> None:
+        super()._publish(file)
+        if _is_retired(str(file.name)):
+            raise IntegrityError(f"Another request has saved and deleted {file.name!r} during this upload.")
+
+    def _find(self, name: str) -> MediaFile:
+        return super()._find(_stored_name(name))
+
+    def _with_suffix(self, name: str) -> str:
         path = PurePosixPath(name)
         suffixes = "".join(path.suffixes)
         return str(path.with_name(self.get_alternative_name(path.name.removesuffix(suffixes), suffixes)))
 
-    def delete(self, name: str) -> None:
-        if name and self.exists(name):
-            MediaFile.objects.bulk_create([MediaFile(name=_marker(name))], ignore_conflicts=True)
-        super().delete(name)
+
+def _stored_name(given: str | os.PathLike[str]) -> str:
+    """Return the name in the database for each spelling that a disk accepts, such as a path. "." is the root."""
+    name = os.fspath(given) if isinstance(given, os.PathLike) else str(given)
+    if not apps.ready:
+        raise ImproperlyConfigured(
+            f"An app asks for the upload {name!r} while Django starts, but uploads are in the database, which a "
+            "node opens later. Use object storage, or keep the uploads on the disk of one machine: at the end of "
+            'litefs_settings.py, set STORAGES["default"] to Django\'s FileSystemStorage, and add MEDIA_ROOT to '
+            'LITEFS_DEPLOY["DIRECTORIES"].'
+        )
+    if os.path.isabs(name) and read_only_copies.is_copy(name):
+        return read_only_copies.name_of(name) or name  # no upload has an absolute name
+    root = os.path.abspath(settings.MEDIA_ROOT)
+    normalized = os.path.relpath(safe_join(root, name), root)
+    if f"{normalized}/".startswith(DELETED):
+        raise SuspiciousFileOperation(f"{name!r} is in {DELETED}, where the storage records deleted names.")
+    # 001e453a and older store a name like "a//b" as it is.
+    return name if name != normalized and is_stored(name) else normalized
 
 
-def _marker(name: str) -> str:
-    return DELETED + hashlib.sha256(str(name).encode()).hexdigest()[:32]
+def _name_in_url(given: str | None) -> str:
+    """Resolve "." and "..", as a browser would after the name is signed. Keep "//", which a stored name may have."""
+    parts: list[str] = []
+    for part in str(given or "").split("/"):
+        if part == "..":
+            del parts[-1:]
+        elif part != ".":
+            parts.append(part)
+    return "/".join(parts).lstrip("/")
+
+
+def is_stored(name: str) -> bool:
+    """Return True if a file has exactly this name."""
+    return MediaFile.objects.filter(name=name).exists()
+
+
+def _is_directory(name: str) -> bool:
+    # Unlike `startswith`, a range uses the index, and respects the case. "0" follows "/".
+    return name == "." or MediaFile.objects.filter(name__gt=f"{name}/", name__lt=f"{name}0").exists()
+
+
+def _may_be_known(name: str) -> bool:
+    """Return True if a deleted file has had this name, or if the next file could get it after a rollback."""
+    return used_names.is_marked(name) or (_needs_signature(name) and used_names.may_be_rolled_back())
+
+
+def _is_retired(name: str) -> bool:
+    """Return True if a deleted file has had this name, unless the site depends on using it again."""
+    if used_names.is_replacement(name) or not _needs_signature(name) or not used_names.is_marked(name):
+        return False
+    return not any(fnmatchcase(name, pattern) for pattern in thumbnails.patterns())
+
+
+def _as_os_error(number: int, name: str) -> OSError:
+    return OSError(number, os.strerror(number), name)
+
+
+def _needs_signature(name: str) -> bool:
+    return not is_listed(name) or requires_login()
 
 
 def is_signed(name: str, signature: str) -> bool:

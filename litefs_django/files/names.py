@@ -43,6 +43,11 @@ def unique_name(instance: Any, name: str) -> str:
     return f"{uuid4().hex}/{name}"
 
 
+def looks_like_page(name: str) -> bool:
+    """Return True if a URL that ends like this is more likely a page than an upload."""
+    return PurePosixPath(name).suffix in ("", ".htm", ".html")
+
+
 def image_type(name: str) -> str | None:
     """Return the content type of a picture that the browser may display, otherwise None."""
     return _IMAGE_TYPES.get(PurePosixPath(name).suffix.lower())

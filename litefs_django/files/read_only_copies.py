@@ -10,6 +10,7 @@ import errno
 import fcntl
 import hashlib
 import os
+import re
 import shutil
 import sys
 import tempfile
@@ -19,6 +20,10 @@ from contextlib import contextmanager, suppress
 from functools import cache, partial
 from pathlib import Path, PurePosixPath
 from typing import Any
+
+from django.conf import settings
+from django.core.exceptions import SuspiciousFileOperation
+from django.db.models import Max
 
 from litefs_django._litefs.system.paths import exists, private_directory
 from litefs_django.files.models import MediaFile
@@ -32,8 +37,8 @@ _IN_USE, _MAX_AGE = 60.0, 3600.0  # seconds since the last use
 
 def copy_of(file: MediaFile) -> Path:
     """Return a copy with the file's own name, which exists for at least a minute. Raise OSError on failure."""
-    root, version = _root(tempfile.gettempdir()), f"{file.pk} {file.created.timestamp()} {file.name}"
-    path = root / hashlib.sha256(version.encode()).hexdigest()[:32] / PurePosixPath(file.name or "").name
+    path = _path_of(file)
+    root = path.parent.parent
     with _locked(root):
         if exists(path):
             os.utime(path.parent)
@@ -51,6 +56,70 @@ def copy_of(file: MediaFile) -> Path:
     finally:
         _remove(partial_copy)
     return path
+
+
+def is_copy(path: str) -> bool:
+    return path.startswith(f"{_root(tempfile.gettempdir())}/")
+
+
+def name_of(path: str) -> str | None:
+    """Return the name of the file for which `copy_of` returns this path, None if the file is deleted.
+
+    Raise SuspiciousFileOperation for a path that was derived from a copy's, such as that of a thumbnail beside it.
+    """
+    copy = Path(path)
+    file_id = _file_id(copy.parent)
+    file = MediaFile.objects.filter(pk=file_id).exclude(name=None).first()
+    if not file_id or (file and _path_of(file).name != copy.name):
+        raise SuspiciousFileOperation(f"{path!r} is not the path of an upload. Use names, such as file.name, instead.")
+    return file.name if file and _path_of(file) == copy else None
+
+
+def remove_copy(file: MediaFile) -> None:
+    directory = _path_of(file).parent
+    if exists(directory):
+        with _locked(directory.parent):
+            _remove(directory)
+
+
+def sweep() -> None:
+    """Remove the copies of files that no longer exist. Call this outside of a transaction."""
+    root = _root(tempfile.gettempdir())
+    if not exists(root):
+        return
+    with _locked(root):
+        _remove_unused(root, room=0)
+        directories = [each for each in root.iterdir() if not each.name.startswith(".")]
+    if not directories:
+        return
+    newest = MediaFile.objects.aggregate(id=Max("pk", default=0))["id"]
+    files = MediaFile.objects.in_bulk([_file_id(each) for each in directories])
+    current = {_path_of(file).parent for file in files.values() if file.name}
+    with _locked(root):
+        for directory in filter(exists, set(directories) - current):
+            # The others may be in use: their transaction is not committed yet, or they belong to another site.
+            is_deleted = 0 < _file_id(directory) <= newest
+            if is_deleted or time.time() - directory.stat().st_mtime > _IN_USE:
+                _remove(directory)
+
+
+def _path_of(file: MediaFile) -> Path:
+    version = _digest(f"{file.created.timestamp()} {file.name}")
+    return _root(tempfile.gettempdir()) / f"{_site()}-{file.pk}-{version}" / PurePosixPath(file.name or "").name
+
+
+def _file_id(directory: Path) -> int:
+    """Return the primary key of a copy's file; 0 for a copy of another site, or one that 001e453a has made."""
+    found = re.match(rf"{_site()}-([0-9]+)-", directory.name)
+    return int(found[1]) if found else 0
+
+
+def _site() -> str:
+    return _digest(str(getattr(settings, "LITEFS", {}).get("MOUNT_PATH")))
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
 def _write(file: MediaFile, path: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import io
 import os
 from collections.abc import Iterator
@@ -74,11 +75,15 @@ class DatabaseStorage(Storage):
                 file.name = name
                 try:
                     with transaction.atomic(database):
-                        file.save(update_fields=["name", "size"])
+                        self._publish(file)
                     return name
                 except IntegrityError:
                     # Another request has used the name since get_available_name().
                     name = self.get_available_name(name)
+
+    def _publish(self, file: MediaFile) -> None:
+        """Save the name of a complete file. Raise IntegrityError if it is taken."""
+        file.save(update_fields=["name", "size"])
 
     def delete(self, name: str) -> None:
         if not name:
@@ -186,7 +191,9 @@ class _RawReader(io.RawIOBase):
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
         origin = {os.SEEK_SET: 0, os.SEEK_CUR: self._position, os.SEEK_END: self._file.size}[whence]
-        self._position = max(origin + offset, 0)
+        if origin + offset < 0:
+            raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
+        self._position = origin + offset
         return self._position
 
     def readinto(self, buffer: memoryview) -> int:  # type: ignore[override]

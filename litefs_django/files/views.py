@@ -28,6 +28,7 @@ from litefs_django.files.storage import BLOCK_SIZE, open_file
 _POLICY = "default-src 'none'; sandbox"
 # In a tab of its own, the browser's player loads the file again from the site. Scripts are still forbidden.
 _PLAYER_POLICY = "default-src 'none'; media-src 'self'; sandbox allow-same-origin"
+_SVG_POLICY = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; font-src data:; sandbox"
 
 
 @require_safe
@@ -52,16 +53,23 @@ def _respond(
     request: HttpRequest, name: str, size: int, version: str, opener: Callable[[], BufferedReader]
 ) -> HttpResponseBase:
     content_type = media_type(name)
+    is_download = content_type is None
+    policy = _POLICY
+    if name.lower().endswith(".svg"):
+        # <img> and CSS show a download, too, and never run its scripts. That holds even if a proxy replaces the policy.
+        content_type = "image/svg+xml"
+        policy = _SVG_POLICY
+    elif content_type and content_type.startswith(("audio", "video")):
+        policy = _PLAYER_POLICY
+    filename = PurePosixPath(name).name.rstrip("\n")  # Django does not escape a line break at the end
     headers = {
         "Accept-Ranges": "bytes",
         # The browser asks each time whether its copy is valid, so a permission can be revoked.
         "Cache-Control": "private, no-cache",
-        "Content-Disposition": content_disposition_header(content_type is None, PurePosixPath(name).name) or "inline",
+        "Content-Disposition": content_disposition_header(is_download, filename) or "inline",
         # Keep GZipMiddleware from compressing a range.
         "Content-Encoding": "identity",
-        "Content-Security-Policy": _PLAYER_POLICY
-        if content_type and content_type.startswith(("audio", "video"))
-        else _POLICY,
+        "Content-Security-Policy": policy,
         "ETag": f'"{version}"',
         # Prevent the browser from guessing another content type, such as HTML.
         "X-Content-Type-Options": "nosniff",

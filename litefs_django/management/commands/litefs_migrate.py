@@ -9,6 +9,7 @@ from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from typing import cast
 
+from django.conf import settings as django_settings
 from django.core.management import call_command
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import DatabaseError, OperationalError, connections
@@ -85,7 +86,7 @@ class Command(LiteFSCommand):
         if not timeout >= 0:
             raise CommandError(f"--timeout {timeout:g}: give 0 or more seconds.")
         self._stdout, self._stderr = options.get("stdout"), options.get("stderr")
-        aliases = list(conf.databases())
+        aliases = _ordered_aliases()
         if not aliases:
             raise CommandError(f"No database in DATABASES has the ENGINE {conf.ENGINE!r}.")
         if record:
@@ -271,6 +272,14 @@ class _LocalDatabase:
         if self.lacks_migrations and txid <= self.txid:
             return f"{self.name} lacks migrations, as on this node."
         return f"{self.name} is behind this node." if txid < self.txid else ""
+
+
+def _ordered_aliases() -> list[str]:
+    """Begin with the database of the uploads, because a migration of another one may store a file."""
+    aliases = list(conf.databases())
+    if "litefs_django.files.router.FilesRouter" in django_settings.DATABASE_ROUTERS:
+        aliases.sort(key=lambda alias: alias != "files")
+    return aliases
 
 
 def _discard_connection(alias: str) -> None:

@@ -276,3 +276,31 @@ def test_a_sound_plays_in_its_own_tab(nodes: list[Node], browser: Browser) -> No
     nodes[0].succeed("shell", "--command", STORE_SOUND)
     browser.open(nodes[0], "/uploads/silence.wav")
     wait_until(lambda: browser.find("video").get_property("duration") == 2, "the sound is loaded", timeout=SECONDS)
+
+
+STORE_LOGO = """
+import io
+from django.core.files.storage import default_storage
+default_storage.save("logo.svg", io.BytesIO(b'''<svg xmlns="http://www.w3.org/2000/svg" width="8" height="8">
+    <style>rect { fill: lime }</style><rect width="8" height="8"/><script>localStorage.hasRun = "yes"</script>
+</svg>'''))
+"""
+FIRST_PIXEL = """
+const image = new Image();
+image.src = "/uploads/logo.svg";
+return image.decode().then(() => {
+    const context = document.createElement("canvas").getContext("2d");
+    context.drawImage(image, 0, 0);
+    return [...context.getImageData(0, 0, 1, 1).data];
+});
+"""
+
+
+def test_an_svg_shows_but_runs_no_script(nodes: list[Node], browser: Browser, tmp_path: Path) -> None:
+    nodes[0].succeed("shell", "--command", STORE_LOGO)
+    browser.open(nodes[0], "/admin/login/")
+    assert browser.chrome.execute_script(FIRST_PIXEL) == [0, 255, 0, 255]
+    browser.chrome.execute_cdp_cmd("Browser.setDownloadBehavior", {"behavior": "allow", "downloadPath": str(tmp_path)})
+    browser.open(nodes[0], "/uploads/logo.svg")
+    assert browser.chrome.execute_script("return localStorage.hasRun") is None
+    wait_until((tmp_path / "logo.svg").exists, "the file is downloaded", timeout=SECONDS)

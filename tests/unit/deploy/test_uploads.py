@@ -31,11 +31,41 @@ VISIT = """
     urls = [first, f"{first}?v=2", first.partition("?")[0], second.replace("/c", "/%C3%BC%20b"), own]
     print(*(Client(headers={"host": "site.test"}).get(url, secure=True).status_code for url in urls))
 """
+# Django orders the migrations of independent apps by name.
+FIRST_MIGRATION = """
+    import io
+    from django.core.files.storage import default_storage as storage
+    from django.db import migrations
+    class Migration(migrations.Migration):
+        operations = [migrations.RunPython(lambda apps, editor: storage.url(storage.save("a/logo", io.BytesIO())))]
+"""
+ARCHIVE = {
+    "shop/settings.py": 'INSTALLED_APPS += ["archive"]',
+    "archive/__init__.py": "",
+    "archive/migrations/__init__.py": "",
+    "archive/migrations/0001_initial.py": FIRST_MIGRATION,
+}
+OWN_DATABASE = """
+    INSTALLED_APPS += ["litefs_django.files"]
+    DATABASES = {it: {"ENGINE": "litefs_django.db.backends.sqlite3", "NAME": it} for it in ("default", "files")}
+    DATABASE_ROUTERS = ["litefs_django.files.router.FilesRouter"]
+    LITEFS = {"ENABLED": False}
+    STORAGES = {"default": {"BACKEND": "litefs_django.files.deployed_storage.DeployedStorage"}}
+    STORAGES["staticfiles"] = {"BACKEND": "django.contrib.staticfiles.storage.StaticFilesStorage"}
+    SITE_URLCONF = ROOT_URLCONF
+"""
+
+
+def test_a_first_migration_stores_a_file_in_a_second_database(checkout: Checkout) -> None:
+    checkout.add(ARCHIVE)
+    checkout.add({"shop/settings.py": OWN_DATABASE})
+    assert checkout.manage("litefs_migrate").stdout.count("archive.0001_initial... OK") == 2
 
 
 def test_only_a_url_that_the_site_has_shown(checkout: Checkout) -> None:
     checkout.add({"shop/settings.py": 'MEDIA_ROOT, MEDIA_URL = BASE_DIR / "media", "/media/"', "shop/urls.py": URLS})
     checkout.add({"shop/settings.py": 'MIDDLEWARE += ["django.contrib.auth.middleware.LoginRequiredMiddleware"]'})
+    checkout.add(ARCHIVE)
     result = checkout.deploy(*FIRST)
     assert result.has_begun, result.refusal
     assert result.warnings.isdisjoint({"W110", "W119"})

@@ -64,7 +64,7 @@ def test_no_upload_gets_the_name_of_a_deleted_one(tmp_path: Path) -> None:
     assert storage.listdir("") == (["a"], [])
     call_command("litefs_files", "export", tmp_path / "copy", stdout=StringIO())
     assert os.listdir(tmp_path / "copy") == ["a"]
-    assert storage.save("a/passport.tar.gz", ContentFile(b"")) == "a/passport.tar.gz"  # as for a thumbnail
+    assert storage.save("a/passport.tar.gz", ContentFile(b"")) != "a/passport.tar.gz"
 
 
 def test_a_form_cannot_name_an_upload() -> None:

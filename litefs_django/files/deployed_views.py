@@ -1,0 +1,64 @@
+"""The views below MEDIA_URL of a deployed site. They decide who may read an upload."""
+
+from __future__ import annotations
+
+import re
+from importlib import import_module
+
+from django.apps import apps
+from django.conf import settings
+from django.contrib.auth.decorators import login_not_required, login_required
+from django.core.exceptions import PermissionDenied
+from django.core.files.storage import FileSystemStorage, default_storage
+from django.http import Http404, HttpRequest, HttpResponseRedirect
+from django.http.response import HttpResponseBase
+
+from litefs_django.files import used_names
+from litefs_django.files.deployed_storage import DeployedStorage, is_listed, is_signed, is_stored, requires_login
+from litefs_django.files.names import looks_like_page
+from litefs_django.files.views import _serve_from_disk, serve
+
+
+def has_signatures() -> bool:
+    return isinstance(default_storage, DeployedStorage)
+
+
+def uploaded_file(request: HttpRequest, name: str = "") -> HttpResponseBase:
+    """For a page that it lacks, django CMS calls the next view of that path without arguments."""
+    if _is_public(name) or getattr(getattr(request, "user", None), "is_superuser", False):
+        return _serve(request, name)
+    if has_signatures() and looks_like_page(name) and not is_stored(name):
+        raise Http404  # the middleware of flatpages and of redirects acts only on this status
+    raise PermissionDenied("The URL has no valid signature, and PUBLIC_UPLOADS does not list the file.")
+
+
+@login_not_required
+def signed_file(request: HttpRequest, name: str = "") -> HttpResponseBase:
+    """A signature also replaces the login that LoginRequiredMiddleware would require."""
+    if is_signed(name, request.GET.get("signature", "")):
+        return _serve(request, name)
+    return (login_required(uploaded_file) if requires_login() else uploaded_file)(request, name)
+
+
+def _serve(request: HttpRequest, name: str) -> HttpResponseBase:
+    if isinstance(default_storage, FileSystemStorage):
+        return _serve_from_disk(request, name)
+    if "//" in name and has_signatures() and not is_stored(name) and not used_names.is_marked(name):
+        # Redirect, because a view of the site may guard the real name. Sign only a name that is stored as it is.
+        real_name = re.sub("/+", "/", name)
+        if is_stored(real_name):
+            return HttpResponseRedirect(default_storage.url(real_name))
+    return serve(request, name)
+
+
+def _is_public(name: str) -> bool:
+    has_list = not isinstance(settings.LITEFS_DEPLOY.get("PUBLIC_UPLOADS", False), bool)  # type: ignore[misc]
+    return is_listed(name) or (has_list and not has_signatures() and _is_rendition(name))
+
+
+def _is_rendition(name: str) -> bool:
+    """Return True for one of the resized images that Wagtail's pages show. Other files may share their directory."""
+    if not apps.is_installed("wagtail.images"):
+        return False
+    model = import_module("wagtail.images").get_image_model().get_rendition_model()
+    return bool(model.objects.filter(file=name).exists())

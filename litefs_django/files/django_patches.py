@@ -1,0 +1,67 @@
+"""Three changes to Django, at places where it offers a storage no hook."""
+
+from __future__ import annotations
+
+from functools import cache, wraps
+from typing import Any
+
+from django.conf import settings
+from django.core.handlers.base import BaseHandler
+from django.db.migrations.executor import MigrationExecutor
+from django.db.models.fields.files import FieldFile
+from django.http import HttpRequest
+from django.urls import ResolverMatch, set_urlconf
+
+from litefs_django.files.deployed_storage import DeployedStorage
+from litefs_django.files.models import MediaFile
+from litefs_django.files.routing import resolve_upload
+
+
+@cache
+def apply() -> None:
+    _sign_only_saved_files()
+    _serve_with_any_urlconf()
+    _create_tables_first()
+
+
+def _sign_only_saved_files() -> None:
+    """After an invalid form, the instance has a file whose name the visitor has chosen. It may be another's upload."""
+    original = vars(FieldFile)["url"].fget
+
+    @wraps(original)
+    def url(file: Any) -> Any:
+        if file and not file._committed and isinstance(file.storage, DeployedStorage):
+            return file.storage.unsigned_url(file.name)
+        return original(file)
+
+    FieldFile.url = property(url)  # type: ignore[assignment, method-assign]
+
+
+def _serve_with_any_urlconf() -> None:
+    """Any middleware can set `request.urlconf`, which then replaces deployed_urls.py."""
+    original = BaseHandler.resolve_request
+
+    @wraps(original)
+    def resolve_request(handler: BaseHandler, request: HttpRequest) -> ResolverMatch:
+        is_deployed = getattr(settings, "ROOT_URLCONF", None) == "litefs_django.files.deployed_urls"
+        found = resolve_upload(request) if is_deployed else None
+        if found is None:
+            return original(handler, request)
+        if hasattr(request, "urlconf"):
+            set_urlconf(request.urlconf)  # for the login page and the error pages
+        request.resolver_match = found
+        return found
+
+    BaseHandler.resolve_request = resolve_request  # type: ignore[assignment, method-assign]
+
+
+def _create_tables_first() -> None:
+    """Any migration may store a file. With `run_before`, Django would reject the history of an existing database."""
+    original = MigrationExecutor.migration_plan
+
+    @wraps(original)
+    def migration_plan(executor: MigrationExecutor, targets: Any, clean_start: bool = False) -> Any:
+        files_first = sorted(targets, key=lambda target: target[0] != MediaFile._meta.app_label)
+        return original(executor, files_first, clean_start)
+
+    MigrationExecutor.migration_plan = migration_plan  # type: ignore[assignment, method-assign]
