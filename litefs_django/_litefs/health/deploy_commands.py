@@ -18,6 +18,20 @@ VERIFY = "manage {node_option} litefs_backups --verify"
 TEST_ALERTS = "manage {node_option} litefs_alerts --test"
 
 
+def how_to_replace(node: str) -> str:
+    return (
+        f"If the machine is lost for good, give {node} a new machine's address in MACHINES, and run "
+        f"`litefs_deploy replace {node}`."
+    )
+
+
+def with_replacement(fix: str, node: str) -> str:
+    """Return the fix for a node that is down. On a machine of litefs_deploy, it also covers the machine's loss."""
+    if "LITEFS_DEPLOYED" not in os.environ:
+        return fix
+    return f"{fix} {how_to_replace(node or 'NODE')} Otherwise, restart the node."
+
+
 def with_command(fix: str, command: str | None, node: str = "") -> str:
     """Return the fix. On a machine of litefs_deploy, the command for this node follows it."""
     if command is None or "LITEFS_DEPLOYED" not in os.environ:

@@ -128,5 +128,8 @@ class Rule(Enum):
 
     def problem(self, message: str, node: str = "", fix: str = "") -> Problem:
         """Return a problem of this kind. `fix` replaces the usual fix and its command."""
-        usual = run.with_command(self.fix.format(node=node or "that node"), self.command, node)
+        usual = self.fix.format(node=node or "that node")
+        if self in (Rule.NODE_DOWN, Rule.VOTER_UNREACHABLE):  # a dead witness causes only the second
+            usual = run.with_replacement(usual, node)
+        usual = run.with_command(usual, self.command, node)
         return Problem(message, fix or usual, node, self.id)

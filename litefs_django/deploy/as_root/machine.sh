@@ -196,6 +196,14 @@ explain_times() {
     done
 }
 
+# Prints the Unix time of this second, and returns when it has ended.
+pass_second() {
+    local second=$EPOCHSECONDS
+    while ((EPOCHSECONDS == second)); do sleep 0.02; done
+    echo "$second"
+}
+
+installed_at() { stat --format=%Y "$SITE/releases/$1/installed"; }
 release_file() { cat "$SITE/releases/$1/$2"; }
 run() { "$SITE/releases/$1/run" "${@:2}" || return $(($? == 255 ? 1 : $?)); } # ssh uses 255 for a lost connection
 recent_log() {

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from litefs_django._litefs.config.validators import redacted
 from litefs_django.deploy import layout
-from litefs_django.deploy.commands import dry_run, removing, status
+from litefs_django.deploy.commands import dry_run, interruption, removing, replacing, status
 from litefs_django.deploy.commands.restoring import Restore
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.common.site import Site
@@ -75,6 +75,7 @@ class Deployment:
         clearance = self._check(None, replaces_secrets=True)
         clearance.refusals.raise_if_any()
         self._note_machines()
+        replacing.check_deploy(self.cluster, self._console, is_dry_run=True)
         clearance.dns.announce()
         if self.cluster.newest is None:
             starts = f"Node starts: {installing.names(self.cluster.machines)}."
@@ -117,6 +118,7 @@ class Deployment:
             clearance.refusals.raise_if_any()
             assert builder is not None
             self._note_machines()
+            replacing.check_deploy(cluster, console)
             clearance.dns.announce()
             clearance.dns.confirm()
             if data is not None and copies_data is None:
@@ -193,6 +195,14 @@ class Deployment:
             removal = removing.Removal(cluster, self._console, self._temporary, file.project, remaining)
             removal.remove(names, file.path.name, lambda: self._replace_settings(file))
 
+    def replace_machines(self, names: Sequence[str]) -> None:
+        with self._locks() as stack:
+            with self._console.step("Checking the machines"):
+                self.cluster.connect(stack)
+                replacing.check_replacement(self.cluster, self._console, names)
+            self._note_machines("Start it, or replace it, too.")
+            replacing.replace_machines(self.cluster, self._console, names, self._temporary, self._file.project)
+
     def recover(self) -> None:
         """Give up the machines that do not answer, if they are a majority, and continue with the deployed release."""
         with self._locks() as stack:
@@ -205,13 +215,19 @@ class Deployment:
     @contextmanager
     def _locks(self) -> Iterator[ExitStack]:
         """Yield the stack for the locks. Add the unfinished operation and its fix to an error in the block."""
-        with ExitStack() as stack:
-            try:
+        try:
+            with ExitStack() as stack:
                 yield stack
-            except DeployError as error:
-                if unfinished := self.cluster.unfinished:
-                    raise DeployError(f"{error}\n{unfinished.message} {unfinished.hint}") from error
-                raise
+        except KeyboardInterrupt:
+            interruption.report_outage(self.cluster, self._console)
+            raise
+        except DeployError as error:
+            unfinished = self.cluster.unfinished
+            if unfinished or interruption.is_lost_connection(error):
+                interruption.report_outage(self.cluster, self._console)
+            if unfinished:
+                raise DeployError(f"{error}\n{unfinished.message} {unfinished.hint}") from error
+            raise
 
     def _without(self, names: Sequence[str]) -> tuple[SettingsFile, DeploySettings]:
         file = replace(self._file, text=without_machines(self._file.text, names))

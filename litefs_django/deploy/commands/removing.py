@@ -30,7 +30,7 @@ def find_lost(cluster: Cluster) -> list[str]:
     if running := list(filter(cluster.answers, lost)):
         raise DeployError(f"{running[0]} is not lost: its node runs. Repair its SSH access.")
     if cluster.primary is not None and lost:
-        raise DeployError("The site has a primary. Replace a lost machine, or use `litefs_deploy remove`.")
+        raise DeployError("The site has a primary. Use `litefs_deploy replace` or `litefs_deploy remove`.")
     # A new machine does not vote while another one is missing.
     survivors = [machine for machine in cluster.machines if machine.facts.generation]
     if all(machine.is_witness for machine in survivors):

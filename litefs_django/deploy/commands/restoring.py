@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from litefs_django.db.handed_out import MAY_BE_REUSED
 from litefs_django.deploy import layout
+from litefs_django.deploy.commands.undoing import describe_undo
 from litefs_django.deploy.common.site import read_result
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
@@ -35,9 +38,15 @@ print({layout.RESULT!r}, json.dumps(not any(it.migration_plan(it.loader.graph.le
 
 
 class Restore:
-    """Only `run` changes the machines. `typed` is the moment as the owner has written it."""
+    """Only `run` changes the machines. `typed` is the moment as the owner has written it.
 
-    def __init__(self, cluster: Cluster, console: Console, typed: str, temporary: Path) -> None:
+    `options` choose the deployment in the command that undoes the restore.
+    """
+
+    def __init__(
+        self, cluster: Cluster, console: Console, typed: str, temporary: Path, options: Sequence[str] = ()
+    ) -> None:
+        self._options = options
         self._cluster, self._console, self._typed = cluster, console, typed
         self._install = partial(installing.install_stored, cluster, console, directory=temporary)
         self.primary = cluster.require_primary("`litefs_deploy restore`")
@@ -73,8 +82,17 @@ class Restore:
     def _switch_again(self) -> tuple[Release, Switch]:
         self._console.note(f"The data was already restored to {self.last.moment}. Later writes are kept.")
         release = self._install(self.last.target, nodes=self._cluster.deploy.machines)
-        switch = self._begin(release, self.last.previous, values=self.last.values, moment=self.last.moment)
+        last = self.last
+        switch = self._begin(
+            release,
+            last.previous,
+            values=last.values,
+            moment=last.moment,
+            undo_second=last.undo_second,
+            databases=last.databases,
+        )
         switch.one_by_one()
+        self._print_undo()
         return release, switch
 
     def _replace_data(self, replaces_secrets: bool) -> tuple[Release, Switch]:
@@ -103,12 +121,38 @@ class Restore:
         secrets = OldSecrets.find(self._cluster, self.current, release.id)
         secrets.confirm(console, has_consent=replaces_secrets or is_begun)
         console.confirm(f"Replace the site's data, and keep the present data on {primary.name}")
-        switch = self._begin(release, previous, values=[self._typed], moment=exact, changes_data=True)
+        may_be_half_restored = self._history.has_unsettled_data and primary.facts.is_pinned
+        keeps_undo = self.last.action == "--restore" and may_be_half_restored
+        switch = self._begin(
+            release,
+            previous,
+            values=[self._typed],
+            moment=exact,
+            changes_data=True,
+            undo_second=self.last.undo_second if keeps_undo else 0,
+            databases=[Path(file).name for file in found["files"]],
+        )
+
+        def before_import() -> None:
+            if not keeps_undo:
+                self._record_undo()
+
         with console.step("Replacing the data, while writes wait"):
             call = Call(("import_restored", self.current, *found["files"]))
-            console.note(change_data(self._cluster, console, self._history, primary, call))
+            console.note(change_data(self._cluster, console, self._history, primary, call, before_import))
+            self._print_undo()  # now, because the site may fail with the restored data
             switch.verify()
         return release, switch
+
+    def _record_undo(self) -> None:
+        """The backup has only the end of each second, so the import must not begin in that of the last write."""
+        intent = self._cluster.intent
+        assert intent is not None
+        self._cluster.store_intent(replace(intent, undo_second=int(self.primary.ask("pass_second"))))
+
+    def _print_undo(self) -> None:
+        assert self._cluster.intent is not None
+        self._console.note(describe_undo(self.primary, self._cluster.intent, self._options))
 
     def _choose_for_older_data(self, current: Release) -> tuple[Release, str]:
         """Return the release to run, and the one for its rollback."""

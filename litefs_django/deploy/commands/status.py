@@ -6,10 +6,11 @@ import re
 import subprocess
 import sys
 from collections.abc import Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 from django.template.defaultfilters import filesizeformat
 
+from litefs_django._litefs.health.deploy_commands import how_to_replace
 from litefs_django._litefs.health.rules import Rule
 from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.deploy import layout
@@ -18,6 +19,7 @@ from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines import health, preflight
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Machine
+from litefs_django.moments import format_moment
 
 _MANAGE = (f"{layout.CURRENT}/run", "python", "manage.py")
 _NOT_SERVING = (Rule.NODE_DOWN, Rule.VOTER_UNREACHABLE, Rule.RELEASE_FAILED, Rule.RELEASE_OUTDATED, Rule.SERVER_HELD)
@@ -29,7 +31,10 @@ def deployed(cluster: Cluster, stack: ExitStack | None = None) -> list[Machine]:
     found = [each for each in cluster.machines if each.facts.current and each.facts.node == each.name]
     found = [each for each in found if preflight.has_domain(cluster, each)]
     if not found:
-        raise DeployError("\n".join([*map(str, cluster.absent.values()), "No machine that answers runs this site."]))
+        lines = [*map(str, cluster.absent.values()), "No machine that answers runs this site."]
+        if not cluster.machines:
+            lines.append('If all are lost for good, see "After the loss of all machines" in the manual.')
+        raise DeployError("\n".join(lines))
     return sorted(found, key=lambda machine: (-machine.facts.generation, machine.is_witness))
 
 
@@ -69,6 +74,7 @@ def show_status(cluster: Cluster, console: Console, *, is_brief: bool = False) -
     release = machines[0].read_release(machines[0].facts.current)
     visit = run_in_thread(lambda: health.visit_site(cluster, release))
     lacking = _show_releases(cluster, console, release_id=machines[0].facts.current)
+    _show_origins(console, machines)
     _show_kept_copies(cluster, console, machines)
     console.note("")
     _read_nodes(cluster, console, machines, shows_tables=not is_brief)
@@ -92,9 +98,32 @@ def _show_releases(cluster: Cluster, console: Console, release_id: str) -> list[
         if machine.facts.current != release_id or state not in ("serving", "active"):
             lacking.append(machine.name)
         console.note(f"{machine}: release {machine.facts.current or 'none'}, {state or 'not running'}")
-    for error in cluster.absent.values():
-        console.note(str(error))
+    for machine, error in cluster.absent.items():
+        console.note(f"{error}\n  {how_to_replace(machine.name)}")
     return lacking
+
+
+def _show_origins(console: Console, machines: Sequence[Machine]) -> None:
+    """Describe the machines' releases, and the one for a rollback."""
+    titles = {machine.facts.current: "Release" for machine in machines}
+    titles.setdefault(machines[0].facts.previous, "Previous release")
+    for id, title in titles.items():
+        source = next((machine for machine in machines if id in machine.facts.stored), None)
+        if source is None:
+            continue
+        with suppress(DeployError):  # a running deploy may have removed it
+            console.note(f"{title} {id}: {_describe_origin(source, id)}")
+
+
+def _describe_origin(machine: Machine, id: str) -> str:
+    release = machine.read_release(id)
+    if not release.packed_at:
+        return f"commit not recorded, installed {format_moment(int(machine.ask('installed_at', id)))}"
+    packed = f"packed {format_moment(release.packed_at)}"
+    if not release.commit:
+        return f"no git commit, {packed}"
+    changes = "with uncommitted changes" if release.has_uncommitted_changes else "without changes"
+    return f"commit {release.commit[:12]} {changes}, {packed}"
 
 
 def _show_kept_copies(cluster: Cluster, console: Console, machines: Sequence[Machine]) -> None:

@@ -11,7 +11,13 @@ from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django._litefs.system.json_records import from_json
 from litefs_django.deploy.common.subcommands import word_for
 
-_NOUNS = {"": "deploy", "--remove": "removal", "--recover": "recovery", "--change-secret": "change of the secret"}
+_NOUNS = {
+    "": "deploy",
+    "--remove": "removal",
+    "--recover": "recovery",
+    "--change-secret": "change of the secret",
+    "--swap": "replacement",
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,6 +34,8 @@ class Intent:
     others: Sequence[str] = ()  # releases that have not served, but may have migrated
     changes_data: bool = False  # True if the data changes before any machine switches
     moment: str = ""  # of a restore, with its date and its time zone
+    undo_second: int = 0  # the Unix time of a second between the site's last write and that restore
+    databases: Sequence[str] = ()  # the file names of those that it replaces
     copy: str = ""  # the directory with the databases from before a rollback
     copied_on: Sequence[str] = ()  # the machines that have been the primary in that rollback
     is_done: bool = False
@@ -45,6 +53,8 @@ class Intent:
         """True if the target's code has served before."""
         if self.removes_machines:
             return self.previous != self.last_good
+        if self.action == "--swap":
+            return True
         return self.goes_back and self.target in (self.last_good, self.earlier)
 
     @property

@@ -27,6 +27,7 @@ SUBCOMMANDS = {
     "--stop": Subcommand("stop", "Stop a node.", "NODE"),
     "--restart": Subcommand("restart", "Start or restart a node.", "NODE"),
     "--resync": Subcommand("resync", "Replace a node's data with a copy of the primary's.", "NODE"),
+    "--swap": Subcommand("replace", "Set up a node's new machine with the deployed code.", "NODE", "+"),
     "--remove": Subcommand("remove", "Remove machines for good.", "NODE", "+"),
     "--update": Subcommand("upgrade-os", "Update and reboot one machine after the other."),
     "--change-secret": Subcommand("change-cluster-secret", "Lock a lost machine out of the cluster."),

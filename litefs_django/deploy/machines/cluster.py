@@ -162,7 +162,7 @@ class Cluster:
     def intent(self) -> Intent | None:
         """The last operation; None if an earlier litefs_django ran it. It is done only if all copies say so."""
         copies = [machine.facts.intent for machine in self.machines if machine.facts.intent]
-        last = max(copies, key=lambda intent: (intent.generation, not intent.is_done), default=None)
+        last = max(copies, key=lambda intent: (intent.generation, not intent.is_done, intent.undo_second), default=None)
         return None if last is None or (self.newest and self.newest.facts.generation > last.generation) else last
 
     @property

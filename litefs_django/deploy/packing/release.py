@@ -9,6 +9,7 @@ import json
 import os
 import shlex
 import tarfile
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -19,6 +20,7 @@ from litefs_django.deploy import layout
 from litefs_django.deploy.common.site import Site
 from litefs_django.deploy.common.visit import PROXY_FIX
 from litefs_django.deploy.packing import own_package
+from litefs_django.deploy.packing.commits import find_commit
 from litefs_django.deploy.packing.environment_file import as_shell
 from litefs_django.deploy.packing.import_paths import own_metadata
 from litefs_django.deploy.packing.rendering import render
@@ -58,6 +60,10 @@ class Release:
     requirements_time: str = ""
     schedule: Mapping[str, str] = field(default_factory=dict)  # the command of each unit
     known_warnings: Sequence[str] = ()  # digests of those that its deploy has shown or counted
+    # These are no part of the id, so a new commit of the same files is the same release.
+    commit: str = ""
+    has_uncommitted_changes: bool = False
+    packed_at: int = 0  # a Unix time; 0 before format 9
 
     @classmethod
     def read(cls, archive: Path) -> Release:
@@ -144,6 +150,9 @@ class ReleaseBuilder:
         venv = digest(wheel, self.rendered["install"], self._requirements.lines, requirements_time, installed_code)
         units = [text for name, text in self.rendered.items() if name.endswith(("start", "/litefs-site.service"))]
         salt = hmac.digest(secret.encode(), b"release", "sha256")
+        root = self._requirements.root
+        shipped = [root / name.removeprefix("site/") for name in self.files]
+        commit = find_commit(root, [*shipped, *self.files.values()])
         release = Release(
             id=digest(salt, code, contents, site.deploy, requirements_time),
             venv=venv,
@@ -162,6 +171,9 @@ class ReleaseBuilder:
             requirements_time=requirements_time,
             schedule={_unit(command): command for command in site.deploy.schedule},
             known_warnings=self.known_warnings,
+            commit=commit.hash,
+            has_uncommitted_changes=commit.has_changes,
+            packed_at=int(time.time()),
         )
         contents = {
             MANIFEST: json.dumps(asdict(release)).encode(),

@@ -19,6 +19,7 @@ from litefs_django.deploy.commands import cluster_secret, download, logs, nodes,
 from litefs_django.deploy.commands.arguments import Parser, choose_action, quoted
 from litefs_django.deploy.commands.deployment import Deployment
 from litefs_django.deploy.commands.getting_secrets import get_secrets
+from litefs_django.deploy.commands.interruption import Terminated, interrupting_on_sigterm
 from litefs_django.deploy.commands.restoring import Restore
 from litefs_django.deploy.common import tracebacks
 from litefs_django.deploy.console import Console
@@ -53,8 +54,10 @@ class Command(LiteFSCommand):
             return
         console = Console(self.stdout, self.stderr, is_interactive=interactive, verbosity=self.verbosity)
         try:
-            with tempfile.TemporaryDirectory() as temporary:
+            with interrupting_on_sigterm(), tempfile.TemporaryDirectory() as temporary:
                 _run(console, options, Path(temporary).resolve())
+        except Terminated:
+            raise CommandError(_describe_interruption(console), returncode=143) from None
         except KeyboardInterrupt:
             if not options["logs"]:
                 raise CommandError(_describe_interruption(console), returncode=130) from None
@@ -110,6 +113,8 @@ def _dispatch(action: str, deployment: Deployment, console: Console, options: di
             deployment.roll_back(replaces_secrets=options["replace_secrets"])
         case "--remove":
             deployment.remove(list(dict.fromkeys(options["remove"])))
+        case "--swap":
+            deployment.replace_machines(list(dict.fromkeys(options["swap"])))
         case "--recover":
             deployment.recover()
         case "":
@@ -145,8 +150,9 @@ def _operate(action: str, cluster: Cluster, console: Console, options: dict[str,
     elif action == "--stop":
         nodes.stop(cluster, console, options["stop"])
     else:
+        choice = [f"--{name}={options[name]}" for name in ("deployment", "settings") if options[name]]
         operations: dict[str, Callable[[], None]] = {
-            "--restore": lambda: Restore(cluster, console, options["restore"], temporary).run(
+            "--restore": lambda: Restore(cluster, console, options["restore"], temporary, choice).run(
                 replaces_secrets=options["replace_secrets"]
             ),
             "--shrink": lambda: shrinking.shrink(cluster, console, options["shrink"] or "default"),

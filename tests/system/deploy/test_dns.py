@@ -191,7 +191,7 @@ def replace_a_machine(project: Project, machines: Machines, old: int) -> None:
     machines.boot(4)
     project.replace("litefs_settings.py", address(old), address(4))
     (project.path / ".env.production").unlink()
-    output = project.deploy()
+    output = project.deploy("replace", f"web{old}")
     assert output.endswith("Healthy.\n")
     assert "DNS records of" not in output
     assert records(machines) == records(machines, WWW) == addresses(*machines.running)

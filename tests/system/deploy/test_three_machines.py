@@ -27,6 +27,7 @@ from tests.system.deploy.saved_site import (
     FIRST,
     GO,
     MODELS,
+    SECRET,
     URLS,
     WAITING_OPERATION,
     add_data_and_secrets,
@@ -101,11 +102,15 @@ def test_replacing_the_primary(deployed: Project, machines: Machines, returns: b
         machines.set_hosts({DOMAIN: [*others, 4]})
         deployed.replace("litefs_settings.py", address(lost), address(4))
         if returns:
-            assert "Turn the old machine off first" in deployed.deploy(code=1)
+            assert "Turn the old machine off first" in deployed.deploy("replace", f"web{lost}", code=1)
             machines.cut_power(lost)
         deployed.append("litefs_settings.py", 'LITEFS_DEPLOY["WORKERS"] = ["sleep 1d"]')
-        assert deployed.deploy().endswith("Healthy.\n")
-        assert page(machines, 4)["node"] == f"web{lost}"
+        release = page(machines, others[0])["release"]
+        deployed.next_release()
+        deployed.write(".env.production", "API_KEY=not-deployed\n")
+        assert deployed.deploy("replace", f"web{lost}").endswith("Healthy.\n")
+        found = page(machines, 4)
+        assert (found["node"], found["release"], found["secret"]) == (f"web{lost}", release, SECRET)
         assert request(machines, 4, text="new")[0] == 200
     # These were on the primary when it lost power: at most one of each visitor who writes.
     assert [failure[:2] for failure in visits.failures if failure[1] != 504] == []

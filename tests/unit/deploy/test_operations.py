@@ -330,7 +330,6 @@ def test_a_download_takes_no_file_of_this_computer(
 @pytest.mark.parametrize(
     ("rule", "arguments"),
     [
-        (Rule.NODE_DOWN, " restart web2"),
         (Rule.SERVER_DOWN, " restart web2"),
         (Rule.REPLICA_DIFFERS, " resync web2"),
         (Rule.UNREPLICATED, " manage --node web2 litefs_status --dismiss"),

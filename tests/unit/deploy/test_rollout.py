@@ -77,7 +77,7 @@ def test_problems_of_an_earlier_release() -> None:
 def test_a_dead_machine_is_one_problem_of_the_status(rules: list[Rule], monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, console = Cluster(DeploySettings(domains=["site.test"], machines={}), Mock()), Mock()
     cluster.absent = {Machine("web2", "root@b", is_witness=len(rules) == 1): Unreachable("No route.")}
-    running = Mock(**{"ask.return_value": "", "read_release.return_value.workers": []})
+    running = Mock(**{"ask.return_value": "", "read_release.return_value.workers": [], "facts.stored": []})
     running.read_status.return_value = {"problems": [asdict(rule.problem("Down.", "web2")) for rule in rules]}
     monkeypatch.setattr(status, "deployed", lambda cluster: [running])
     monkeypatch.setattr("litefs_django.deploy.machines.health.visit_site", lambda *_: ([], []))

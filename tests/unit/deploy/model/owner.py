@@ -50,7 +50,7 @@ class _AtOnce:
         except DeployError as error:
             self._error = error
 
-    def result(self) -> Any:
+    def result(self, timeout: float | None = None) -> Any:
         if self._error:
             raise self._error
         return self._value
@@ -81,6 +81,7 @@ class Owner:
         monkeypatch.setattr(health, "visit_site", lambda *arguments, **options: ([], []))
         monkeypatch.setattr(site_files, "program", lambda: "")
         monkeypatch.setattr(preflight, "check_firewalls", lambda cluster: None)
+        monkeypatch.setattr(preflight, "_check_domains", lambda cluster, warn: None)
         monkeypatch.setattr(Console, "step", lambda *arguments: nullcontext())
         monkeypatch.setattr(Console, "note", lambda _, text: self._lines.append(text))
         monkeypatch.setattr(Machine, "address", property(lambda machine: machine.destination))

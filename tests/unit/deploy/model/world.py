@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from litefs_django._litefs.install import binary
+from litefs_django.deploy.commands.undoing import CHECK
 from litefs_django.deploy.layout import HOST_SUFFIX, RESULT
 from litefs_django.deploy.packing.release import Release
 
@@ -263,11 +264,16 @@ class World:
                 return "200" if state == "serving" and self.primary else "503"
             case "failing_ports":
                 return "\n".join(f"{it} blocked" for it in words if not self.runs(f"web{it.partition('/')[0][-1]}"))
+            case "run" if CHECK in words:
+                return RESULT + json.dumps({"error": "", "unproved": [], "migrations": []})
             case "run" if "-c" in words:
                 return RESULT + json.dumps({"applied": self.applied, "has_backup": True, "time_zone": "Asia/Tokyo"})
             case "run":
                 return json.dumps(self.status(name))
         constants = {"has_certificates": "yes", "systemctl": "active", "free_space": "9" * 12}
+        constants |= {"installed_at": "1800000000", "pass_second": str(self.position)}  # each write takes a second
+        has_caddyfile = any(word.endswith("/Caddyfile") and "/web" in word for word in words)
+        constants["content"] = "a Caddyfile" if has_caddyfile else ""
         return "1" if function.startswith("size_of") else constants.get(function, "")
 
     def facts(self, name: str) -> str:

@@ -1,0 +1,114 @@
+"""Gives new machines the place of lost ones. The site keeps its release, and so its code and its secrets."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from litefs_django.deploy.console import Console
+from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.machines import preflight
+from litefs_django.deploy.machines.cluster import Cluster
+from litefs_django.deploy.machines.machine import RELEASES
+from litefs_django.deploy.packing.release import Release
+from litefs_django.deploy.rollout import installing
+from litefs_django.deploy.rollout.dns_setup import DnsSetup
+from litefs_django.deploy.rollout.final_check import finish
+from litefs_django.deploy.rollout.history import History
+from litefs_django.deploy.rollout.switching import Switch
+
+_ACTION = "--swap"
+
+
+def check_replacement(cluster: Cluster, console: Console, names: Sequence[str]) -> None:
+    """Raise DeployError unless the machines of these names can join the deployed site."""
+    _check_new_machines(cluster, names)
+    if cluster.newest is None:
+        raise DeployError(
+            "No machine that answers has the site's release. If all machines are lost, deploy with --no-copy-data: the "
+            "site then starts from its backup, with the code of this checkout."
+        )
+    preflight.check_owner(cluster, cluster.newest)
+    intent = cluster.intent
+    if intent is not None and not intent.is_done and intent.action != _ACTION:
+        raise DeployError("`litefs_deploy replace` cannot run while another command is unfinished.")
+    release = cluster.newest.read_release(cluster.newest.facts.current)
+    _check_same_nodes(cluster, release)
+    _use_deployed_domains(cluster, release)
+    preflight.check_all(cluster, None, lambda warning: console.note(f"Warning: {warning}"))
+    survivors = [machine for machine in cluster.machines if machine.facts.generation]
+    if cluster.primary is None and not cluster.has_majority(survivors):
+        raise DeployError("Most machines are new or down. If they are lost for good, run `litefs_deploy abandon-lost`.")
+    cluster.wait_for_primary()
+
+
+def _check_new_machines(cluster: Cluster, names: Sequence[str]) -> None:
+    for machine, error in cluster.absent.items():
+        if machine.name in names:
+            raise DeployError(
+                f'{error}\nGive {machine.name} the address of the new machine in LITEFS_DEPLOY["MACHINES"], and start '
+                "that machine."
+            )
+    for name in names:
+        cluster.find(name)
+
+
+def _check_same_nodes(cluster: Cluster, release: Release) -> None:
+    if set(release.nodes) != set(cluster.deploy.machines):
+        raise DeployError(
+            f'The site has the nodes {", ".join(release.nodes)}. Keep exactly these names in LITEFS_DEPLOY["MACHINES"] '
+            "until this command has finished, and change only addresses."
+        )
+    assert cluster.newest is not None
+    for machine in cluster.machines:
+        is_witness = not cluster.newest.ask("content", f"{RELEASES}/{release.id}/{machine.name}/Caddyfile")
+        if machine.is_witness != is_witness:
+            raise DeployError(f'{machine.name} must keep its role. Undo the change of LITEFS_DEPLOY["WITNESSES"].')
+
+
+def _use_deployed_domains(cluster: Cluster, release: Release) -> None:
+    """The checkout may have domains or a DNS provider that are not deployed."""
+    has_dns = any(machine.facts.has_dns for machine in cluster.machines)
+    dns = cluster.deploy.dns if has_dns else None
+    cluster.forget(replace(cluster.deploy, domains=[release.domain, *release.other_domains], dns=dns))
+
+
+def replace_machines(cluster: Cluster, console: Console, names: Sequence[str], directory: Path, project: Path) -> None:
+    """Call `check_replacement` first. `directory` is for temporary files."""
+    history = History(cluster)
+    for machine in map(cluster.find, names):
+        if machine.facts.generation and history.last.is_done:
+            console.note(f"Warning: {machine} is not a new machine. Check its address in MACHINES.")
+    console.note(f"The site keeps release {history.deployed}, with its code and its secrets.")
+    installing.claim_machines(cluster, installing.cluster_secrets(cluster))
+    release = installing.install_stored(cluster, console, history.deployed, directory)
+    dns = DnsSetup(cluster, console, project)
+    dns.update_machines(release)
+    switch = Switch(cluster, console, release, history.plan(release.id, action=_ACTION, values=names))
+    switch.begin()
+    if switch.is_needed:
+        switch.one_by_one()
+    switch.complete(cluster.machines)
+    finish(cluster, console, release, dns)
+
+
+def check_deploy(cluster: Cluster, console: Console, *, is_dry_run: bool = False) -> None:
+    """Warn if a deploy replaces a machine. Ask if the site may have gone back since the last deploy."""
+    new = [machine.name for machine in cluster.machines if not machine.facts.generation]
+    if not new or cluster.newest is None or cluster.primary is None:
+        return
+    nodes = cluster.newest.read_release(cluster.newest.facts.current).nodes
+    replaced = [name for name in new if name in nodes]
+    last = History(cluster).last
+    is_deploying = not last.action and not last.is_done
+    if not replaced or is_deploying:
+        return
+    problem = (
+        f"This deploy replaces {', '.join(replaced)}, and also ships the code and the secrets of this checkout. To "
+        f"keep the deployed ones, run `litefs_deploy replace {' '.join(replaced)}` instead."
+    )
+    if last.action and not is_dry_run:
+        console.insist(problem, "Deploy nevertheless")
+    else:
+        console.note(f"Warning: {problem}")

@@ -1,0 +1,53 @@
+"""The check of a restore's undo, with a real backup and a real import."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import time
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from litefs_django.deploy.commands import undoing
+from litefs_django.deploy.common.intent import Intent
+from tests.support.backups import add_names, wait_until_stored
+from tests.support.fixtures import MakeCluster
+from tests.support.node import DATABASE, Node
+from tests.support.plain import write
+
+
+def pass_second(node: Node) -> int:
+    wait_until_stored(node)
+    second = int(time.time())
+    node.wait_for(lambda: time.time() >= second + 1, "the second has ended")
+    return second
+
+
+def describe(node: Node, second: int) -> str:
+    def run_python(function: str, release: str, python: str, *arguments: str) -> str:
+        with node.popen([sys.executable, *arguments], env=node.variables(), stdout=subprocess.PIPE) as process:
+            return process.communicate()[0]
+
+    intent = Intent(target="a", undo_second=second, databases=[DATABASE])
+    return undoing.describe_undo(Mock(ask=run_python), intent, [])
+
+
+@pytest.mark.slow
+def test_only_an_exact_undo_is_promised(
+    start_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "store").mkdir()
+    primary = start_cluster(1, election="static", BACKUP=f"file://{tmp_path}/store").primary
+    add_names(primary, "first")
+    primary.succeed("litefs_export", "default", str(tmp_path / "old"))
+    too_early = pass_second(primary)
+    write(primary, "INSERT INTO django_migrations (app, name, applied) VALUES ('shop', '0002', '2027-01-01')")
+    exact = pass_second(primary)
+    primary.succeed("litefs_import", "--noinput", "default", str(tmp_path / "old"))
+
+    assert describe(primary, exact).startswith("To undo this restore, first deploy code with the migrations shop.0002.")
+    assert f"may lack the last writes to {DATABASE}" in describe(primary, too_early)
+    monkeypatch.setattr(undoing, "_BACKUP_TIMEOUT", 0)
+    assert "the backup cannot undo this restore" in describe(primary, too_early - 3600)
