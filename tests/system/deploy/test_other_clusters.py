@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+import shlex
 
 import pytest
 
@@ -10,6 +12,7 @@ from tests.support.machine import wait_until
 from tests.system.deploy.machines import Machines
 from tests.system.deploy.project import DOMAIN, Project, alert_variables, received, request, visitors
 from tests.system.deploy.test_first_year import passed_second, texts_in
+from tests.unit.deploy.test_commits import commit_all
 
 SETTINGS = "litefs_settings.py"
 WORKER = """
@@ -25,6 +28,18 @@ class Command(BaseCommand):
     def handle(self, text, forever, **options):
         Entry.objects.create(text=text)
         time.sleep(1e6 if forever else 0)
+"""
+UPLOAD_VIEW = """
+from django.core.files.base import ContentFile
+
+@csrf_exempt
+def upload(request):
+    text = request.POST["text"]
+    entry = Entry(text=text)
+    entry.picture.save("private/passport.txt", ContentFile(text.encode()))
+    return JsonResponse({"url": entry.picture.url})
+
+urlpatterns.append(path("upload/", upload))
 """
 
 
@@ -82,25 +97,46 @@ def lose_the_machine(machines: Machines, *new: int) -> None:
     machines.set_hosts({DOMAIN: new})
 
 
+def upload(machines: Machines, text: str) -> str:
+    """Save an entry with a file that always has the same name. Return the file's URL."""
+    status, body = request(machines, 1, "/upload/", text)
+    assert status == 200, body
+    url: str = json.loads(body)["url"]
+    assert request(machines, 1, url) == (200, text)
+    return url
+
+
 def undo_a_mistake(project: Project, machines: Machines) -> None:
     moment = passed_second()
-    assert request(machines, 1, text="mistake")[0] == 200
+    first_url = upload(machines, "mistake")
+    assert first_url.startswith("/media/private/passport.txt?")
     project.deploy("download", str(machines.directory / "data"))
     assert texts_in(machines.directory / "data/db.sqlite3") == ["mistake"]
     assert "Data: as of " in project.deploy("restore", moment, "--dry-run")
     with project.interrupted("restore", moment):
         machines.wait_for(1, "test -e /srv/litefs-site/unswitched")
-    assert request(machines, 1, text="since")[0] == 200
+    second_url = upload(machines, "since")
+    assert request(machines, 1, first_url)[0] == 404
     assert texts(machines, 1) == ["since"]
     assert f"litefs_deploy restore '{moment}'\n" in project.deploy("status", code=1)
-    assert project.deploy("restore", moment).endswith("Healthy.\n")
+    output = project.deploy("restore", moment)
+    assert output.endswith("Healthy.\n")
+    assert re.search(r": commit [0-9a-f]{12} with uncommitted changes, packed 20", output)  # litefs_settings.py
     assert texts(machines, 1) == ["since"]
+
+    (undo,) = re.findall("To undo this restore, and all writes after it, run: manage.py (.*)", output)
+    assert project.manage(*shlex.split(undo), answers="y\n").endswith("Healthy.\n")
+    assert texts(machines, 1) == ["mistake"]
+    assert request(machines, 1, first_url) == (200, "mistake")
+    assert request(machines, 1, second_url)[0] == 404
 
 
 def test_loss_of_all_machines(project: Project, machines: Machines) -> None:
     machines.boot(1, 2)
     machines.set_hosts({DOMAIN: [1]})
     machines.run(1, "install -d -m 777 /backup")
+    project.append("mysite/urls.py", UPLOAD_VIEW)
+    commit_all(project.path)
     assert "W116" in project.deploy(DOMAIN, "root@10.0.0.1", "--backup=file:///backup", "--no-copy-data")
     machines.run(1, "sed -i '1i printf Welcome' /root/.bashrc")
     undo_a_mistake(project, machines)
@@ -122,7 +158,7 @@ def test_loss_of_all_machines(project: Project, machines: Machines) -> None:
     assert (project.path / ".env.production").read_text() == f"SECRET_KEY={key}\n"
     assert "The site starts with the data of the backup in file:///backup." in output
     assert output.endswith("Healthy.\n")
-    assert texts(machines, 2) == ["since", "kept"]
+    assert texts(machines, 2) == ["mistake", "kept"]
     is_stored = "from django.core.files.storage import default_storage as it; print(it.exists('local.txt'))"
     assert project.deploy("manage", "shell", f"--command={is_stored}").endswith("False\n")
     machines.run(2, "touch /var/lib/dpkg/info/caddy.list")  # as after an automatic update
