@@ -47,6 +47,7 @@ READER_STATUS = RUN / "reader"
 STARTED = RUN / "started"  # a link to the release of litefs_run
 WORKERS_LOCK = RUN / "workers"
 EXITING_WORKERS = RUN / "exiting_workers"
+MEDIA_ROOT_USES = RUN / "media_root_uses"  # a dot and the id of a release follow
 PAUSED = RUN / "paused"  # exists while requests wait for a migration, and can still succeed
 READY_SECONDS = RUN / "seconds"  # a file for each Unix time at which Caddy may send visitors straight to the server
 

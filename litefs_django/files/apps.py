@@ -14,6 +14,7 @@ class FilesConfig(AppConfig):
     default_auto_field = "django.db.models.BigAutoField"
 
     def ready(self) -> None:
+        from litefs_django.checks.media_root import start_watch
         from litefs_django.files import checks  # noqa: F401  # importing it registers the check
 
         if sys.platform == "win32":  # it has no deployed sites
@@ -24,3 +25,4 @@ class FilesConfig(AppConfig):
         request_started.connect(used_names.expect_no_replacement)
         if hasattr(settings, "SITE_URLCONF"):
             request_started.connect(copy_sweeper.start)  # a process that has ended may have left copies
+        start_watch()

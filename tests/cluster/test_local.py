@@ -88,7 +88,9 @@ def test_a_project_with_its_data(local: Local, server: str) -> None:
     wsgi.write_text(wsgi.read_text().replace("environ.setdefault", "environ.__setitem__"))  # forces the real database
     local.checkout.add({"shop/settings.py": 'ASGI_APPLICATION = "shop.asgi.application"' * (server == "asgi")})
     local.checkout.manage("migrate", "auth")
-    local.checkout.manage("shell", "--command=Group.objects.create(name='old')")
+    local.checkout.manage(
+        "shell", "--command=Group.objects.create(name='old'); User.objects.create(last_name='/media/a.txt')"
+    )
     before = local.files()
     with ExitStack() as stack, local.serving() as launcher:
         by_hand = stack.enter_context(local.start("manage", "run_huey", "by_hand"))
@@ -125,6 +127,7 @@ def test_a_project_with_its_data(local: Local, server: str) -> None:
     assert " is the primary now, after " in failover
     assert " | worker: working" in local.log
     assert launcher.returncode == 0
+    assert "Stored texts have 1 link to an upload without a valid signature" in local.output
     assert "/litefs/primary" not in local.log
     assert "(The URL has no valid signature, and PUBLIC_UPLOADS does not list the file.)" in local.log
     assert (local.mounts(), list(local.temporary.iterdir())) == ([], [])
@@ -175,7 +178,7 @@ def test_each_node_has_its_own_files_and_changes_nothing_real(local: Local) -> N
         with oracle.unchanged(), local.serving():
             for node in local.urls:
                 assert local.get(node) == "tried"
-                assert local.get(node, "/take") == "scan.txt a.txt"
+                assert local.get(node, "/take") == "scan.txt"
                 assert local.get(node, "/take") == ""
             with pytest.raises(urllib.error.HTTPError) as failed:
                 local.get("web1", "/error")
@@ -188,7 +191,8 @@ def test_each_node_has_its_own_files_and_changes_nothing_real(local: Local) -> N
     assert "- ARCHIVE: the nodes read the real files" in above_urls
     assert "password" not in above_urls
     codes = set(re.findall(r"\(litefs_django\.(\w+)\)", above_urls))
-    assert codes == {"E112", "E119", "W004", "W006", "W014", "W107", "W119"}
+    assert codes == {"E112", "E119", "W004", "W006", "W014", "W107"}
+    assert len(re.findall(r"shop/urls.py:\d+ lists 'MEDIA_ROOT'", local.log)) == len(local.urls)
 
 
 def test_the_recipe_for_an_own_engine(local: Local) -> None:

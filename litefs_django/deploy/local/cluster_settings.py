@@ -41,7 +41,7 @@ if _offline:
     LITEFS = {"ENABLED": False}
 
 globals().update(_site, **{name: getattr(global_settings, name) for name in node_settings.HTTPS})
-LITEFS_DEPLOY = {"PUBLIC_UPLOADS": _local["public_uploads"]}
+LITEFS_DEPLOY = {"PUBLIC_UPLOADS": _local["public_uploads"], "DIRECTORIES": _local["directories"]}
 ALLOWED_HOSTS = [*_site.get("ALLOWED_HOSTS", ()), ".localhost", "127.0.0.1"]
 SECURE_HSTS_SECONDS = 0
 SESSION_COOKIE_DOMAIN = CSRF_COOKIE_DOMAIN = None

@@ -52,6 +52,12 @@ class Disk:
             return value
         return value if changed == value else changed
 
+    def empty(self, real: Path, kept: Collection[str]) -> None:
+        """Remove the content of the node's copy of a directory, except below the relative paths in `kept`."""
+        copy = self.copy_of(real).resolve()
+        if copy.is_relative_to(self.directory.resolve()) and copy.is_dir():  # a link may lead to the real files
+            _empty(copy, [(copy / name).resolve() for name in kept])
+
     def redirect_storages(self) -> None:
         """Also move the storages whose location no setting names."""
         from django.core.files.storage import FileSystemStorage
@@ -59,6 +65,18 @@ class Disk:
         location = vars(FileSystemStorage)["location"]  # a cached_property
         find = location.func
         location.func = lambda storage: self.own(find(storage))
+
+
+def _empty(directory: Path, kept: Collection[Path]) -> None:
+    for path in list(directory.iterdir()):
+        if any(map(Path(os.path.realpath(path)).is_relative_to, kept)):
+            continue
+        if path.is_symlink() or not path.is_dir():
+            path.unlink()
+        else:
+            _empty(path, kept)
+            with suppress(OSError):  # it contains a kept directory
+                path.rmdir()
 
 
 def fill(disks: Sequence[Disk], *, without: Collection[Path], writable: Collection[Path]) -> list[Path]:

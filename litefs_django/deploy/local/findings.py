@@ -32,7 +32,7 @@ def of_node(root: Path) -> Iterator[Finding]:
         yield Finding(code, warning.msg.replace(f"{root}/", ""), warning.hint or "")
     if on_disk := local_storages() | further_storages():
         yield _as_uploads_on_disk(on_disk)
-    yield from check_uploads(root, deploy_settings(settings.LITEFS_DEPLOY), "your settings")  # type: ignore[misc]
+    yield from check_uploads(deploy_settings(settings.LITEFS_DEPLOY), "your settings")  # type: ignore[misc]
 
 
 def _as_uploads_on_disk(storages: Mapping[str, object]) -> Finding:
@@ -122,7 +122,8 @@ def summarize(findings: Iterable[Finding], site: LocalSite) -> str:
     for finding in findings:
         if finding.id not in silenced:
             lines.append(f"- {finding.message} ({finding.id})")
-            lines.append(f"  {finding.hint if finding.lines else _first_sentence(finding.hint)}")
+            needs_whole_hint = finding.lines or finding.code == "W119"
+            lines.append(f"  {finding.hint if needs_whole_hint else _first_sentence(finding.hint)}")
             lines += [f"      {line}" for line in finding.lines]
     return "\n".join(["\nThese settings cause problems on several nodes:", *lines]) if lines else ""
 

@@ -29,7 +29,7 @@ from litefs_django.deploy.local import disks, findings, log, nodes, not_copied
 from litefs_django.deploy.local.local_site import LocalSite
 from litefs_django.deploy.local.node_setup import IMPORTED, asgi_application, create_nodes
 from litefs_django.deploy.local.nodes import Node, NodeError
-from litefs_django.deploy.local.preparing import FINDINGS
+from litefs_django.deploy.local.preparing import FINDINGS, NOT_UPLOADS
 from litefs_django.deploy.local.workspace import NAMES, Address, Workspace
 from litefs_django.deploy.on_machine.site_files.moving import SQLITE_SUFFIXES
 from litefs_django.deploy.review.findings import Finding
@@ -157,6 +157,11 @@ class Launcher:
             raise DeployError(f"The site fails with the settings of a node:\n{reason}") from error
         if output.strip():
             self._console.note(output.rstrip())
+        if site.uploads and os.path.exists(self._offline / NOT_UPLOADS):
+            # A machine has its uploads only in the database.
+            kept = json.loads((self._offline / NOT_UPLOADS).read_text())
+            for name in NAMES:
+                disks.Disk(self._directory / name, site.places).empty(site.uploads, kept)
 
     def _print_findings(self, site: LocalSite) -> None:
         found = list(findings.of_settings(site))

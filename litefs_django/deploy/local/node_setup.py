@@ -35,6 +35,7 @@ def create_nodes(site: LocalSite, workspace: Path, ports: Mapping[str, int], bin
         "engines": site.engines,
         "binary": binary,
         "public_uploads": site.deploy.public_uploads,
+        "directories": site.deploy.directories,
         "uploads": site.uploads,
         "place_of_uploads": site.place_of_uploads,
     }

@@ -13,11 +13,16 @@ from django.conf import settings
 from django.core.management import CommandError, call_command
 
 from litefs_django.checks.caches_sessions_uploads import is_on_disk
+from litefs_django.checks.media_root import kept_directories
+from litefs_django.deploy import layout
 from litefs_django.deploy.local import findings
 from litefs_django.deploy.local.application import migrate
+from litefs_django.deploy.local.local_site import further_storages
 from litefs_django.deploy.local.node_setup import SETTINGS
+from litefs_django.deploy.on_machine.stored_links import check_stored_links
 
 FINDINGS = "findings.json"  # beside the databases
+NOT_UPLOADS = "not_uploads.json"  # exists if the uploads are imported; lists what stays in their directory
 
 
 def prepare(uploads: str | None) -> None:
@@ -32,3 +37,19 @@ def prepare(uploads: str | None) -> None:
             call_command("litefs_files", "import", uploads, verbosity=0)
         except CommandError:
             sys.stderr.write("These uploads were not copied to the nodes.\n")
+        Path(os.environ["LITEFS_OFFLINE_PATH"], NOT_UPLOADS).write_text(json.dumps(_not_uploads(Path(uploads))))
+        for warning in check_stored_links(_place_for_options()):
+            sys.stderr.write(f"Warning: {warning}\n")
+
+
+def _place_for_options() -> str:
+    if os.path.exists(layout.SETTINGS_FILE):
+        return layout.SETTINGS_FILE
+    return "your settings (after LITEFS_DEPLOY = {}, if they lack it)"
+
+
+def _not_uploads(uploads: Path) -> list[str]:
+    """Return the directories of other storages and of DIRECTORIES, relative to that of the uploads."""
+    groups = (further_storages(), further_storages("thumbnail_storages"))
+    others = [Path(storage.location).resolve() for group in groups for storage in group.values()]
+    return [os.path.relpath(path, uploads.resolve()) for path in (*others, *kept_directories())]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 import traceback
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -17,11 +18,14 @@ from django.core.management import CommandError, call_command
 from django.urls import NoReverseMatch, reverse
 from django.utils.http import is_same_domain
 
+from litefs_django.checks import media_root
 from litefs_django.db.migrating.other_aliases import RepeatedMigration
 from litefs_django.deploy.common.visit import Response, Visit
 from litefs_django.deploy.isolation.rules import Isolation, causes
 from litefs_django.deploy.local.application import find_static, migrate, static_name
+from litefs_django.deploy.local.upload_probes import probes
 
+_PROBING_TIME = 5.0  # seconds after which no further view is tried
 _MAX_UPLOADS, _MAX_UPLOADS_SIZE = 500, 50 << 20  # importing more would delay each deploy
 _ADMINS = ("admin:index", "wagtailadmin_home", "dashboard:index")  # the last one is Oscar's
 
@@ -32,9 +36,13 @@ def visit_locally(domain: str, path: str, uploads: str | None = None) -> dict[st
     - `failures`: sentences with a traceback
     - `missing`: each static file that a page lacks, with that page
     - `obstacles`: the reasons why a part is left to the machines
+    - `disk_uses`: the lines of code that expect uploads on the disk
     - `repeated`: in place of these, the error for a migration that would change a database twice
     """
     visitor = _Visitor(domain)
+    watch = media_root.watch
+    if watch and settings.MEDIA_ROOT:
+        watch.has_local_files = not Isolation.inherited().may_write(str(Path(settings.MEDIA_ROOT).resolve()))
     with visitor.recording("the migrations fail"):
         try:
             migrate()
@@ -50,8 +58,15 @@ def visit_locally(domain: str, path: str, uploads: str | None = None) -> dict[st
         if visitor.log_in():
             visitor.visit(paths, "a superuser")
             visitor.check_cookies()
+        if watch and media_root.has_uploads_in_database():
+            visitor.ask_for_uploads()
     missing = visitor.missing if settings.FINDERS_HAVE_ALL_FILES else {}  # type: ignore[misc]
-    return {"failures": list(visitor.failures.values()), "missing": missing, "obstacles": visitor.obstacles}
+    return {
+        "failures": list(visitor.failures.values()),
+        "missing": missing,
+        "obstacles": visitor.obstacles,
+        "disk_uses": list(watch.uses.values()) if watch else [],
+    }
 
 
 def _is_small(directory: Path) -> bool:
@@ -106,6 +121,16 @@ class _Visitor:
             for url, name in self._not_found.items():
                 if any(url in flaw for flaw in flaws.values()):
                     self.missing.setdefault(name, self._page)
+
+    def ask_for_uploads(self) -> None:
+        """The URLs are guesses, so a failure proves nothing."""
+        deadline = time.monotonic() + _PROBING_TIME
+        with suppress(Exception):
+            for url in probes():
+                if time.monotonic() > deadline:
+                    return
+                with suppress(Exception):
+                    self._client.get(url, secure=True)
 
     def log_in(self) -> bool:
         """Return False if the site's users cannot be created without knowledge of the site."""

@@ -28,6 +28,7 @@ from litefs_django.deploy.on_machine.old_uploads import import_uploads
 from litefs_django.deploy.on_machine.rehearsal import rehearse
 from litefs_django.deploy.on_machine.restored_data import inspect_restored
 from litefs_django.deploy.on_machine.stored_domains import check_stored_domains
+from litefs_django.deploy.on_machine.stored_links import check_stored_links
 from litefs_django.deploy.on_machine.trial import try_server
 
 
@@ -83,6 +84,7 @@ _ALL: list[Callable[..., object]] = [
     certificates,
     check_alerts,
     check_stored_domains,
+    check_stored_links,
     copies.copy_all,
     copies.copy_for_reading,
     copies.restore_copies,

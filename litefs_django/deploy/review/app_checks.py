@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -19,14 +18,16 @@ from django.db.models import FileField
 from django.test import RequestFactory
 from django.urls import NoReverseMatch, reverse
 from django.utils.module_loading import import_string
+from django.views import static
 
+from litefs_django.checks import media_root
 from litefs_django.deploy import layout, node_settings
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.common.schedule import in_zone, lacks_zone
 from litefs_django.deploy.review.findings import Finding, listing
+from litefs_django.deploy.review.routes import site_routes
 
-_MEDIA_ROOT = re.compile(r"^(?!.*document_root)[^#]*\bsettings\.MEDIA_ROOT\b")
-_NOT_SERVING = re.compile(r"(^|/)(tests?|migrations|docs|conftest)\b|(^|/)test_|settings")
+EXAMPLE = "example.png"  # the name of an upload
 
 
 def stores_uploads(module: str = "litefs_django.files.storage") -> bool:
@@ -36,28 +37,41 @@ def stores_uploads(module: str = "litefs_django.files.storage") -> bool:
     return False
 
 
-def _file_fields() -> list[FileField]:
+def file_fields() -> list[FileField]:
     return [field for model in apps.get_models() for field in model._meta.local_fields if isinstance(field, FileField)]
 
 
 def field_directories() -> Iterator[Path]:
     """Yield the directory of each field whose files are on the disk."""
-    for field in _file_fields():
+    for field in file_fields():
         if isinstance(field.storage, FileSystemStorage):
             fixed = "" if callable(field.upload_to) else f"{field.upload_to}/".partition("%")[0].rpartition("/")[0]
             yield Path(field.storage.location, fixed)
 
 
-def check_uploads(root: Path, deploy: DeploySettings, file: str) -> Iterator[Finding]:
-    """`root` is the deployed directory, and `file` the name of the deployment's settings file."""
+def check_uploads(deploy: DeploySettings, file: str) -> Iterator[Finding]:
+    """`file` is the name of the deployment's settings file."""
     if stores_uploads():
-        yield from _check_media_root(root)
+        yield from _check_disk_views()
     if not hasattr(settings, "SITE_URLCONF"):
         return
-    if _file_fields() and (settings.STATIC_URL or "/") != "/" and settings.MEDIA_URL.startswith(settings.STATIC_URL):
+    if file_fields() and (settings.STATIC_URL or "/") != "/" and settings.MEDIA_URL.startswith(settings.STATIC_URL):
         message = "MEDIA_URL is below STATIC_URL, where the machines serve only static files."
         yield Finding("E121", message, f"Add to {file}:", ['MEDIA_URL = "/media/"'])
     yield from _check_access(deploy, file)
+    if deploy.public_uploads and apps.is_installed("litefs_django.files"):
+        yield from _check_login()
+
+
+def _check_login() -> Iterator[Finding]:
+    with suppress(ImportError):  # a middleware may need PACKAGES, which only the machines have
+        if import_string("litefs_django.files.deployed_storage.requires_login")():
+            yield Finding(
+                "W121",
+                'LoginRequiredMiddleware also applies to "PUBLIC_UPLOADS": a URL without a signature needs a login.',
+                "If visitors need such a file, link to its signed file.url, or write a view with "
+                "@login_not_required for its directory that calls litefs_django.files.static.serve.",
+            )
 
 
 def _check_access(deploy: DeploySettings, file: str) -> Iterator[Finding]:
@@ -68,7 +82,7 @@ def _check_access(deploy: DeploySettings, file: str) -> Iterator[Finding]:
         hint = f'If some are private, list the public directories in "PUBLIC_UPLOADS" in {file}, like ["avatars/"].'
         yield Finding("W109", "Everyone who knows the name of an uploaded file can read it.", hint)
     is_signed = stores_uploads(node_settings.STORAGE.rpartition(".")[0])
-    if deploy.public_uploads is not True and not is_signed and (settings.MEDIA_ROOT or _file_fields()):
+    if deploy.public_uploads is not True and not is_signed and (settings.MEDIA_ROOT or file_fields()):
         message = 'Under MEDIA_URL, only superusers can read uploads and thumbnails that are not in "PUBLIC_UPLOADS".'
         if stores_uploads():
             hint = f"To give uploads signed URLs, which visitors can read, and a read-only path, add to {file}:"
@@ -87,22 +101,22 @@ def _check_documents(are_public: bool, file: str) -> Iterator[Finding]:
         yield Finding("E121", message, f"Add to {file}:", [line])
 
 
-def _check_media_root(root: Path) -> Iterator[Finding]:
-    """Of other apps, read only the views. Their other code often has MEDIA_ROOT only as a default."""
-    own = [path for path in root.rglob("*.py") if not _NOT_SERVING.search(path.relative_to(root).as_posix())]
-    sources = {os.path.relpath(path): path for path in own}
-    for app in apps.get_app_configs():
-        if (path := Path(app.path, "views.py")).is_file() and root not in path.parents:
-            sources[f"{app.name}/views.py"] = path
-    places = [
-        f"{name}:{number}"
-        for name, path in sources.items()
-        for number, line in enumerate(path.read_text("utf-8", "replace").split("\n"), 1)
-        if "MEDIA_ROOT" in line and _MEDIA_ROOT.search(line)
-    ]
-    if places:
-        message = f"Uploads are in the database, but this code looks for them in MEDIA_ROOT: {listing(places)}."
-        yield Finding("W119", message, "Use default_storage there, or keep the uploads on the disk of one machine.")
+def _check_disk_views() -> Iterator[Finding]:
+    """Find Django's view for MEDIA_ROOT in the URLconf. The visit may be skipped, or lack the view's permission."""
+    uses = []
+    with suppress(Exception):  # a broken URLconf has its own error, and that of a CMS may need the database
+        for route in site_routes():
+            root = route.options.get("document_root")
+            if root and media_root.upload_name(root) and route.calls(static.serve):
+                path = route.path_for(EXAMPLE)
+                if path:
+                    uses.append(f"{route.file} serves {path.removesuffix(EXAMPLE)} from MEDIA_ROOT")
+    if uses:
+        yield as_disk_uses(uses)
+
+
+def as_disk_uses(uses: Iterable[str]) -> Finding:
+    return Finding("W119", f"{media_root.PROBLEM}: {listing(uses)}.", media_root.FIX)
 
 
 def check_debugging_tools(domain: str) -> Iterator[Finding]:

@@ -48,7 +48,7 @@ def describe(
     foreign = {it: str(path).replace(str(Path.home()), "~", 1) for it, path in storages.items() if it not in inside}
     findings = [
         *_check_databases(copy, deploy.directories, file),
-        *app_checks.check_uploads(copy, deploy, file),
+        *app_checks.check_uploads(deploy, file),
         *app_checks.check_debugging_tools(deploy.domains[0]),
         *app_checks.check_schedule(deploy, file),
         *mail_checks.check_mail(deploy, file),

@@ -17,6 +17,7 @@ from litefs_django.deploy.packing.requirements import Requirements
 from litefs_django.deploy.project.loading import LoadedSettings, Loader, as_loading_error, base_module, example_value
 from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.review import file_checks
+from litefs_django.deploy.review.app_checks import as_disk_uses
 from litefs_django.deploy.review.findings import Finding
 from litefs_django.deploy.review.local_visit import Visited, visit_release
 from litefs_django.deploy.review.settings_checks import SettingsChecks
@@ -66,6 +67,7 @@ class ReleaseReview:
                 visited = visit.result()
         if found and not found["errors"]:  # otherwise, the visit has failed for the same reason
             self.findings += visited.findings
+            self._add_disk_uses(visited)
             self.warnings += [f"The visit on this computer is incomplete: {it}" for it in visited.obstacles[:1]]
         for error in found.get("errors", ()):
             refusals.add(f"{error}\n\tThe check ran with {project.file} and {env_file}.")
@@ -74,6 +76,13 @@ class ReleaseReview:
             self._check_requirements(requirements, found.get("modules", ()), refusals)
         silenced = project.loaded.values.get("SILENCED_SYSTEM_CHECKS", ())
         self.findings = [each for each in self.findings if each.id not in silenced]
+
+    def _add_disk_uses(self, visited: Visited) -> None:
+        uses = visited.disk_uses
+        if any(each.code == "W119" for each in self.findings):  # it names the URLconf with Django's view
+            uses = [each for each in uses if not each.startswith("django/views/static.py:")]
+        if uses:
+            self.findings.append(as_disk_uses(uses))
 
     def _check_files(self, found: Mapping[str, Any], visited: Visited) -> None:
         project = self._project

@@ -72,7 +72,9 @@ class Rollout:
             cluster.wait_for_primary().manage("createcachetable", release=release.id)
         self._rehearse_and_switch(release, running, is_migrated=is_migrated, keeps_serving=keeps_serving)
         if not self._current:
-            self._check_stored_domains(release)
+            self._check_data(release, "check_stored_domains", "The domain in the database was not checked")
+        if data is not None and data.uploads is not None:
+            self._check_data(release, "check_stored_links", "The links to uploads were not checked")
         dns.hand_over()
         if backup:
             rebuilding.record_key(cluster, self._console, release)
@@ -139,11 +141,11 @@ class Rollout:
             for warning in machine.task(release.id, "check_alerts"):
                 self._console.note(f"Warning: {warning}")
 
-    def _check_stored_domains(self, release: Release) -> None:
+    def _check_data(self, release: Release, task: str, failure: str) -> None:
         try:
-            warnings = self._cluster.wait_for_primary().task(release.id, "check_stored_domains")
+            warnings = self._cluster.wait_for_primary().task(release.id, task)
         except DeployError as error:
-            warnings = [f"The domain in the database was not checked: {error}"]
+            warnings = [f"{failure}: {error}"]
         for warning in warnings:
             self._console.note(f"Warning: {warning}")
 

@@ -61,7 +61,8 @@ def wait_for_problems(machines: Machines, number: int, *ids: str) -> None:
 
 def add_data_and_secrets(project: Project) -> None:
     project.manage("migrate", "--verbosity=0")
-    project.manage("shell", "--command=Entry.objects.create(text='local', picture='a.txt')")
+    rows = "Entry.objects.create(text='local', picture='a.txt'); Group.objects.create(name='/media/a.txt')"
+    project.manage("shell", f"--command={rows}")
     project.append("mysite/settings.py", f'LITEFS = {{"ENABLED": False, "METRICS": {{"TOKEN": "{METRICS_TOKEN}"}}}}')
     project.write("media/a.txt", "an upload")
     project.write("guestbook/static/first.css", "first")
@@ -72,6 +73,7 @@ def deploy_first(project: Project, machines: Machines, *arguments: str) -> None:
     output = project.deploy(*arguments, answers="y\n")
     assert output.endswith("Healthy.\n")
     assert "(litefs_django.W115) A dead machine keeps its DNS record." in output
+    assert "(litefs_django.W122) Stored texts have 1 link" in output
     assert count_certificates(machines) > 0
     for number in (1, 2, 3):
         found = page(machines, number)

@@ -48,10 +48,20 @@ def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 def cluster(address: str = "127.0.0.1", *, balancer: bool = False, tls: str = "", caddy: bytes = b"active") -> Cluster:
     """With a `tls` block, the machine lacks the authority, too."""
     machine = Mock(address=address, facts=Facts(generation=1), is_witness=False)
-    machine.name, machine.call.return_value, machine.ask.return_value = "web1", caddy, tls or IDENTITY.authorities
+    machine.name = "web1"
+    machine.call.side_effect = lambda program, *arguments, **options: caddy if program == "systemctl" else b""
+    machine.ask.return_value = tls or IDENTITY.authorities
     found = Cluster(DeploySettings(domains=["localhost"], machines={}, balancer=balancer), Mock())
     found.machines, found.status = [machine], {"nodes": [{"name": "web1", "role": "primary"}]}
     return found
+
+
+def test_recorded_uses_of_media_root(monkeypatch: pytest.MonkeyPatch) -> None:
+    site = cluster()
+    monkeypatch.setattr(site.machines[0], "call", Mock(return_value=b"a.py:1 lists 'MEDIA_ROOT'\n\x1b[2J\n"))
+    problems, (warning,) = health.visit_site(site, RELEASE)
+    assert not problems
+    assert "on the disk: a.py:1 lists 'MEDIA_ROOT'. Use " in warning
 
 
 def test_authorities_of_the_machine() -> None:

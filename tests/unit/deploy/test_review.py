@@ -262,17 +262,13 @@ def test_a_lazy_storage_outside_of_the_project(checkout: Checkout) -> None:
 
 
 @pytest.mark.slow
-def test_a_build_and_a_package_that_opens_uploads(checkout: Checkout) -> None:
-    views = "from django.conf import settings\ndef upload(request): open(settings.MEDIA_ROOT + '/a', 'w')"
-    checkout.add({SETTINGS: f'{MEDIA}\nINSTALLED_APPS += ["editor"]', "../packages/editor/views.py": views})
+def test_a_build_that_git_ignores(checkout: Checkout) -> None:
     checkout.add({".gitignore": "dist/", "shop/static/a.css": ""})
     checkout.add({f"shop/static/dist/{name}": "" for name in ("js/main-a1.js", ".vite/manifest.json")})
-    path = f"{checkout.path.parent}/packages:{ROOT}"
-    result = checkout.deploy(*FIRST, PYTHONPATH=path)
+    result = checkout.deploy(*FIRST)
     assert result.errors == {"E111"}
-    assert "looks for them in MEDIA_ROOT: editor/views.py:2." in result.stdout
     checkout.follow(result)
-    result = checkout.deploy("--dry-run", PYTHONPATH=path)
+    result = checkout.deploy("--dry-run")
     assert "shop/static/dist/.vite/manifest.json" in result.file("files of the project")
 
 

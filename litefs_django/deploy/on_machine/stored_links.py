@@ -1,0 +1,122 @@
+"""Finds links to uploads in the database's texts that only a superuser can open."""
+
+from __future__ import annotations
+
+import html
+import json
+import posixpath
+import re
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from importlib import import_module
+from typing import Any
+from urllib.parse import parse_qs, unquote, urlsplit
+
+from django.apps import apps
+from django.conf import settings
+from django.db import DatabaseError
+from django.db.models import TextField
+from django.db.models.functions import Cast
+from django.urls import Resolver404, resolve
+
+from litefs_django.checks.media_root import has_uploads_in_database
+
+_CODE = "W122"
+_ID = f"litefs_django.{_CODE}"
+_TEXTS = ("CharField", "JSONField", "TextField")
+_NOT_SHOWN = ("admin", "litefs_files", "sessions")  # labels of apps
+_MAX_FILES = 10  # for more, the fix names directories
+_MAX_LINK = 600  # characters
+_HOST = re.compile(r"//([\w.-]+)(:\d+)?$")
+_END_OF_NAME = re.compile(r"[^\w/%-]|$")
+_QUERY = re.compile(r"\?([\w=&%-]*)")
+
+
+def check_stored_links(file: str = "the machines' settings") -> list[str]:
+    """Return a warning with the number of such links, and a line for the settings in `file`."""
+    if not hasattr(settings, "SITE_URLCONF") or not has_uploads_in_database() or _ID in settings.SILENCED_SYSTEM_CHECKS:
+        return []
+    uploads = _Uploads()
+    columns: Counter[str] = Counter()
+    linked: set[str] = set()
+    for column, text in _texts_with(uploads.prefix) if uploads.private else ():
+        for name in uploads.refused_links(text):
+            columns[column] += 1
+            linked.add(name)
+    if not linked:
+        return []
+    places = ", ".join(f"{count} in {column}" for column, count in columns.most_common())
+    count = "1 link to an upload" if columns.total() == 1 else f"{columns.total()} links to uploads"
+    problem = f"Stored texts have {count} without a valid signature ({places}). Only superusers can open such links."
+    return [f"({_ID}) {problem}\n\tHINT: {uploads.fix(linked, file)}"]
+
+
+def _texts_with(part: str) -> Iterator[tuple[str, str]]:
+    for model in apps.get_models():
+        for field in () if model._meta.app_label in _NOT_SHOWN else model._meta.local_concrete_fields:
+            if field.get_internal_type() in _TEXTS:
+                # The cast avoids the field's own conversion, such as that of Wagtail's StreamField.
+                rows = model._base_manager.order_by().annotate(litefs_text=Cast(field.name, TextField()))
+                texts = rows.filter(litefs_text__contains=part).values_list("litefs_text", flat=True)
+                with suppress(DatabaseError):  # an unmanaged model may lack its table
+                    yield from ((str(field), text) for text in texts.iterator(100))
+
+
+class _Uploads:
+    """`private` has the names that PUBLIC_UPLOADS lacks."""
+
+    def __init__(self) -> None:
+        self._rules: Any = import_module("litefs_django.files.deployed_storage")  # only if that app is installed
+        self._deploy = getattr(settings, "LITEFS_DEPLOY", {})
+        url = urlsplit(settings.MEDIA_URL)
+        self._hosts = self._deploy.get("DOMAINS", ())
+        self.prefix = "/" + (url.path.lstrip("/") or "media/")
+        names = apps.get_model("litefs_files", "MediaFile")._default_manager.values_list("name", flat=True)
+        self.private = {name for name in names if name and not self._rules.is_listed(name)}
+
+    def refused_links(self, text: str) -> Iterator[str]:
+        """Yield the upload's name for each link in HTML, Markdown, JSON or plain text."""
+        text = html.unescape(re.sub(r"(\\u[0-9a-fA-F]{4})+", lambda found: json.loads(f'"{found[0]}"'), text))
+        for found in re.finditer(re.escape(self.prefix), text):
+            if self._is_own(text[max(found.start() - _MAX_LINK, 0) : found.start()]):
+                name, signature = self._read_link(text[found.end() : found.end() + _MAX_LINK])
+                if name and not self._rules.is_signed(name, signature) and not self._has_own_view(name):
+                    yield name
+
+    def _is_own(self, before: str) -> bool:
+        if host := _HOST.search(before):
+            return host[1].lower() in self._hosts
+        return not before[-1:].isalnum() or before.endswith("\\n")  # not /static/media/
+
+    def _read_link(self, text: str) -> tuple[str, str]:
+        """Return the longest name with which the text begins, and its signature. A name may contain spaces."""
+        for end in reversed([each.start() for each in _END_OF_NAME.finditer(text)]):
+            name = unquote(text[:end])
+            if name in self.private:
+                query = _QUERY.match(text, end)
+                return name, parse_qs(query[1] if query else "").get("signature", [""])[0]
+        return "", ""
+
+    def _has_own_view(self, name: str) -> bool:
+        with suppress(Resolver404):
+            return resolve(self.prefix + name).url_name != "media-file"
+        return False
+
+    def fix(self, linked: Collection[str], file: str) -> str:
+        entries = sorted(linked) if len(linked) <= _MAX_FILES else _directories_of(linked)
+        readers = "each user who is logged in" if self._rules.requires_login() else "everyone"
+        files = "these files"
+        if directories := tuple(each for each in entries if each.endswith("/")):
+            others = sum(name.startswith(directories) for name in self.private.difference(linked))
+            files = f"these directories, including later uploads and {others} without such a link"
+        listed = json.dumps([*(self._deploy.get("PUBLIC_UPLOADS") or ()), *entries], ensure_ascii=False)
+        return f'If {readers} may read {files}, add to {file}:\n\t    LITEFS_DEPLOY["PUBLIC_UPLOADS"] = {listed}'
+
+
+def _directories_of(names: Collection[str]) -> list[str]:
+    """Return the narrowest entry of PUBLIC_UPLOADS for the files of each top directory."""
+    groups = defaultdict(list)
+    for name in names:
+        groups[name.partition("/")[0]].append(name)
+    return sorted(group[0] if len(group) == 1 else f"{posixpath.commonpath(group)}/" for group in groups.values())
