@@ -24,8 +24,9 @@ from django.utils.deconstruct import deconstructible
 from django.utils.http import RFC3986_SUBDELIMS
 from django.utils.module_loading import import_string
 
+from litefs_django.db.handed_out.upload_names import DELETED
 from litefs_django.files import copy_sweeper, media_url, read_only_copies, thumbnails, used_names
-from litefs_django.files.models import DELETED, MediaFile
+from litefs_django.files.models import MediaFile
 from litefs_django.files.storage import DatabaseStorage
 
 _SALT = "litefs_django.files"

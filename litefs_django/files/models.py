@@ -7,8 +7,6 @@ from typing import Any
 from django.db import models
 from django.utils.timezone import now
 
-DELETED = ".deleted/"  # begins the names of the empty files with which DeployedStorage marks a name as used
-
 
 class MediaFile(models.Model):
     """A file. It gets its name, and is visible, once all its chunks are saved."""

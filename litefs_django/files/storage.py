@@ -22,8 +22,9 @@ from django.urls import NoReverseMatch, reverse
 from django.utils.deconstruct import deconstructible
 from django.utils.encoding import force_bytes
 
+from litefs_django.db.handed_out.upload_names import DELETED
 from litefs_django.files import direct_read, read_ahead
-from litefs_django.files.models import DELETED, Chunk, MediaFile
+from litefs_django.files.models import Chunk, MediaFile
 
 CHUNK_SIZE = 1 << 20  # bytes
 BLOCK_SIZE = 1 << 17  # bytes that each download keeps in memory

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import hashlib
 from contextvars import ContextVar
 
 from django.db import connections, router
 
-from litefs_django.files.models import DELETED, MediaFile
+from litefs_django.db.handed_out.upload_names import marker
+from litefs_django.files.models import MediaFile
 
 # The name that the site's code has last deleted or found missing. A file that it then saves there is a replacement.
 _cleared: ContextVar[str | None] = ContextVar("cleared", default=None)
-
-
-def marker(name: str) -> str:
-    return DELETED + hashlib.sha256(str(name).encode()).hexdigest()[:32]
 
 
 def mark(name: str) -> None:

@@ -197,6 +197,7 @@ class Comparison(RuleBasedStateMachine):
 @pytest.mark.django_db
 @pytest.mark.parametrize("examples", [30, pytest.param(300, marks=pytest.mark.exhaustive)])
 def test_same_results(tmp_path: Path, examples: int) -> None:
-    options = settings(max_examples=examples, stateful_step_count=25, phases=[Phase.generate])  # shrinking is slow
+    # Shrinking would take minutes.
+    options = settings(max_examples=examples, stateful_step_count=25, deadline=None, phases=[Phase.generate])
     with deployed(tmp_path):
         run_state_machine_as_test(Comparison, settings=options)

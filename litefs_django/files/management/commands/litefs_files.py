@@ -17,9 +17,10 @@ from django.db.models import FileField, Model
 from django.utils.timezone import now
 
 from litefs_django.db.evidence import confirmed_reads
+from litefs_django.db.handed_out.upload_names import DELETED
 from litefs_django.files import thumbnails
 from litefs_django.files.directory_walk import walk
-from litefs_django.files.models import DELETED, MediaFile
+from litefs_django.files.models import MediaFile
 from litefs_django.files.storage import DatabaseStorage
 from litefs_django.management.progress import InterruptibleProgress
 
