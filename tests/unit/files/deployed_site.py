@@ -17,7 +17,7 @@ from django.forms import ModelForm, modelform_factory
 from django.http import HttpRequest, HttpResponse
 from django.test import Client, override_settings
 from django.test.utils import isolate_apps
-from django.urls import path, re_path
+from django.urls import path
 
 from litefs_django.deploy.node_settings import STORAGE
 
@@ -32,7 +32,7 @@ urlpatterns = [
     path("media/own/<name>", page("guard")),
     path("<section>/feed.xml", page("feed")),
     path("<section>/app/<path:rest>", page("application")),
-    re_path(r"^(?:\w+/)*$", page("page")),  # as Wagtail's
+    path("<section>/press/", page("page")),
 ]
 
 
