@@ -6,6 +6,7 @@ import json
 from contextlib import suppress
 from typing import Any
 
+from litefs_django.db.handed_out import MAY_BE_REUSED
 from litefs_django.deploy import layout
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
@@ -37,6 +38,7 @@ def note_moments(cluster: Cluster, console: Console) -> None:
     for file, moment in moments.items():
         console.note(f"Restored {file} as it was after its last transaction at {format_moment(moment)}.")
     if moments:
+        console.note(f"Any writes that had not reached the backup are lost. {MAY_BE_REUSED}")
         console.note(IN_THE_DATA)
 
 

@@ -123,7 +123,9 @@ def test_questions(
     rollout = rollout_for(found, is_interactive=bool(answer))
     with pytest.raises(DeployError, match=error) if error else nullcontext():
         rollout._choose_first_data(Mock(), "file:///backup", None, had_data=True, replaces_secrets=has_option)
-    assert "Restored db as it was after its last transaction at 2027-01-15 " in capsys.readouterr().out
+    output = capsys.readouterr().out
+    assert "Restored db as it was after its last transaction at 2027-01-15 " in output
+    assert "may get the ids and names of lost ones" in output
 
 
 def test_only_a_witness_has_survived() -> None:
