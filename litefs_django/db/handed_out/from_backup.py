@@ -22,9 +22,9 @@ def carry_over_newest(store: BackupStore, copy: Path, scratch: Path, report: Rep
         try:
             doubt = _restore_last_content(store, newest.path, report)
         except (DamagedBackup, OSError) as error:  # the owner may have chosen an earlier moment for this reason
-            return f"Its newest state cannot be read ({error})."
+            return f"The newest state cannot be read ({error})."
         damage = carry_over(newest.path, copy)
-    return f"Its newest state is damaged ({damage})." if damage else doubt
+    return f"The newest state is damaged ({damage})." if damage else doubt
 
 
 def _restore_last_content(store: BackupStore, target: Path, report: Report) -> str:
@@ -38,7 +38,7 @@ def _restore_last_content(store: BackupStore, target: Path, report: Report) -> s
         if end.size > 1:  # more than the schema's page
             return ""
         moment = end.time // SECOND - 1
-        doubt = "It was deleted, and the backup may lack its last writes."
+        doubt = "The database was deleted, and the backup may lack its last writes."
     if moment is not None:
         with suppress(NotInBackup):  # the doubt covers this
             restore(store, target, moment, report=report)

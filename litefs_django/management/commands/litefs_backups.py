@@ -158,7 +158,7 @@ class Command(LiteFSCommand):
                         raise CommandError(f"litefs_run has not taken over {where}. {reason}".strip())
                     time.sleep(0.2)
                 self.log(f"{file}: this node now writes {where}. litefs_status shows when the backup is complete.")
-                self.log(f"It continues without any writes that only the backup has. {MAY_BE_REUSED}")
+                self.log(f"The site continues without any writes that only the backup has. {MAY_BE_REUSED}")
         finally:
             for record in granted.values():
                 record.revoke()
