@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import posixpath
+import sys
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from pathlib import PurePosixPath
@@ -19,6 +20,7 @@ from django.core.files.uploadedfile import UploadedFile
 from django.core.files.utils import validate_file_name
 from django.core.signing import BadSignature, Signer
 from django.db import IntegrityError
+from django.urls import NoReverseMatch, reverse
 from django.utils._os import safe_join
 from django.utils.deconstruct import deconstructible
 from django.utils.http import RFC3986_SUBDELIMS
@@ -41,15 +43,19 @@ class DeployedStorage(DatabaseStorage):
     """
 
     def url(self, name: str | None) -> str:
+        leaves_directory = ".." in str(name).split("/")  # a visitor may have chosen the end of the name
         name = _name_in_url(name)
         url = self.unsigned_url(name)
-        if not name or not _needs_signature(name):
+        if not name or leaves_directory or not _needs_signature(name):
             return url
         return f"{url}?signature={Signer(salt=_SALT).signature(name)}"
 
     def unsigned_url(self, name: str) -> str:
         if not hasattr(settings, "SITE_URLCONF"):
             return super().url(name)
+        if hasattr(sys.modules.get(settings.ROOT_URLCONF), "urlpatterns"):  # importing the URLconf may make a query
+            with suppress(NoReverseMatch):  # the site's own view of this name may check permissions
+                return reverse("media-file", settings.SITE_URLCONF, args=[name])  # type: ignore[misc]
         return media_url.base_url() + quote(name, safe=f"{RFC3986_SUBDELIMS}/~:@")  # as reverse() quotes
 
     def exists(self, name: str) -> bool:

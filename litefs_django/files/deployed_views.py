@@ -35,9 +35,13 @@ def uploaded_file(request: HttpRequest, name: str = "") -> HttpResponseBase:
 @login_not_required
 def signed_file(request: HttpRequest, name: str = "") -> HttpResponseBase:
     """A signature also replaces the login that LoginRequiredMiddleware would require."""
-    if is_signed(name, request.GET.get("signature", "")):
+    if _has_signature(request, name):
         return _serve(request, name)
     return (login_required(uploaded_file) if requires_login() else uploaded_file)(request, name)
+
+
+def _has_signature(request: HttpRequest, name: str) -> bool:
+    return is_signed(name, request.GET.get("signature", ""))
 
 
 def _serve(request: HttpRequest, name: str) -> HttpResponseBase:
@@ -47,7 +51,9 @@ def _serve(request: HttpRequest, name: str) -> HttpResponseBase:
         # Redirect, because a view of the site may guard the real name. Sign only a name that is stored as it is.
         real_name = re.sub("/+", "/", name)
         if is_stored(real_name):
-            return HttpResponseRedirect(default_storage.url(real_name))
+            url = default_storage.url(real_name)
+            # A signature replaces the login, so only a visitor who has one gets another.
+            return HttpResponseRedirect(url if _has_signature(request, name) else url.partition("?")[0])
     return serve(request, name)
 
 

@@ -18,10 +18,10 @@ def base_url() -> str:
 def prefixes() -> list[str]:
     """Return the paths below the script prefix at which the site serves uploads, like "media/". New URLs use the last.
 
-    001e453a and older repeat the script prefix if MEDIA_URL contains it.
+    001e453a and older repeat the script prefix if MEDIA_URL contains it, and quote a "%" in it again.
     """
-    whole = unquote(urlsplit(settings.MEDIA_URL).path)
-    current = whole.removeprefix(_script_prefix()).lstrip("/") or "media/"
+    whole = urlsplit(settings.MEDIA_URL).path
+    current = unquote(whole).removeprefix(_script_prefix()).lstrip("/") or "media/"
     earlier = whole.lstrip("/") or "media/"
     return [current] if earlier == current else [earlier, current]
 

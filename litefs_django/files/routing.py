@@ -16,6 +16,7 @@ from litefs_django.files import media_url
 from litefs_django.files.deployed_storage import is_listed, is_signed
 from litefs_django.files.deployed_views import has_signatures, signed_file
 from litefs_django.files.names import looks_like_page
+from litefs_django.files.static import serve
 
 
 class UploadPattern(URLPattern):
@@ -60,10 +61,10 @@ def _has_page(urlconf: str, path: str) -> bool:
 
 
 def _own_view(urlconf: str, path: str) -> object:
-    """Return the site's view, or None. Django's `serve` does not count, because it checks no permission."""
+    """Return the site's view, or None. A bare `serve` does not count, because it checks no permission."""
     with suppress(Resolver404):
         view = resolve(f"/{path}", urlconf).func
-        return None if view is static.serve else view
+        return None if view in (static.serve, serve) else view
     return None
 
 

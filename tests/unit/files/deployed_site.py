@@ -20,6 +20,7 @@ from django.test.utils import isolate_apps
 from django.urls import path
 
 from litefs_django.deploy.node_settings import STORAGE
+from litefs_django.files.static import serve
 
 URLCONF = "litefs_django.files.deployed_urls"
 
@@ -30,6 +31,7 @@ def page(text: str) -> Callable[..., HttpResponse]:
 
 urlpatterns = [
     path("media/own/<name>", page("guard")),
+    path("media/unguarded/<path:path>", serve),
     path("<section>/feed.xml", page("feed")),
     path("<section>/app/<path:rest>", page("application")),
     path("<section>/press/", page("page")),

@@ -15,10 +15,11 @@ from django.core.exceptions import SuspiciousFileOperation
 from django.core.files.base import ContentFile
 from django.core.files.uploadedfile import SimpleUploadedFile
 from django.db import transaction
-from django.test import AsyncClient, modify_settings, override_settings
+from django.test import AsyncClient, RequestFactory, modify_settings, override_settings
 
 from litefs_django.files import read_only_copies, thumbnails, used_names
 from litefs_django.files.deployed_storage import DeployedStorage
+from litefs_django.files.deployed_views import uploaded_file
 from litefs_django.files.models import MediaFile
 from litefs_django.files.storage import DatabaseStorage
 from tests.unit.files.deployed_site import deployed, download, form_for
@@ -177,6 +178,34 @@ def test_another_urlconf_does_not_avoid_a_guard() -> None:
     middleware = ["tests.unit.files.deployed_site.set_urlconf"]
     with override_settings(MEDIA_URL="/private/", SITE_URLCONF="tests.unit.files.urls", MIDDLEWARE=middleware):
         assert download(storage.url(save("a/b.txt"))) == 404
+
+
+def test_a_name_cannot_leave_its_directory_with_a_signature() -> None:
+    assert download(storage.url(f"avatars/../{save('a/b.txt')}")) == 403
+
+
+def test_serve_without_a_guard_publishes_nothing() -> None:
+    name = save("unguarded/a.txt")
+    assert download(f"/media/{name}") == 403
+    assert download(storage.url(name)) == b"text"
+
+
+def test_a_redirect_does_not_turn_a_login_into_a_signature() -> None:
+    save("public/a.txt")
+    with modify_settings(MIDDLEWARE={"append": "django.contrib.auth.middleware.LoginRequiredMiddleware"}):
+        response = uploaded_file(RequestFactory().get("/"), "public//a.txt")
+    assert response["Location"] == "/media/public/a.txt"
+
+
+def test_a_prefix_that_001e453a_has_quoted_twice() -> None:
+    with override_settings(MEDIA_URL="/my%20files/"):
+        assert download(storage.url(save("a/b.txt")).replace("%20", "%2520")) == b"text"
+
+
+def test_urls_lead_to_a_view_that_the_site_has_named() -> None:
+    with override_settings(MEDIA_URL="/unguarded/", SITE_URLCONF="tests.unit.files.urls"):
+        assert download("/") == 404  # this loads the URLconf
+        assert storage.url("a/b.txt").startswith("/media/a/b.txt?")
 
 
 def test_the_storage_without_its_app() -> None:

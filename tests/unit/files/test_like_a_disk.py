@@ -184,6 +184,9 @@ class Comparison(RuleBasedStateMachine):
         name = self.name(which)
         expected, found = self.call(name, spelling, lambda storage, name: storage.url(name))
         assert unquote(urlsplit(found).path).replace("//", "/") == unquote(expected).replace("//", "/")
+        if spelling == "detour":
+            assert "?" not in found
+            return
         assert download(found) == ((self.root / name).read_bytes() if self.is_file(name) else 404)
 
     @invariant()
