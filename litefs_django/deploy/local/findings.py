@@ -19,9 +19,10 @@ from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.local.local_site import LocalSite, deploy_settings, further_storages
 from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.project.settings_file import PRODUCTION
-from litefs_django.deploy.review.app_checks import check_uploads
+from litefs_django.deploy.review.app_checks import as_disk_uses, check_uploads
 from litefs_django.deploy.review.description import cluster_warnings
 from litefs_django.deploy.review.findings import Finding, listing
+from litefs_django.deploy.review.media_root_calls import find_calls
 from litefs_django.deploy.review.settings_checks import SettingsChecks
 
 
@@ -32,6 +33,8 @@ def of_node(root: Path) -> Iterator[Finding]:
         yield Finding(code, warning.msg.replace(f"{root}/", ""), warning.hint or "")
     if on_disk := local_storages() | further_storages():
         yield _as_uploads_on_disk(on_disk)
+    if calls := find_calls(root):
+        yield as_disk_uses(calls.values())
     yield from check_uploads(deploy_settings(settings.LITEFS_DEPLOY), "your settings")  # type: ignore[misc]
 
 

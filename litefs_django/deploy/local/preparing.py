@@ -10,6 +10,7 @@ from pathlib import Path
 
 from django.apps import apps
 from django.conf import settings
+from django.contrib.staticfiles.finders import AppDirectoriesFinder, FileSystemFinder
 from django.core.management import CommandError, call_command
 
 from litefs_django.checks.caches_sessions_uploads import is_on_disk
@@ -49,7 +50,9 @@ def _place_for_options() -> str:
 
 
 def _not_uploads(uploads: Path) -> list[str]:
-    """Return the directories of other storages and of DIRECTORIES, relative to that of the uploads."""
+    """Return the directories of other storages, static files and DIRECTORIES, relative to that of the uploads."""
     groups = (further_storages(), further_storages("thumbnail_storages"))
     others = [Path(storage.location).resolve() for group in groups for storage in group.values()]
+    for finder in (FileSystemFinder(), AppDirectoriesFinder()):  # MEDIA_ROOT may be static/images
+        others += [Path(storage.location).resolve() for storage in finder.storages.values()]
     return [os.path.relpath(path, uploads.resolve()) for path in (*others, *kept_directories())]

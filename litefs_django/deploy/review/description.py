@@ -33,6 +33,7 @@ from litefs_django.deploy.common.site import check_texts
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.review import app_checks, mail_checks
 from litefs_django.deploy.review.findings import Finding
+from litefs_django.deploy.review.media_root_calls import find_calls
 
 
 def describe(
@@ -62,6 +63,7 @@ def describe(
         "foreign_storages": foreign,
         "uncollected_files": app_checks.uncollected_files(copy, static_root or ""),
         "modules": sorted({name.partition(".")[0] for name in (*settings.INSTALLED_APPS, *settings.MIDDLEWARE)}),
+        "disk_calls": find_calls(copy),
         "findings": [asdict(each) for each in findings],
     }
 

@@ -67,7 +67,7 @@ class ReleaseReview:
                 visited = visit.result()
         if found and not found["errors"]:  # otherwise, the visit has failed for the same reason
             self.findings += visited.findings
-            self._add_disk_uses(visited)
+            self._add_disk_uses(visited, found["disk_calls"])
             self.warnings += [f"The visit on this computer is incomplete: {it}" for it in visited.obstacles[:1]]
         for error in found.get("errors", ()):
             refusals.add(f"{error}\n\tThe check ran with {project.file} and {env_file}.")
@@ -77,8 +77,9 @@ class ReleaseReview:
         silenced = project.loaded.values.get("SILENCED_SYSTEM_CHECKS", ())
         self.findings = [each for each in self.findings if each.id not in silenced]
 
-    def _add_disk_uses(self, visited: Visited) -> None:
-        uses = visited.disk_uses
+    def _add_disk_uses(self, visited: Visited, calls: Mapping[str, str]) -> None:
+        seen = {each.partition(" ")[0] for each in visited.disk_uses}
+        uses = [*visited.disk_uses, *(call for place, call in calls.items() if place not in seen)]
         if any(each.code == "W119" for each in self.findings):  # it names the URLconf with Django's view
             uses = [each for each in uses if not each.startswith("django/views/static.py:")]
         if uses:

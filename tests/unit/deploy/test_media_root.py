@@ -6,9 +6,13 @@ import re
 from pathlib import Path
 
 import pytest
+from django.test import override_settings
 
 from litefs_django.deploy.local.disks import Disk
+from litefs_django.deploy.local.preparing import _not_uploads
+from litefs_django.deploy.review.media_root_calls import find_calls
 from tests.unit.deploy.checkout import FIRST, Checkout
+from tests.unit.files.deployed_site import deployed
 
 SETTINGS = "shop/settings.py"
 MEDIA = 'MEDIA_ROOT, MEDIA_URL = BASE_DIR / "media", "/media/"'
@@ -50,6 +54,10 @@ VIEWS = """
 
     def writes(request):
         open(TOP / "new/a", "w").close()  # found
+
+    def task(image):
+        image.save(TOP / "kept" / "a.png")
+        image.save(TOP / "a.png")  # found
 """
 URLS = """
     from django.contrib.auth.decorators import login_required
@@ -96,6 +104,31 @@ def test_the_visit_finds_what_views_do(checkout: Checkout) -> None:
     (warning,) = re.findall(r"W119\) (.*)", checkout.deploy("--dry-run").stdout)
     marked = {f"shop/views.py:{number}" for number, line in enumerate(VIEWS.split("\n"), 1) if "# found" in line}
     assert set(re.findall(r"\S+\.py:\d+", warning)) == marked
+
+
+@pytest.mark.parametrize(
+    ("code", "count"),
+    [
+        ("def post(): open(settings.MEDIA_ROOT + '/a', 'w').write('')", 1),
+        ("TOP: Path = Path(conf.MEDIA_ROOT)\nasync def task(): (TOP / name).write_text('')", 1),
+        ("def task(): table.to_csv(place())\ndef place(): return f'{MEDIA_ROOT}/a'", 1),
+        ("class A:\n top = MEDIA_ROOT\n def post(self): os.remove(os.path.join(self.top, name))", 1),
+        ("def a(): path = MEDIA_ROOT\ndef b(path): open(path)", 0),
+        ("path = MEDIA_ROOT; os.makedirs(path); open(file.path)", 0),
+        ("default_storage.open(MEDIA_ROOT / name); serve(request, name, MEDIA_ROOT)", 0),
+        ("files = FileSystemStorage(MEDIA_ROOT); files.save(name, content)", 0),
+        ("print open(MEDIA_ROOT)", 0),
+    ],
+)
+def test_code_that_the_visit_does_not_run(tmp_path: Path, code: str, count: int) -> None:
+    (tmp_path / "tasks.py").write_text(code)
+    with deployed(tmp_path):
+        assert len(find_calls(tmp_path)) == count
+
+
+def test_a_local_node_keeps_static_files_in_media_root(tmp_path: Path) -> None:
+    with override_settings(STATICFILES_DIRS=[tmp_path]):
+        assert ".." in _not_uploads(tmp_path / "images")
 
 
 def test_a_machine_records_each_line_once_and_fails_no_request(checkout: Checkout) -> None:
