@@ -23,6 +23,7 @@ from litefs_django.deploy.rollout.data_change import change_data
 from litefs_django.deploy.rollout.history import History
 from litefs_django.deploy.rollout.migrating import require_space
 from litefs_django.deploy.rollout.old_secrets import IN_THE_DATA, OldSecrets
+from litefs_django.deploy.rollout.rebuilding import record_key
 from litefs_django.deploy.rollout.switching import Switch
 
 # Not a task: those of earlier releases fail in the same way for missing migrations as for any other error.
@@ -71,6 +72,7 @@ class Restore:
         release, switch = self._switch_again() if self.needs_only_switch else self._replace_data(replaces_secrets)
         switch.complete(cluster.running)
         cluster.each(lambda machine: machine.change("configure_public", release.id), cluster.data_nodes, may_die=True)
+        record_key(cluster, self._console, release)
         cluster.mark_as_done()
 
     def _begin(self, release: Release, previous: str, **fields: object) -> Switch:

@@ -81,8 +81,11 @@ def show_status(cluster: Cluster, console: Console, *, is_brief: bool = False) -
     flaws, warnings = visit.result()
     for warning in warnings:
         console.note(f"Warning: {warning}")
+    new = [each.name for each in cluster.machines if not each.facts.current and each.name in release.nodes]
     if unfinished := cluster.unfinished:
         flaws.append(unfinished.with_fix)
+    elif new:
+        flaws.append(f"New machines have no release yet. To set them up, run `litefs_deploy replace {' '.join(new)}`.")
     elif set(lacking) - {problem.node for problem in cluster.problems if problem.rule in _NOT_SERVING}:
         flaws.append("Not all machines serve the newest release. Start those that are down, and deploy.")
     problems = cluster.list_problems(*flaws, *health.worker_problems(cluster, release))

@@ -28,6 +28,8 @@ _TIMEOUT = 20.0
 
 def record_key() -> None:
     """Raise DeployError, also if the storage hangs."""
+    if not conf.read().backup:
+        return
     try:
         run_in_thread(_record).result(_TIMEOUT)
     except TimeoutError:

@@ -58,9 +58,11 @@ class Leftovers:
 
     def newer_than_release(self) -> list[str]:
         """Return those of `unknown` that no known migration of their app follows, as one follows deleted old ones."""
+        # Django records a squashed migration at the end of `migrate`, after the newer ones.
+        squashed = {str(each) for each in self._loader.replacements.values()}
         last: dict[str, int] = {}
         for name, id in self._ids.items():
-            if name in self._known:
+            if name in self._known and name not in squashed:
                 app = name.partition(".")[0]
                 last[app] = max(id, last.get(app, 0))
         return [it for it in self.unknown if it not in self._ids or self._ids[it] > last.get(it.partition(".")[0], 0)]

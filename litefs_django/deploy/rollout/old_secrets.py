@@ -19,6 +19,7 @@ IN_THE_DATA = (
     "that were changed or revoked since."
 )
 
+_SETTINGS_TIMEOUT = 30.0  # seconds; settings that hang may be the reason for the rollback
 # Not a task, because earlier releases would lack it.
 _ACCEPTED_KEYS = f"""
 import hashlib, json
@@ -42,7 +43,9 @@ class OldSecrets:
         """Compare two stored releases."""
         if present == earlier:
             return cls(earlier, [], [])
-        new = read_variables(find_stored(cluster, present), present)
+        # Without the present release, each earlier value may differ.
+        is_stored = any(present in machine.facts.stored for machine in cluster.machines)
+        new = read_variables(find_stored(cluster, present), present) if is_stored else {}
         old = read_variables(find_stored(cluster, earlier), earlier)
         returning = {name for name, value in old.items() if value and value != new.get(name)}
         lacking = {name for name, value in new.items() if value and not old.get(name)}
@@ -81,8 +84,9 @@ class OldSecrets:
 
 def _accepted_keys(cluster: Cluster, release: str) -> list[str]:
     """Return digests of SECRET_KEY and of its fallbacks; none if the release's settings do not load."""
+    command = ("timeout", "--signal=KILL", str(_SETTINGS_TIMEOUT), "python", "-c", _ACCEPTED_KEYS)
     try:
-        return list(read_result(find_stored(cluster, release).ask("run", release, "python", "-c", _ACCEPTED_KEYS)))
+        return list(read_result(find_stored(cluster, release).ask("run", release, *command)))
     except Unreachable:
         raise
     except DeployError:

@@ -23,6 +23,7 @@ from litefs_django.deploy.rollout.final_check import finish
 from litefs_django.deploy.rollout.history import History
 from litefs_django.deploy.rollout.installing import names
 from litefs_django.deploy.rollout.old_secrets import OldSecrets
+from litefs_django.deploy.rollout.rebuilding import record_key
 from litefs_django.deploy.rollout.starting import start_nodes
 from litefs_django.deploy.rollout.switching import Switch
 
@@ -66,6 +67,7 @@ def roll_back(cluster: Cluster, console: Console, directory: Path, *, replaces_s
     is_begun = last.action == "--rollback" and not last.is_done
     OldSecrets.find(cluster, history.deployed, target).confirm(console, has_consent=replaces_secrets or is_begun)
     release = _go_back(cluster, console, directory, history, (target, previous), cluster.machines)
+    record_key(cluster, console, release)
     finish(cluster, console, release)
 
 
@@ -107,9 +109,6 @@ def roll_back_failure(
         cluster.each(Machine.read_facts, may_die=True)
         cluster.read_status()
         history, links = History(cluster, has_failed=True), (failed.last_good, failed.earlier)
-        # The site may be down, so this does not wait for an answer.
-        secrets = OldSecrets.find(cluster, failed.target, failed.last_good)
-        secrets.confirm(console, has_consent=True)
         release = _go_back(cluster, console, directory, history, links, machines, new)
         cluster.mark_as_done()
     except DeployError as second:
@@ -117,7 +116,11 @@ def roll_back_failure(
             f"{error}\nThe site was not rolled back, and may be unable to save anything. Correct the release, and "
             f"deploy again. {_EDITS_ARE_SKIPPED}\n{second}"
         )
-    return DeployError("\n".join([f"{error} All machines run release {release.id} again.", *secrets.describe()]))
+    try:  # only now, because the site may have been down
+        secrets = OldSecrets.find(cluster, failed.target, failed.last_good).describe()
+    except DeployError as second:
+        secrets = [f"Warning: any secrets that this deploy has changed have their earlier values again. {second}"]
+    return DeployError("\n".join([f"{error} All machines run release {release.id} again.", *secrets]))
 
 
 def _go_back(

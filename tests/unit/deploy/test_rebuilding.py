@@ -47,6 +47,17 @@ def test_migrations_that_the_checkout_lacks(tmp_path: Path) -> None:
     assert ended.stdout == "['blog.0001', 'shop.0004'] ['blog'] ['shop.0004_other'] ['shop_item.stars'] None\n"
 
 
+def test_a_squashed_migration_hides_no_later_one(tmp_path: Path) -> None:
+    site = MigratingSite(tmp_path)
+    site.write("shop.0001", ITEM)
+    assert not site.migrate()
+    site.write("shop.0001_squashed", ITEM, replaces=[("shop", "0001")])
+    later = site.write("shop.0002", "", "shop.0001_squashed")
+    assert not site.migrate()
+    later.unlink()
+    assert site.run(f"{INSPECT}    print(tasks.inspect_restored('')['later'])").stdout == "['shop.0002']\n"
+
+
 def test_without_a_hash_the_newest_session_shows_the_key(tmp_path: Path) -> None:
     site = MigratingSite(tmp_path)
     with (tmp_path / "site_settings.py").open("a") as file:
@@ -72,6 +83,10 @@ def test_hash_of_the_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
     store = BackupStore(f"file://{tmp_path}")
     monkeypatch.setattr(key_hash, "_open_store", lambda: store)
     monkeypatch.setattr(key_hash, "_BEGIN_TIMEOUT", 0)
+    settings = Mock(backup=None)
+    monkeypatch.setattr(key_hash, "conf", Mock(read=lambda: settings))
+    key_hash.record_key()
+    settings.backup = f"file://{tmp_path}"
     with pytest.raises(DeployError, match="has not begun"):
         key_hash.record_key()
     write_mark(store, Mark(node="web1", cluster=None, token="a"))

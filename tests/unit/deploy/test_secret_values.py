@@ -40,6 +40,19 @@ def test_a_key_that_is_in_no_variable(earlier: str, returning: list[str]) -> Non
     assert OldSecrets.find(cluster, "b", "a").returning == returning
 
 
+def test_settings_that_hang_and_a_lost_release_stop_no_rollback(monkeypatch: pytest.MonkeyPatch) -> None:
+    def ask(function: str, release: str, *words: str) -> str:
+        if function == "release_file":
+            return "export TOKEN=old"
+        command = [sys.executable if word == "python" else word for word in words[:-1]]
+        ended = subprocess.run([*command, "import signal; signal.pause()"], timeout=10)
+        raise DeployError(f"exit code {ended.returncode}")
+
+    monkeypatch.setattr("litefs_django.deploy.rollout.old_secrets._SETTINGS_TIMEOUT", 0.01)
+    cluster = Mock(machines=[Mock(facts=Facts(stored=["a"]), ask=ask)])
+    assert OldSecrets.find(cluster, "b", "a").returning == ["TOKEN"]
+
+
 def test_each_value_returns_exactly(tmp_path: Path) -> None:
     texts = ["".join(each) for each in itertools.product(["", *"é '\"\\#\n", "${A}"], repeat=2)]
     texts = [*texts, *(f"a{text}b" for text in texts)]

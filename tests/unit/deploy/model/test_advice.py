@@ -78,6 +78,7 @@ def test_the_status_and_the_alert_say_how_to_replace(owner: Owner, monkeypatch: 
     world = World(3)
     world.cut_power("web2")
     assert "`litefs_deploy replace web2`" in owner.run(world, "status")[1]
+    assert "`litefs_deploy replace web2`" in owner.run(reinstall(world, "web2"), "status")[1]
     assert "litefs_deploy" not in Rule.NODE_DOWN.problem("", "web2").hint
     monkeypatch.setenv("LITEFS_DEPLOYED", "1")
     hint = Rule.NODE_DOWN.problem("", "web2").hint

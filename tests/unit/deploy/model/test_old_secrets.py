@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock, create_autospec
 
 import pytest
 
 from litefs_django.deploy.commands import getting_secrets
 from litefs_django.deploy.common.configuration import DeploySettings
+from litefs_django.deploy.errors import Unreachable
+from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.environment_file import as_shell, dns_options, read_environment_file
+from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.records.files import Config
+from litefs_django.deploy.rollout.old_secrets import OldSecrets
 from litefs_django.management.commands import litefs_deploy
 from tests.unit.deploy.model.owner import Owner
 from tests.unit.deploy.model.test_interruptions import prepare
@@ -70,6 +76,28 @@ def test_an_added_variable_is_only_named(owner: Owner, world: World) -> None:
 def test_a_failed_deploy_ends_with_the_warning(owner: Owner, world: World) -> None:
     assert WARNING in owner.run(world, "F")[1].splitlines()[-1]
     assert world.disks["web1"].current == "A123"
+
+
+def test_a_failed_comparison_stops_no_automatic_rollback(
+    owner: Owner, world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(OldSecrets, "find", Mock(side_effect=Unreachable("web1 is unreachable")))
+    assert "have their earlier values again" in owner.run(world, "F")[1]
+    assert world.disks["web1"].current == "A123"
+
+
+@pytest.mark.parametrize("command", ["rollback", RESTORE])
+@pytest.mark.parametrize(("packed_at", "expected"), [(0, []), (1, ["A123"])])
+def test_the_backup_gets_the_key_that_has_returned(
+    owner: Owner, world: World, monkeypatch: pytest.MonkeyPatch, command: str, packed_at: int, expected: list[str]
+) -> None:
+    owner.run(world, "B")
+    parse = Release.parse
+    monkeypatch.setattr(Release, "parse", lambda text: replace(parse(text), packed_at=packed_at))
+    task = create_autospec(Machine.task, side_effect=Machine.task)
+    monkeypatch.setattr(Machine, "task", task)
+    assert owner.run(world, f"{command} --replace-secrets")[0] == 0
+    assert [call.args[1] for call in task.call_args_list if "record_key" in call.args] == expected
 
 
 def test_the_survivor_has_missed_a_new_secret(owner: Owner, world: World, tmp_path: Path) -> None:
