@@ -41,6 +41,9 @@ def _carry_ids(source: sqlite3.Cursor, target: sqlite3.Cursor) -> None:
     sequences.advance(target, last_ids)
     newer_tables = sequences.counting_tables(source)
     copied_tables = sequences.counting_tables(target)
+    for table in copied_tables:
+        if last := last_ids.get(sequences.DROPPED + table):
+            sequences.advance(target, {table: last})
     # A table that only the copy has may have been renamed to any table that the copy lacks.
     highest = max((last_ids.get(table, 0) for table in newer_tables - copied_tables), default=0)
     if highest:

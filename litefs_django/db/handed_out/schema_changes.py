@@ -24,8 +24,23 @@ class DatabaseSchemaEditor(schema.DatabaseSchemaEditor):
         super().__init__(*args, **kwargs)
         self._ids_before_drop: dict[str, int] = {}
 
+    @property
+    def _writes_to_litefs(self) -> bool:
+        return not self.collect_sql and getattr(self.connection, "is_on_litefs", False)
+
+    def delete_model(self, model: Any, *args: Any, **kwargs: Any) -> None:
+        """Keep the last id for a restore. A new model of the same name starts with 1, as with Django's backend."""
+        is_altering = kwargs.get("handle_autom2m") is False
+        if self._writes_to_litefs and not is_altering:
+            table = model._meta.db_table
+            with self.connection.cursor() as cursor:
+                last = sequences.read(cursor).get(table)
+                if last:
+                    sequences.advance(cursor, {sequences.DROPPED + table: last})
+        super().delete_model(model, *args, **kwargs)
+
     def execute(self, sql: Any, params: Any = ()) -> None:
-        if self.collect_sql or not getattr(self.connection, "is_on_litefs", False):
+        if not self._writes_to_litefs:
             super().execute(sql, params)
             return
         text = str(sql)

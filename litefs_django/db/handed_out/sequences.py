@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+DROPPED = "litefs dropped: "  # begins the name of the sequence that keeps the last id of a deleted model
+
 
 def tables(cursor: Any) -> set[str]:
     cursor.execute("SELECT name FROM main.sqlite_master WHERE type = 'table'")

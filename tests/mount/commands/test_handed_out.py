@@ -83,6 +83,17 @@ go_to("late")
 print(insert("order"), insert("basket"), insert("bill"))
 """
 
+DELETED_MODEL = """
+first = apply(ProjectState(), create("order"))
+export("early")
+sql("INSERT INTO shop_order (id) VALUES (10)")
+apply(first, migrations.DeleteModel("order"), create("order"))
+print(insert("order"))
+apply(first, migrations.DeleteModel("order"))
+go_to("early")
+print(insert("order"))
+"""
+
 UPLOADS = """
 sql("CREATE TABLE other (x)")
 export("without")
@@ -139,6 +150,10 @@ def play(node: Node, directory: Path, code: str) -> list[str]:
 def test_ids_of_altered_renamed_and_missing_tables(node: Node, tmp_path: Path) -> None:
     assert play(node, tmp_path, IDS) == ["31", "11 32 21", "12 33 22"]
     assert select(tmp_path / "early", "SELECT seq FROM sqlite_sequence") == [1]
+
+
+def test_ids_of_a_deleted_model(node: Node, tmp_path: Path) -> None:
+    assert play(node, tmp_path, DELETED_MODEL) == ["1", "11"]
 
 
 def test_upload_names(node: Node, tmp_path: Path) -> None:
