@@ -191,7 +191,7 @@ def test_each_node_has_its_own_files_and_changes_nothing_real(local: Local) -> N
     assert "- ARCHIVE: the nodes read the real files" in above_urls
     assert "password" not in above_urls
     codes = set(re.findall(r"\(litefs_django\.(\w+)\)", above_urls))
-    assert codes == {"E112", "E119", "W004", "W006", "W014", "W107"}
+    assert codes == {"E112", "E119", "W004", "W006", "W014", "W107", "W119"}
     assert len(re.findall(r"shop/urls.py:\d+ lists 'MEDIA_ROOT'", local.log)) == len(local.urls)
 
 
