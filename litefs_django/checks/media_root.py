@@ -69,7 +69,7 @@ def has_uploads_in_database() -> bool:
 
 @cache
 def kept_directories() -> list[Path]:
-    """Return those of other storages, and DIRECTORIES. A node's processes start in the directory of manage.py."""
+    """Return the locations of other storages, and DIRECTORIES. A node's processes start beside manage.py."""
     named = getattr(settings, "LITEFS_DEPLOY", {}).get("DIRECTORIES", ())
     return [_real(each) for each in (*named, *(storage.location for storage in local_storages().values()))]
 

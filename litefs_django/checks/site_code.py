@@ -11,7 +11,7 @@ from django.apps import apps
 
 # These call the site's code, so the frames above them are not the cause.
 _CALLERS = ("django.core.handlers.", "django.core.management.", "django.db.migrations.", "importlib.")
-# These use files that are no uploads, wherever they are.
+# These use files that are not uploads, wherever they are.
 _OTHER_FILES = (
     "django.contrib.staticfiles.",
     "django.core.cache.",

@@ -147,7 +147,7 @@ class Restore:
         return release, switch
 
     def _record_undo(self) -> None:
-        """The backup has only the end of each second, so the import must not begin in that of the last write."""
+        """A restore can select only whole seconds, so the import must begin in a later second than the last write."""
         intent = self._cluster.intent
         assert intent is not None
         self._cluster.store_intent(replace(intent, undo_second=int(self.primary.ask("pass_second"))))

@@ -57,7 +57,7 @@ class Leftovers:
         return [_Field(meta.app_label, meta.model_name, column) for column in columns]
 
     def newer_than_release(self) -> list[str]:
-        """Return those of `unknown` that no known migration of their app follows, as one follows deleted old ones."""
+        """Return the `unknown` migrations that were applied after the last known one of their app."""
         # Django records a squashed migration at the end of `migrate`, after the newer ones.
         squashed = {str(each) for each in self._loader.replacements.values()}
         last: dict[str, int] = {}

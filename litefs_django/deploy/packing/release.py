@@ -60,7 +60,7 @@ class Release:
     requirements_time: str = ""
     schedule: Mapping[str, str] = field(default_factory=dict)  # the command of each unit
     known_warnings: Sequence[str] = ()  # digests of those that its deploy has shown or counted
-    # These are no part of the id, so a new commit of the same files is the same release.
+    # These are not part of the id, so a new commit of the same files is the same release.
     commit: str = ""
     has_uncommitted_changes: bool = False
     packed_at: int = 0  # a Unix time; 0 before format 9
