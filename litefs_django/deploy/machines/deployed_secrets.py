@@ -46,7 +46,7 @@ class DeployedSecrets:
         kinds = {
             "remove {}": [name for name in changed if old.get(name) and not new.get(name)],
             "return {} to an earlier value": [it for it in changed if self._digest(it, new.get(it)) in self.replaced],
-            "change {}, which logs all users out and makes signed or encrypted data unreadable": [
+            "change {}, which logs all users out, breaks signed links to uploads and makes encrypted data unreadable": [
                 name for name in keys if new[name] != old.get(name, old.get("SECRET_KEY", self.generated_key))
             ],
         }

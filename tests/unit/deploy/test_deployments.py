@@ -81,7 +81,9 @@ def test_new_key_while_this_computer_has_its_own(checkout: Checkout) -> None:
     checkout.add({"shop/settings.py": 'if os.path.exists(".env"): os.environ["SECRET_KEY"] = open(".env").read()'})
     checkout.add({".env": "local", ".env.production": "SECRET_KEY=other"})
     checkout.pretend_deployed("export SECRET_KEY=live")
-    assert "It would change SECRET_KEY" in checkout.deploy("--noinput").refusal
+    refusal = checkout.deploy("--noinput").refusal
+    assert "It would change SECRET_KEY" in refusal
+    assert "breaks signed links to uploads" in refusal
 
 
 @pytest.mark.slow
