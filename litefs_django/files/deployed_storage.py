@@ -85,10 +85,13 @@ class DeployedStorage(DatabaseStorage):
     def generate_filename(self, filename: Any) -> str:
         """Add a random suffix if another visitor could have a signature for the name.
 
-        After an invalid form, 001e453a and older have signed any name without a directory.
+        That is true of each private name: a lost machine can take the last trace of an upload with it. And after an
+        invalid form, 001e453a and older have signed any name without a directory.
         """
         name = _stored_name(super().generate_filename(filename))
-        return self._with_suffix(name) if "/" not in name or is_stored(name) or _may_be_known(name) else name
+        if _needs_signature(name) or "/" not in name or is_stored(name) or used_names.is_marked(name):
+            return self._with_suffix(name)
+        return name
 
     def save(self, name: str | None, content: IO[Any], max_length: int | None = None) -> str:
         name = os.fspath(content.name if name is None else name)

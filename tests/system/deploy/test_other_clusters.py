@@ -35,8 +35,8 @@ from django.core.files.base import ContentFile
 @csrf_exempt
 def upload(request):
     text = request.POST["text"]
-    entry = Entry(text=text)
-    entry.picture.save("private/passport.txt", ContentFile(text.encode()))
+    name = Entry.picture.field.storage.save("private/passport.txt", ContentFile(text.encode()))
+    entry = Entry.objects.create(text=text, picture=name)
     return JsonResponse({"url": entry.picture.url})
 
 urlpatterns.append(path("upload/", upload))

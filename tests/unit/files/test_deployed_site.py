@@ -88,8 +88,16 @@ def test_a_rolled_back_upload(is_field: bool) -> None:
     with transaction.atomic():
         url = storage.url(upload())
         transaction.set_rollback(True)
-    assert upload() == "a/scan.pdf"
+    upload()
     assert download(url) == 404
+
+
+def test_an_upload_that_is_lost_without_a_trace() -> None:
+    url = storage.url(save(storage.generate_filename("a/scan.pdf")))
+    MediaFile.objects.all().delete()
+    save(storage.generate_filename("a/scan.pdf"))
+    assert download(url) == 404
+    assert storage.generate_filename("public/logo.png") == "public/logo.png"
 
 
 def test_a_marker_cannot_be_deleted() -> None:

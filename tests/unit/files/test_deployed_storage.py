@@ -35,8 +35,7 @@ def temporary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]
 
 
 def save(name: str, content: bytes = b"text") -> str:
-    """As a FileField does."""
-    return storage.save(storage.generate_filename(name), ContentFile(content))
+    return storage.save(name, ContentFile(content))
 
 
 def test_a_url_lasts_as_long_as_its_key() -> None:
@@ -57,7 +56,7 @@ def test_no_upload_gets_the_name_of_a_deleted_one(tmp_path: Path) -> None:
     storage.delete(save("a/passport.tar.gz"))
     MediaFile.objects.update(created="2020-01-01T00:00Z")
     call_command("litefs_files", "unused", "--delete", stdout=StringIO())
-    name = save("a/passport.tar.gz")
+    name = save(storage.generate_filename("a/passport.tar.gz"))
     assert name != "a/passport.tar.gz"
     assert name.startswith("a/passport_")
     assert name.endswith(".tar.gz")
@@ -69,7 +68,8 @@ def test_no_upload_gets_the_name_of_a_deleted_one(tmp_path: Path) -> None:
 
 def test_a_form_cannot_name_an_upload() -> None:
     """An unsaved file has only the last part of the name that the visitor has sent."""
-    assert save("passport.pdf") != "passport.pdf"
+    with override_settings(LITEFS_DEPLOY={"PUBLIC_UPLOADS": True}):
+        assert storage.generate_filename("passport.pdf") != "passport.pdf"
 
 
 def test_an_app_that_saves_a_file_at_its_import(monkeypatch: pytest.MonkeyPatch) -> None:

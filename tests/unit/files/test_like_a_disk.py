@@ -106,7 +106,7 @@ class Comparison(RuleBasedStateMachine):
     def compare_new_names(self, expected: str, found: str, *, is_field: bool = False) -> None:
         if found != expected:  # a random suffix
             assert expected != ERROR
-            assert expected in self.saved or (is_field and "/" not in expected)
+            assert expected in self.saved or is_field
             assert os.path.dirname(found) == os.path.dirname(expected)
             assert re.search(r"_\d{7}", found)
             (self.root / expected).rename(self.root / found)
