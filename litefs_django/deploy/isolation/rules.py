@@ -105,9 +105,10 @@ class Isolation:
 
     def last_refusal_time(self) -> float | None:
         try:
-            return (self.directory / "refusals").stat().st_mtime
+            status = (self.directory / "refusals").stat()
         except FileNotFoundError:
             return None
+        return status.st_mtime if status.st_size else None  # `record` creates the file before it writes
 
     def need_of_settings(self) -> str:
         """Return a reason why failing settings might load with `has_online_settings`, or ""."""

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from litefs_django.deploy.isolation import kernel
+from litefs_django.deploy.isolation.rules import Isolation
 from tests.unit.deploy.oracle import Oracle
 
 SETTINGS = """
@@ -87,6 +89,14 @@ def test_a_migration_that_waits_for_a_service(site: Oracle) -> None:
     site.add_migration(f"while ways.attempt(['tcp'], '', {site.port}): pass")
     found = rehearse(site, "from litefs_django.deploy.on_machine import isolated_site; isolated_site._PATIENCE = 0")
     assert found["untried"][0] == f"shop.0001_change was not tried, because {REASON}"
+
+
+def test_a_refusal_counts_once_its_reason_is_stored(tmp_path: Path) -> None:
+    isolation = Isolation(tmp_path, [])
+    (tmp_path / "refusals").touch()
+    assert isolation.last_refusal_time() is None
+    isolation.record("service", REASON)
+    assert isolation.last_refusal_time() is not None
 
 
 def test_a_page_that_needs_a_service(site: Oracle) -> None:
