@@ -28,6 +28,9 @@ def get_secrets(cluster: Cluster, console: Console, project: Path) -> None:
         console.note("Warning: no machine that answers has the variables of the DNS provider.")
     if not cluster.has_majority(machines):
         console.note("Warning: most machines do not answer. The others may have missed a deploy with newer values.")
+    intent = machines[0].facts.intent
+    if intent is not None and intent.goes_back:
+        console.note("Warning: the site has gone back. Values that only a newer release had are missing.")
     if not variables:
         console.note(f"Release {release} has no variables, so {path.name} was not written.")
         return

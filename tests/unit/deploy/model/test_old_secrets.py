@@ -131,3 +131,10 @@ def test_get_secrets(owner: Owner, world: World, tmp_path: Path, monkeypatch: py
     file.write_text("mine")
     assert owner.run(world, "get-secrets")[0] == 1
     assert file.read_text() == "mine"
+
+
+def test_get_secrets_after_a_rollback(owner: Owner, world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(getting_secrets, "read_configs", lambda _: [])
+    owner.run(world, "N")
+    owner.run(world, "rollback --replace-secrets")
+    assert "only a newer release had are missing" in owner.run(world, "get-secrets")[1]
