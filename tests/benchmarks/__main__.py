@@ -1,4 +1,4 @@
-"""`python -m tests.benchmarks NAME [--json]`: measures side by side, and prints a table or one JSON object."""
+"""`python -m tests.benchmarks NAME [PART ...] [--json]`: measures side by side, and prints a table or JSON."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import django
 
 NAMES = (
     "backup caches commits deployed distances failover forwarding full_load idle large local_start losses metrics "
-    "migrations pages queues reads relay replicas sizes strangers synchronous uploads versions writers"
+    "migrations pages queues reads relay replicas sizes strangers synchronous uploads versions workers writers"
 )
 
 
@@ -23,10 +23,14 @@ def main() -> None:
 
     parser = argparse.ArgumentParser(prog="python -m tests.benchmarks", description=__doc__)
     parser.add_argument("name", choices=NAMES.split(), metavar="NAME", help="one of %(choices)s")
+    parser.add_argument("parts", nargs="*", metavar="PART", help="run only these parts, if the benchmark has any")
     parser.add_argument("--json", action="store_true", help="print one JSON object in place of the table")
     options = parser.parse_args()
     benchmark = import_module(f"tests.benchmarks.{options.name}")
-    figures = benchmark.run()
+    known_parts = getattr(benchmark, "SELECTABLE_PARTS", ())
+    if not set(options.parts) <= set(known_parts):
+        parser.error(f"the parts of {options.name} are: {', '.join(known_parts) or 'none'}")
+    figures = benchmark.run(*options.parts)
     if options.json:
         json.dump({"benchmark": options.name, **sides.machine(), "figures": figures}, sys.stdout, indent=2)
         print()

@@ -1,0 +1,1 @@
+"""Compares our workers with the stock ones: gunicorn's with 16 threads, and uvicorn's."""
