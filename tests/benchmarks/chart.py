@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+from itertools import product
 from typing import Any
 
 import matplotlib as mpl
@@ -13,7 +14,7 @@ from tests.support.machine import ROOT
 
 IMAGES = ROOT / "docs/images"
 SIDES = {"three nodes": "#44b78b", "LiteFS alone": "#c9f0dd", "PostgreSQL": "#336791"}
-WORKERS = {"before": ("stock worker", "#ba2121"), "after": ("our worker", "#44b78b")}
+WORKERS = {"before": ("001e453a", "#ba2121"), "after": ("this version", "#44b78b")}
 PANELS = {"connections": "connections", "megabytes": "size of the database (MB)", "databases": "databases"}
 
 
@@ -40,18 +41,22 @@ def _draw_commits(figures: list[dict[str, Any]]) -> None:
 
 def _draw_crowd(figures: list[dict[str, Any]]) -> None:
     rows = [row for row in figures if "steps" in row]
-    panels = sorted({(row["server"], row["page"]) for row in rows}, reverse=True)
-    _, (axes,) = pyplot.subplots(1, len(panels), figsize=(9, 3), layout="constrained", sharey=True, squeeze=False)
-    for axis, panel in zip(axes, panels, strict=True):
+    servers = dict.fromkeys(row["server"] for row in rows)
+    pages = dict.fromkeys(row["page"] for row in rows)
+    size = (9, 0.5 + 2.25 * len(servers))
+    figure, axes = pyplot.subplots(
+        len(servers), len(pages), figsize=size, layout="constrained", sharey=True, squeeze=False
+    )
+    for axis, panel in zip(axes.flat, product(servers, pages), strict=True):
         axis.plot([0, 1, 5], [0, 1, 1], ":", color="#888888", label="capacity")
         for row in (row for row in rows if (row["server"], row["page"]) == panel):
             label, color = WORKERS[row["side"]]
             axis.plot(*zip(*row["steps"], strict=True), "o-", color=color, label=label)
         axis.set_title(f"{panel[0].upper()}, a page that {panel[1]}", fontsize="medium")
         axis.set_xticks(range(6))
-        axis.set_xlabel("offered / capacity")
-    axes[0].set_ylabel("served within 10 s / capacity")
-    axes[0].legend()
+    figure.supxlabel("offered / capacity", fontsize="medium")
+    figure.supylabel("served within 10 s / capacity", fontsize="medium")
+    axes[0, 0].legend()
 
 
 def _draw_replicas(figures: list[dict[str, Any]]) -> None:

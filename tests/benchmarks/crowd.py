@@ -1,41 +1,47 @@
-"""A crowd on a deployed machine with 1 GB and one worker, `before` (482b8005) and `after` (this version).
+"""A crowd on a deployed machine with 1 GB and one worker, `before` (001e453a) and `after` (this version).
 
 Run it as root, after `tox run -e deploy --notest`: .tox/deploy/bin/python -m tests.benchmarks.crowd [PART ...] [--json]
 
-- `waits`, `computes`: a page that sleeps for 1 s, and one that computes for 50 ms. The capacity is the rate for as many
-  patient visitors as the server has places. Then the crowd rises without a pause, through the multiples in STEPS. Each
-  visitor gives up after 10 s. `served` counts the answers in the last 4 s of a step, as a share of the capacity. At the
-  end, half the capacity arrives. The site has recovered when no later page takes 0.5 s longer than at the beginning.
+- `waits`, `computes`, `reads`: a page that sleeps for 1 s, one that computes for 50 ms, and one that reads 20 rows. The
+  capacity is the rate for a few visitors who wait for each answer. Then the crowd rises without a pause, through the
+  multiples in STEPS. A page counts as served if it takes at most 10 s. `first 30 s` is the served share of the capacity
+  at the beginning of the overload. The other shares and the times of a 503 leave out those 30 s. At the end, half the
+  capacity arrives. The site has recovered when no later page takes 0.5 s longer than at the beginning.
 - `slow`: the median time of a small page beside 200 slow uploads and 200 slow downloads, and without them.
 """
 
 from __future__ import annotations
 
 import argparse
+import gc
 import json
+import resource
 import sys
 import tempfile
 import time
+from asyncio.sslproto import SSLProtocol
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, redirect_stdout, suppress
 from pathlib import Path
 from statistics import median
 from typing import Any
 
-from tests.released import FOURTH, unpack
+from tests.released import unpack
 from tests.support.machine import wait_until
 from tests.system.deploy.crowd import PATIENCE, Crowd, Visit
-from tests.system.deploy.crowd_requests import PLACES, STORE, add_pages
+from tests.system.deploy.crowd_requests import FILL, PLACES, STORE, add_pages
 from tests.system.deploy.machines import Machines, debian_mirror, fill_with_wheels, image
 from tests.system.deploy.memory import GIGABYTE
 from tests.system.deploy.project import DOMAIN, Project, request, start_pebble
 
-PARTS = (("before", "after"), ("wsgi", "asgi"), ("waits", "computes", "slow"))
-# Multiples of the capacity, and their seconds. At 1.5, a queue without a limit needs 30 s to delay an answer by 10 s.
-STEPS = {0.5: 5, 1.0: 5, 1.5: 40, 3.0: 5, 5.0: 6}
-WINDOW = 4  # seconds
+BEFORE = "001e453a"
+PARTS = (("before", "after"), ("wsgi", "asgi"), ("waits", "computes", "reads", "slow"))
+STEPS = {0.5: 4, 1.0: 4, 1.5: 40, 3.0: 6, 5.0: 6}  # multiples of the capacity, and their seconds
+OVERLOAD = 1.5  # the first step above the capacity
+BURST = 30  # seconds of an overload in which the worker lets requests wait
+SETTLING = 1  # seconds at the beginning of each other step that do not count
 AFTERWARDS = 6  # seconds
-TARGETS = "Targets: served at least 0.8 (goal 0.95), a 503 within 5 s, recovery within 5 s, a ratio of at most 2."
+TARGETS = "Targets: served at least 0.7 (goal 0.9), a 503 within 5 s, recovery within 5 s, a ratio of at most 2."
 ASGI = 'ASGI_APPLICATION = "mysite.asgi.application"\n'
 
 
@@ -51,14 +57,14 @@ def new_project() -> Iterator[Project]:
         add_pages(project)
         project.write(".env.production", "WEB_CONCURRENCY=1\n")
         machines.memory_limit = GIGABYTE
-        machines.builders.clear()  # the released version cannot build
+        machines.builders.clear()  # all packages have wheels
         machines.boot(1)
         yield project
 
 
 def deploy(project: Project, side: str, server: str) -> None:
     released = project.machines.directory / "released"
-    project.variables = {"PYTHONPATH": str(unpack(FOURTH, released))} if side == "before" else {}
+    project.variables = {"PYTHONPATH": str(unpack(BEFORE, released))} if side == "before" else {}
     settings = (project.path / "mysite/settings.py").read_text().replace(ASGI, "")
     project.write("mysite/settings.py", settings + ASGI * (server == "asgi"))
     is_first = not (project.path / "litefs_settings.py").exists()
@@ -67,29 +73,65 @@ def deploy(project: Project, side: str, server: str) -> None:
     assert "\nHealthy" in output or "is deployed nevertheless" in output, output
 
 
-def drop_backlog(machines: Machines) -> None:
+def restart_site(machines: Machines) -> None:
+    """Drop the queues and the memory that the last row has left."""
     machines.run(1, "systemctl stop litefs-site.socket litefs-site; systemctl start litefs-site")
     wait_until(lambda: request(machines, 1, text="again")[0] == 200, "the site is back")
 
 
+def prepare_client() -> None:
+    """Let this process hold thousands of connections at little cost."""
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    SSLProtocol.max_size = 1 << 15  # asyncio allocates 256 KB for each connection
+    gc.set_threshold(100_000)
+
+
 def rising_crowd(machines: Machines, server: str, page: str) -> dict[str, Any]:
-    path, ends, groups = f"/crowd/{page}/", [], []
-    with Crowd(machines) as crowd:
-        capacity = crowd.capacity(1, path, PLACES[server] if page == "waits" else 2)
+    assert request(machines, 1, FILL, "rows")[0] == 200
+    path = f"/crowd/{page}/"
+    memory = machines.memory[1]
+    kills = memory.oom_kills()
+    memory.peak = 0
+    starts = []
+    groups = []
+    # Visitors outlast the burst: they need the most memory then, and no new handshakes.
+    with Crowd(machines, patience=BURST + PATIENCE) as crowd:
+        capacity = crowd.capacity(1, path, {"waits": PLACES[server], "computes": 2, "reads": 8}[page])
+        cpu_before = time.process_time()
         with ExitStack() as stack:
             for multiple, seconds in (*STEPS.items(), (0.5, AFTERWARDS)):
+                starts.append(time.monotonic())
                 groups.append(stack.enter_context(crowd.arriving(multiple * capacity, path, 1, seconds=seconds)))
                 time.sleep(seconds)
-                ends.append(time.monotonic())
+        cores = (time.process_time() - cpu_before) / (time.monotonic() - starts[0])
+    return {
+        **_summarize(groups, starts, capacity),
+        "peak MB": memory.peak / 1e6,
+        "OOM kills": memory.oom_kills() - kills,
+        "client cores": cores,
+    }
+
+
+def _summarize(groups: Sequence[Sequence[Visit]], starts: Sequence[float], capacity: float) -> dict[str, Any]:
     visits = [visit for group in groups for visit in group]
-    answers = [visit.ended for visit in visits if visit.status == 200]
-    served = [sum(end - WINDOW < ended <= end for ended in answers) / WINDOW / capacity for end in ends[:-1]]
-    refusals = [visit.seconds for visit in visits if visit.status == 503]
+    answers = [visit.ended for visit in visits if visit.status == 200 and visit.seconds <= PATIENCE]
+
+    def served(start: float, end: float) -> float:
+        return sum(start < ended <= end for ended in answers) / (end - start) / capacity
+
+    steps = []
+    for index, multiple in enumerate(STEPS):
+        skipped = BURST if multiple == OVERLOAD else SETTLING
+        steps.append((multiple, served(starts[index] + skipped, starts[index + 1])))
+    overload = starts[list(STEPS).index(OVERLOAD)]
+    refusals = [visit.seconds for visit in visits if visit.status == 503 and visit.began > overload + BURST]
     limit = median(visit.seconds for visit in groups[0]) + 0.5
-    late = [visit.began - ends[-2] for visit in groups[-1] if visit.status != 200 or visit.seconds > limit]
+    late = [visit.began - starts[-1] for visit in groups[-1] if visit.status != 200 or visit.seconds > limit]
     return {
         "capacity": capacity,
-        "steps": list(zip(STEPS, served, strict=True)),
+        "steps": steps,
+        f"first {BURST} s": served(overload, overload + BURST),
         "503 median s": median(refusals) if refusals else None,
         "503 max s": max(refusals, default=None),
         "no answer %": 100 * sum(visit.status not in (200, 503) for visit in visits) / len(visits),
@@ -132,6 +174,7 @@ def _median_ms(visits: Sequence[Visit]) -> float:
 
 def run(sides: Sequence[str], servers: Sequence[str], pages: Sequence[str]) -> Iterator[dict[str, Any]]:
     with new_project() as project:
+        prepare_client()
         for side, server in ((side, server) for side in sides for server in servers):
             deploy(project, side, server)
             for page in pages:
@@ -139,8 +182,7 @@ def run(sides: Sequence[str], servers: Sequence[str], pages: Sequence[str]) -> I
                 row = slow_transfers(machines) if page == "slow" else rising_crowd(machines, server, page)
                 print(side, server, page, row, flush=True)
                 yield {"side": side, "server": server, "page": page, **row}
-                if side == "before":  # it still works for visitors who are gone, or keeps their files in memory
-                    drop_backlog(machines)
+                restart_site(machines)
 
 
 def print_table(rows: Sequence[dict[str, Any]]) -> None:

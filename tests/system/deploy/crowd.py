@@ -61,7 +61,8 @@ class Visit:
 
 
 class Crowd(CleanedUp):
-    def __init__(self, machines: Machines) -> None:
+    def __init__(self, machines: Machines, patience: float = PATIENCE) -> None:
+        self._patience = patience
         self._machines = machines
         self._tls = ssl.create_default_context(cafile=machines.directory / "root.pem")
         self._idle: dict[int, list[Connection]] = defaultdict(list)
@@ -163,7 +164,7 @@ class Crowd(CleanedUp):
             idle.pop()[1].transport.abort()
         body = f"text={text}" if text else ""
         try:
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(self._patience):
                 reader, writer = idle.pop() if idle else await self._connect(number)
                 writer.write(
                     request_head(path, len(body), "Content-Type: application/x-www-form-urlencoded\r\n") + body.encode()

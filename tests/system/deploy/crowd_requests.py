@@ -11,6 +11,7 @@ from tests.system.deploy.project import DOMAIN, Project
 
 WAITS = "/crowd/waits/"  # for 1 s, or ?seconds=
 STORE = "/crowd/store/"  # a POST creates the file for the downloads
+FILL = "/crowd/fill/"  # a POST creates the rows for /crowd/reads/
 FILE_SIZE = 8_000_000  # bytes of a slow download; more than the buffers on its way
 UPLOAD_SIZE = 6_000_000  # bytes; the first half arrives at once, so 200 of them do not fit in memory
 
@@ -40,6 +41,14 @@ def computes(request):
         sum(range(5000))
     return HttpResponse(os.environ["NODE"])
 
+def reads(request):
+    return HttpResponse(", ".join(entry.text for entry in Entry.objects.order_by("-pk")[:20]))
+
+@csrf_exempt
+def fill(request):
+    Entry.objects.bulk_create(Entry(text=f"row {{index}}") for index in range(20))
+    return HttpResponse()
+
 @csrf_exempt
 def upload(request):
     return HttpResponse(str(sum(map(len, iter(lambda: request.read(1 << 16), b"")))))
@@ -57,7 +66,8 @@ def served(request):
 def opened(request):
     return FileResponse(default_storage.open("large"))
 
-urlpatterns = [path(f"crowd/{{view.__name__}}/", view) for view in (waits, computes, upload, store, served, opened)]
+views = (waits, computes, reads, fill, upload, store, served, opened)
+urlpatterns = [path(f"crowd/{{view.__name__}}/", view) for view in views]
 """
 
 

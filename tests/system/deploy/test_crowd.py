@@ -28,6 +28,8 @@ SECONDS = 2  # of the page: it takes few visitors, and so little CPU time, to fi
 def test_busiest_day(project: Project, machines: Machines, server: str) -> None:
     machines.boot(*ALL)
     add_pages(project)
+    # Each overload and each new worker would otherwise begin with 30 s in which visitors give up.
+    project.append("mysite/crowd.py", "from litefs_django.server import admission\nadmission.BURST = 1")
     project.write(".env.production", f"WEB_CONCURRENCY=1\n{alert_variables('busy')}")
     if server == "asgi":
         project.append("mysite/settings.py", 'ASGI_APPLICATION = "mysite.asgi.application"')
