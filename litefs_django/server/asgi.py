@@ -15,21 +15,16 @@ import uvicorn
 from django.core.exceptions import ImproperlyConfigured
 from django.core.handlers.wsgi import WSGIHandler
 from django.core.signals import request_started
+from django.utils.encoding import force_str
 from uvicorn_worker import UvicornWorker
 
 from litefs_django.forwarding import error_pages
 from litefs_django.forwarding.error_pages import Abort
-from litefs_django.server.admission import Gate, Ticket
-from litefs_django.server.guard import (
-    DOWNLOAD_TIMEOUT,
-    LINGER,
-    UPLOAD_TIMEOUT,
-    WAITED,
-    Guard,
-    patience,
-    record_wait,
-)
+from litefs_django.server.admission import Gate
+from litefs_django.server.guard import DOWNLOAD_TIMEOUT, LINGER, UPLOAD_TIMEOUT, Guard, is_event_stream, record_wait
+from litefs_django.server.request_head import WAITED, Head
 from litefs_django.server.spool import BLOCK, Backlog, Upload
+from litefs_django.server.ticket import Ticket
 
 Message = dict[str, Any]
 Receive = Callable[[], Awaitable[Message]]
@@ -77,6 +72,9 @@ class Worker(UvicornWorker):
         self.wsgi = Application(self.wsgi, guard)
         super().run()
 
+    def is_accepting(self) -> bool:
+        return bool(self.alive)
+
 
 class Application:
     """Receives the body, waits for a place, runs `site`, and sends the response. WebSockets skip these steps."""
@@ -89,13 +87,15 @@ class Application:
         if scope["type"] != "http":
             await self._site(scope, receive, send)
             return
-        guard, headers = self._guard, {name: value.decode("latin-1") for name, value in scope["headers"]}
+        guard = self._guard
+        headers = {name: value.decode("latin-1") for name, value in scope["headers"]}
         path = scope["path"].removeprefix(scope.get("root_path", ""))
         length = int(headers.get(b"content-length") or 0)
         body = _RequestBody(receive, has_more=length > 0 or b"transfer-encoding" in headers)
+        head = Head(scope["method"], path, body.has_more, headers.get(_START, ""), headers.get(_WAITED, ""))
         with ExitStack() as stack:
             try:
-                ticket = guard.open(scope["method"], path, headers.get(_START, ""), has_body=body.has_more)
+                ticket = guard.open(head)
                 stack.callback(guard.gate.close, ticket)
                 if body.has_more:
                     upload = guard.new_upload(ticket)
@@ -103,7 +103,7 @@ class Application:
                     receive = await body.store(upload, length)
                     if start := headers.get(_START):
                         scope = _with_header(scope, _START, upload.postpone(start))
-                scope = await self._wait(ticket, scope, headers.get(_WAITED, "0"))
+                scope = await self._wait(ticket, scope)
             except Abort as abort:
                 page = abort.page
             else:
@@ -128,15 +128,15 @@ class Application:
                 if not isinstance(sys.exception(), asyncio.CancelledError):
                     await response.flush()
 
-    async def _wait(self, ticket: Ticket, scope: Message, waited_before: str) -> Message:
+    async def _wait(self, ticket: Ticket, scope: Message) -> Message:
         """Return the scope for the site. Django itself ends a request whose visitor has left."""
         loop = asyncio.get_running_loop()
         decision = loop.create_future()
-        self._guard.gate.enqueue(
-            ticket, lambda may_run: loop.call_soon_threadsafe(decision.set_result, may_run), patience(waited_before)
-        )
-        may_run, waited = bool(ticket.began) or await asyncio.shield(decision), record_wait(ticket)
-        if not may_run:
+        self._guard.gate.enqueue(ticket, lambda may_run: loop.call_soon_threadsafe(decision.set_result, may_run))
+        if not ticket.began:
+            await asyncio.shield(decision)
+        waited = record_wait(ticket)
+        if not ticket.began:
             raise Abort(error_pages.OVERLOADED)
         return _with_header(scope, _WAITED, waited)
 
@@ -196,8 +196,10 @@ class _Response:
     """
 
     def __init__(self, receive: Receive, send: Send, gate: Gate, ticket: Ticket) -> None:
-        self._receive, self._send = receive, send
-        self._gate, self._ticket = gate, ticket
+        self._receive = receive
+        self._send = send
+        self._gate = gate
+        self._ticket = ticket
         self._backlog = Backlog()
         self._size = 0
         self._sender: asyncio.Task[None] | None = None
@@ -219,9 +221,10 @@ class _Response:
 
     async def send(self, message: Message) -> None:
         if message["type"] == "http.response.start":
-            self._gate.respond(self._ticket)
-            self._backlog.is_file = any(name.lower() == b"accept-ranges" for name, _ in message.get("headers", ()))
-        self._size += len(body := message.get("body", b""))
+            message = {**message, "headers": list(message.get("headers", ()))}  # ASGI allows an iterator
+            self._begin(message["headers"])
+        body = message.get("body", b"")
+        self._size += len(body)
         if message["type"] == _BODY and self._size >= BLOCK:
             await self._keep(body, is_last=not message.get("more_body", False))
             await asyncio.sleep(0)  # a stream that never waits must not block the event loop
@@ -237,6 +240,13 @@ class _Response:
         if self._sender is not None:
             self._sender.cancel()
         self._backlog.close()
+
+    def _begin(self, raw_headers: list[tuple[bytes, bytes]]) -> None:
+        headers = [(force_str(name, "latin-1"), force_str(value, "latin-1")) for name, value in raw_headers]
+        self._backlog.is_file = any(name.lower() == "accept-ranges" for name, _ in headers)
+        self._gate.respond(self._ticket)
+        if is_event_stream(headers):
+            self._gate.pause(self._ticket)
 
     async def _keep(self, body: bytes | memoryview, *, is_last: bool) -> None:
         while not self._has_stopped:

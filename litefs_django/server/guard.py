@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import ctypes
-import sys
+import select
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import lru_cache
 from math import inf
@@ -20,12 +20,12 @@ from litefs_django.forwarding import error_pages
 from litefs_django.forwarding.error_pages import Abort, ErrorPage
 from litefs_django.forwarding.log import warn_rarely
 from litefs_django.monitoring.endpoints import is_endpoint
-from litefs_django.server.admission import PATIENCE, Gate, Ticket
+from litefs_django.server.admission import PATIENCE, Gate
+from litefs_django.server.request_head import Head
 from litefs_django.server.routes import PROBE, find_view
 from litefs_django.server.spool import Upload, parse_start
+from litefs_django.server.ticket import Ticket
 from litefs_django.server.watchdog import Watchdog
-
-WAITED = "Litefs-Waited"  # the header with the seconds that a forwarded request has waited on the first node
 
 UPLOAD_TIMEOUT = 60.0  # seconds without a byte from the visitor
 DOWNLOAD_TIMEOUT = 600.0  # seconds to send a block; a proxy's buffers hide the progress of a slow visitor
@@ -33,7 +33,6 @@ LINGER = 2.0  # seconds for the client to read a refusal while it still sends th
 _NOTICEABLE = 0.25  # seconds in the queue above which a request gets the header WAITED
 _MAX_HOLD = 60.0  # seconds that a request may wait in all, if it is older than the process
 
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # mallopt(3)
 _REASONS = {
     error_pages.OVERLOADED: "overloaded",
     error_pages.TOO_LARGE: "too_large",
@@ -52,38 +51,38 @@ class Refusal(NamedTuple):
 class Guard:
     """Protects one of gunicorn's workers. Methods raise Abort for a request that must not run."""
 
-    def __init__(self, worker: Any, places: int, connections: int, *, is_asgi: bool = False) -> None:
+    def __init__(self, worker: Any, places: int, transfers: int, *, is_asgi: bool = False) -> None:
         self._is_asgi = is_asgi
-        self.gate = Gate(places, connections)
+        self._worker = worker
+        self._listeners = [listener.fileno() for listener in worker.sockets]
+        # As many as gunicorn's own worker and its share of the kernel's queue hold.
+        self.max_waiting: int = worker.cfg.worker_connections + worker.cfg.backlog // worker.cfg.workers
+        self.gate = Gate(places, self.max_waiting, transfers, self._is_behind)
         self._started = time.time()
         self._settings: LiteFSSettings | None = None
         with suppress(ImproperlyConfigured):  # the middleware reports it
             self._settings = conf.get_settings() if conf.is_enabled_in_settings() else None
         self._watchdog = Watchdog(self.gate, worker, self._settings)
         metrics.create_server_series(_REASONS.values())
-        _return_freed_memory()
         self.gate.start()
         self._watchdog.start()
 
-    def open(self, method: str, path: str, request_start: str, *, has_body: bool) -> Ticket:
-        """Return a ticket, which the caller closes. `request_start` is the proxy's Unix time in X-Request-Start."""
-        is_probe = self._settings is not None and is_endpoint(path, self._settings)
-        ticket = Ticket(PROBE if is_probe else find_view(method, path, self._is_asgi), f"{method} {path}")
-        if (start := parse_start(request_start)) is not None and start + 1 < self._started:  # it is rounded down
-            left = start + _MAX_HOLD - time.time()
-            ticket.held_until = time.monotonic() + left if left > PATIENCE else 0.0
-        if ticket.view is PROBE and has_body:  # probes have no limit
+    def open(self, head: Head) -> Ticket:
+        """Return a ticket, which the caller closes."""
+        is_probe = self._settings is not None and is_endpoint(head.path, self._settings)
+        if is_probe and head.has_body:  # probes have no limit
             raise Abort(error_pages.MALFORMED)
-        if ticket.view is PROBE and self._watchdog.is_stuck and not path.startswith("/litefs/metrics"):
+        if is_probe and self._watchdog.is_stuck and not head.path.startswith("/litefs/metrics"):
             raise Abort(error_pages.HANGING)
+        view = PROBE if is_probe else find_view(head.method, head.path, self._is_asgi)
+        ticket = Ticket(view, f"{head.method} {head.path}", _parse_waited(head.waited), self._held_until(head))
         if not self.gate.open(ticket):
             raise Abort(error_pages.OVERLOADED)
-        sys.setswitchinterval(self.gate.switch_interval())
         return ticket
 
     def new_upload(self, ticket: Ticket) -> Upload:
         """Like the middleware, accept any small body, and any body of a view that only reads."""
-        if self._settings is None or ticket.view.only_reads:
+        if self._settings is None or ticket.view.may_only_read:
             return Upload(inf)
         return Upload(max(self._settings.max_upload_size, settings.FILE_UPLOAD_MAX_MEMORY_SIZE))
 
@@ -91,25 +90,40 @@ class Guard:
         """Count the refusal, and return its response. `accept` is the request's header."""
         if reason := _REASONS.get(page):
             metrics.increment(metrics.refused_requests, reason)
-            warn_rarely("Refusing requests with the status %d (%s)", page.status, reason.replace("_", " "))
+            with suppress(Exception):  # a log handler of the site, perhaps in the event loop
+                warn_rarely("Refusing requests with the status %d (%s)", page.status, reason.replace("_", " "))
         if page is error_pages.OVERLOADED:
             self._watchdog.refused += 1
         return _render(page, "application/json" if page is not error_pages.HANGING and _wants_json(accept) else "")
 
+    def _held_until(self, head: Head) -> float:
+        """Return the deadline of a request that is older than this process, or 0."""
+        start = parse_start(head.start)
+        if start is None or start + 1 >= self._started:  # it is rounded down
+            return 0.0
+        left = start + _MAX_HOLD - time.time()
+        return time.monotonic() + left if left > PATIENCE else 0.0
 
-def _return_freed_memory() -> None:
-    """glibc would keep up to 64 MB of freed memory in each of its arenas, and has eight of them for each core."""
-    with suppress(AttributeError):  # another C library
-        mallopt = ctypes.CDLL(None).mallopt
-        mallopt(_M_MMAP_THRESHOLD, 256 << 10)
-        mallopt(_M_TRIM_THRESHOLD, 1 << 20)
+    def _is_behind(self) -> bool:
+        if not self._worker.is_accepting():
+            return False
+        poll = select.poll()
+        for descriptor in self._listeners:
+            poll.register(descriptor, select.POLLIN)
+        return bool(poll.poll(0))
 
 
-def patience(waited: str) -> float:
-    """Return the seconds that a request may wait, given its header WAITED."""
-    with suppress(ValueError):
-        return max(PATIENCE - max(0.0, float(waited)), 2 * _NOTICEABLE)
-    return PATIENCE
+def _parse_waited(header: str) -> float:
+    """Return the seconds in the header WAITED, but leave the request some time to wait here."""
+    try:
+        seconds = float(header or 0)
+    except ValueError:
+        return 0.0
+    return max(0.0, min(seconds, PATIENCE - 2 * _NOTICEABLE))
+
+
+def is_event_stream(headers: Iterable[tuple[str, str]]) -> bool:
+    return any(name.lower() == "content-type" and value.startswith("text/event-stream") for name, value in headers)
 
 
 def record_wait(ticket: Ticket) -> str:

@@ -1,14 +1,19 @@
-"""Finds the view of a request before the request may run."""
+"""Finds the view of a request before the request may run.
+
+This happens in the main thread or the event loop, so it must run no code of the site, which may use the database.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import lru_cache
+from types import ModuleType
 from typing import Any, NamedTuple
 
 from asgiref.sync import iscoroutinefunction
 from django.conf import settings
 from django.urls import LocalePrefixPattern, URLResolver, get_resolver
+from django.urls.resolvers import RegexPattern, RoutePattern
 from django.utils import translation
 
 from litefs_django.forwarding import read_or_write
@@ -19,12 +24,7 @@ class View(NamedTuple):
 
     name: str
     is_async: bool = False
-    only_reads: bool = False
-
-    @property
-    def is_post(self) -> bool:
-        """True for all methods that may write."""
-        return self.name.startswith("POST ")
+    may_only_read: bool = False
 
     @property
     def without_method(self) -> str:
@@ -34,10 +34,17 @@ class View(NamedTuple):
 PROBE = View("health checks")
 
 
-@lru_cache(maxsize=512)
 def find_view(method: str, path: str, is_asgi: bool) -> View:
-    """Unlike resolve(), call no path converter: it may use the database, or hang."""
+    """Never fail: without a known view, requests share one queue."""
     kind = "GET" if method in read_or_write.SAFE_METHODS else "POST"
+    try:
+        return _find_view(kind, path, is_asgi)
+    except Exception:  # also until the first request has imported the URLconf
+        return View(f"{kind} (unknown view)", is_asgi, may_only_read=True)
+
+
+@lru_cache(maxsize=512)
+def _find_view(kind: str, path: str, is_asgi: bool) -> View:
     language = translation.get_language_from_path(path) if settings.USE_I18N else None
     with translation.override(language or settings.LANGUAGE_CODE):
         found = _match([get_resolver()], path)
@@ -50,12 +57,29 @@ def find_view(method: str, path: str, is_asgi: bool) -> View:
 
 
 def _match(patterns: Iterable[Any], path: str) -> tuple[str, Any] | None:
+    """Unlike resolve(), call no path converter, and skip patterns and resolvers that compute their URLs."""
     for each in patterns:
-        if (match := each.pattern.regex.search(path)) is None:
+        if type(each.pattern) not in (LocalePrefixPattern, RegexPattern, RoutePattern):
+            continue
+        match = each.pattern.regex.search(path)
+        if match is None:
             continue
         route = "" if isinstance(each.pattern, LocalePrefixPattern) else str(each.pattern).removeprefix("^")
         if not isinstance(each, URLResolver):
             return route, each
-        if found := _match(each.url_patterns, path[match.end() :]):
+        if found := _match(_loaded_patterns(each), path[match.end() :]):
             return route + found[0], found[1]
     return None
+
+
+def _loaded_patterns(resolver: URLResolver) -> Iterable[Any]:
+    """Raise KeyError if the URLconf is still being imported. `url_patterns` would import it, or be overridden."""
+    if type(resolver) is not URLResolver:
+        patterns = vars(resolver).get("url_patterns")
+    elif isinstance(resolver.urlconf_name, str):
+        patterns = vars(resolver)["url_patterns"]
+    elif type(resolver.urlconf_name) is ModuleType:
+        patterns = vars(resolver.urlconf_name).get("urlpatterns")
+    else:
+        patterns = resolver.urlconf_name
+    return patterns if type(patterns) is list or type(patterns) is tuple else ()

@@ -21,7 +21,8 @@ from litefs_django._litefs import overload
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.system.threads import Loop
 from litefs_django.db.backends.sqlite3.writing.write_locks import longest_write
-from litefs_django.server.admission import Gate, Ticket
+from litefs_django.server.admission import Gate
+from litefs_django.server.ticket import Ticket
 
 logger = logging.getLogger("litefs_django.server")
 
@@ -31,11 +32,12 @@ SLOW = 30.0
 HUNG = 90.0
 
 MANY = 8  # requests
+_MANY_COMPUTING = 3
 _INTERVAL = 1.0
 _MEMORY = 60  # intervals
 _REPORT_EVERY = 5  # intervals
 # The functions that call the site's code in a thread.
-_ENTRIES = {("sync.py", "thread_handler"), *product(["wsgi_response.py"], ["__init__", "_produce", "_close_result"])}
+_ENTRIES = {("sync.py", "thread_handler"), *product(["wsgi_response.py"], ["_call", "_produce", "_close_result"])}
 
 
 class Watchdog:
@@ -61,29 +63,35 @@ class Watchdog:
 
     def check(self) -> None:
         now = time.monotonic()
-        # A stream or an async view may run forever, but not after its visitor has left.
+        if not self._worker.alive:
+            self._gate.stop_within(self._worker.cfg.graceful_timeout)
+        # The others may run forever, but not after their visitors have left.
         self._due_since = {
-            ticket: ticket.began if ticket.has_place else self._due_since.get(ticket, now)
+            ticket: ticket.began if _owes_response(ticket) else self._due_since.get(ticket, now)
             for ticket in self._gate.admitted()
-            if ticket.has_place or ticket.has_left()
+            if _owes_response(ticket) or ticket.has_left()
         }
         ages = {ticket: now - since for ticket, since in self._due_since.items()}
-        slow, hung = ([it for it, age in ages.items() if age > limit] for limit in (SLOW, HUNG))
-        stuck = [it for it, age in ages.items() if age > STUCK and it.has_place]
+        slow = [it for it, age in ages.items() if age > SLOW]
+        hung = [it for it, age in ages.items() if age > HUNG]
+        # Requests that compute take long because they share the processor.
+        stuck = [it for it, age in ages.items() if age > STUCK and it.has_place and not self._gate.is_active(it)]
         silence = now - self._gate.last_response
-        places, views = self._gate.places, {it.view.without_method for it in stuck}
+        places = self._gate.places
+        views = {it.view.without_method for it in stuck}
         self.is_stuck = silence > STUCK and len(stuck) >= places and (len(views) > 1 or places == 1)
         self._report(ages, slow)
         if self._settings is not None and silence < 2 * _INTERVAL:
             overload.record_progress(self._settings.run_path)
         if len(hung) >= min(MANY, places):
             self._replace_worker("requests hang", hung)
-        elif hung and self._gate.is_blocked_by(hung):
-            self._replace_worker("requests that hang block their view", hung)
+        elif sum(map(self._gate.is_active, hung)) >= _MANY_COMPUTING:
+            self._replace_worker("requests that hang keep the CPU busy", hung)
         elif hung and longest_write() > HUNG:
             self._replace_worker("a request that hangs blocks all writes", hung)
         elif now >= self._next_log and not self._logged.issuperset(slow):
-            self._next_log, self._logged = now + SLOW, set(slow)
+            self._next_log = now + SLOW
+            self._logged = set(slow)
             logger.warning("Requests have been running for more than %g s: %s", SLOW, _describe(slow))
 
     def _report(self, ages: dict[Ticket, float], slow: list[Ticket]) -> None:
@@ -105,6 +113,11 @@ class Watchdog:
                 os.kill(self._worker.ppid, signal.SIGHUP)
             time.sleep(self._worker.cfg.graceful_timeout)
             os._exit(0)  # Python would wait for the threads
+
+
+def _owes_response(ticket: Ticket) -> bool:
+    """Return False for a stream, an async view, and an upgraded connection."""
+    return ticket.has_place and not ticket.is_upgrade
 
 
 def _describe(tickets: list[Ticket]) -> str:

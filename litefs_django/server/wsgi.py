@@ -1,42 +1,35 @@
-"""gunicorn's threaded worker, with a thread for each connection. Only a few threads run the site at once."""
+"""gunicorn's threaded worker, with queues before the threads that run the site."""
 
 from __future__ import annotations
 
+import resource
 import select
 import socket
-import time
-from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import Executor, Future, ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from collections.abc import Callable
+from concurrent.futures import Executor, Future
+from contextlib import suppress
 from functools import partial
-from queue import SimpleQueue
 from typing import Any
 
 import gunicorn
 from asgiref.sync import iscoroutinefunction
 from django.core.exceptions import ImproperlyConfigured
-from gunicorn.workers.gthread import TConn, ThreadWorker
+from gunicorn.workers import gthread
 
-from litefs_django.forwarding import error_pages
 from litefs_django.forwarding.error_pages import Abort
-from litefs_django.server.admission import Ticket
-from litefs_django.server.guard import LINGER, UPLOAD_TIMEOUT, WAITED, Guard, patience, record_wait
-from litefs_django.server.spool import BLOCK, Upload
-from litefs_django.server.wsgi_response import Response
+from litefs_django.server.guard import Guard
+from litefs_django.server.request_head import peek
+from litefs_django.server.thread_pool import ThreadPool
+from litefs_django.server.ticket import Ticket
+from litefs_django.server.wsgi_application import Application
 
-Environ = dict[str, Any]
-
-_WAITED = f"HTTP_{WAITED.upper().replace('-', '_')}"
-_START = "HTTP_X_REQUEST_START"
+_FIRST_BYTES = 100  # milliseconds; a proxy sends its request right after it has connected
 
 
-class Worker(ThreadWorker):
-    """`--threads` is the number of requests that run at once for one path."""
+class Worker(gthread.ThreadWorker):
+    """`--threads` is the number of requests that compute at once."""
 
     wsgi: Callable[..., Any]
-
-    def get_thread_pool(self) -> Executor:
-        return _Threads(max_idle=2 * self.cfg.threads)
 
     def load_wsgi(self) -> None:
         super().load_wsgi()
@@ -47,8 +40,16 @@ class Worker(ThreadWorker):
 
     def run(self) -> None:
         guard = Guard(self, self.cfg.threads, self.cfg.worker_connections)
-        self.wsgi = Application(self.wsgi, guard)
+        # gunicorn would leave a long queue in the kernel, where health checks wait, too, and nothing can be refused.
+        wanted = guard.max_waiting + 2 * self.cfg.worker_connections
+        max_files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        self.worker_connections = max(self.cfg.worker_connections, min(wanted, max_files // 2))
+        self.tpool = _Scheduler(self.wsgi, guard)
+        self.wsgi = self.tpool.application
         super().run()
+
+    def is_accepting(self) -> bool:
+        return bool(self.alive and self.nr_conns < self.worker_connections)
 
     def handle(self, connection: Any) -> Any:
         keeps_connection = super().handle(connection)
@@ -65,7 +66,7 @@ class Worker(ThreadWorker):
             with suppress(BlockingIOError, ConnectionAbortedError):
                 connection, client = listener.accept()
                 self.nr_conns += 1
-                self.enqueue_req(TConn(self.cfg, connection, client, server))
+                self.enqueue_req(gthread.TConn(self.cfg, connection, client, server))
 
         def handle_request(self, request: Any, connection: object) -> Any:
             """gunicorn 21 would accept a visitor's SCRIPT_NAME, and X_FORWARDED_FOR as X-Forwarded-For."""
@@ -74,119 +75,80 @@ class Worker(ThreadWorker):
             return super().handle_request(request, connection)
 
 
-class _Threads(Executor):
-    """Starts any number of threads, but keeps few: each one has its own connections to databases and caches."""
+class _Scheduler(Executor):
+    """Takes the place of gunicorn's thread pool, which gets each connection that may have a request.
 
-    def __init__(self, max_idle: int) -> None:
-        self._max_idle = max_idle
-        self._idle: list[ThreadPoolExecutor] = []
-
-    def submit(self, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        thread = self._idle.pop() if self._idle else ThreadPoolExecutor(1)
-        return thread.submit(self._run, thread, partial(work, *args, **kwargs))
-
-    def _run(self, thread: ThreadPoolExecutor, work: Callable[[], Any]) -> Any:
-        try:
-            return work()
-        finally:
-            if len(self._idle) < self._max_idle:
-                self._idle.append(thread)
-            else:
-                thread.shutdown(wait=False)
-
-
-class Application:
-    """Receives the body, waits for a place, runs `site`, and sends the response."""
+    A request that has arrived as a whole waits in its queue without a thread. Any other gets a thread to receive it.
+    """
 
     def __init__(self, site: Callable[..., Any], guard: Guard) -> None:
-        self._site = site
         self._guard = guard
+        self._site_threads = ThreadPool(max_idle=2 * guard.gate.places)
+        self._other_threads = ThreadPool(max_idle=guard.gate.places)
+        self.application = Application(site, guard, self._site_threads)
 
-    def __call__(self, environ: Environ, start_response: Callable[..., Any]) -> Iterable[bytes]:
-        guard, stream, has_body = self._guard, environ["wsgi.input"], _has_body(environ)
-        with ExitStack() as stack:
-            try:
-                path = environ["PATH_INFO"].encode("latin-1").decode(errors="replace")
-                ticket = guard.open(environ["REQUEST_METHOD"], path, environ.get(_START, ""), has_body=has_body)
-                stack.callback(guard.gate.close, ticket)
-                if has_body:
-                    upload = guard.new_upload(ticket)
-                    stack.callback(upload.file.close)
-                    _receive(environ, upload)
-                self._wait(ticket, environ)
-            except Abort as abort:
-                refusal = guard.refuse(abort.page, environ.get("HTTP_ACCEPT", ""))
-            else:
-                response = Response(self._site, environ, start_response, guard.gate, ticket)
-                response.cleanup = stack.pop_all()
-                return response
-        start_response(f"{refusal.status} {refusal.reason}", refusal.headers)
-        content = refusal.content * (environ["REQUEST_METHOD"] != "HEAD")
-        return _send_and_discard(content, stream, environ["gunicorn.socket"]) if has_body else [content]
+    def submit(self, handle: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        job = _Job(handle, *args)
+        if not self._enqueue(job):
+            self._other_threads.run(partial(self._receive, job))
+        return job.result
 
-    def _wait(self, ticket: Ticket, environ: Environ) -> None:
-        decision = SimpleQueue[bool]()
-        self._guard.gate.enqueue(ticket, decision.put, patience(environ.pop(_WAITED, "0")))
-        may_run, waited = decision.get(), record_wait(ticket)
-        if not may_run:
-            raise Abort(error_pages.OVERLOADED)
-        if waited:
-            environ[_WAITED] = waited
-        ticket.has_left = partial(_has_left, environ["gunicorn.socket"])
-        if (waited or ticket.held_until) and ticket.has_left():
-            raise Abort(error_pages.NOT_AVAILABLE)
+    def _receive(self, job: _Job) -> None:
+        if job.can_peek():
+            poll = select.poll()
+            poll.register(job.socket, select.POLLIN)
+            poll.poll(_FIRST_BYTES)
+        if not self._enqueue(job):
+            job.run()
 
+    def _enqueue(self, job: _Job) -> bool:
+        """Return False if the request needs a thread first."""
+        head = peek(job.socket) if job.can_peek() else None
+        if head is None:
+            return False
+        try:
+            ticket = self._guard.open(head)
+        except Abort:  # the application sends the refusal
+            return False
+        self._guard.gate.enqueue(ticket, partial(self._start, job, ticket))
+        return True
 
-def _has_body(environ: Environ) -> bool:
-    return environ.get("CONTENT_LENGTH", "") not in ("", "0") or "HTTP_TRANSFER_ENCODING" in environ
+    def _start(self, job: _Job, ticket: Ticket, may_run: bool) -> None:
+        threads = self._site_threads if may_run else self._other_threads
+        self.application.decided[job.socket] = ticket
+        try:
+            threads.run(job.run, then=partial(self._end, job, ticket))
+        except RuntimeError as error:  # no thread can start, so gunicorn closes the connection
+            job.result.set_exception(error)
+            self._end(job, ticket)
 
-
-def _receive(environ: Environ, upload: Upload) -> None:
-    """Replace the request's stream by the whole body."""
-    length, connection = int(environ.get("CONTENT_LENGTH") or 0), environ["gunicorn.socket"]
-    upload.expect(length)
-    connection.settimeout(UPLOAD_TIMEOUT)
-    while data := _read(environ["wsgi.input"]):
-        upload.write(data)
-    if upload.size < length:
-        raise Abort(error_pages.INCOMPLETE)
-    connection.settimeout(None)
-    upload.file.seek(0)
-    if start := environ.get(_START):
-        environ[_START] = upload.postpone(start)
-    environ.pop("HTTP_TRANSFER_ENCODING", None)
-    environ |= {"wsgi.input": upload.file, "CONTENT_LENGTH": str(upload.size)}
+    def _end(self, job: _Job, ticket: Ticket) -> None:
+        # gunicorn does not call the application for a malformed request.
+        if self.application.decided.get(job.socket) is ticket:
+            del self.application.decided[job.socket]
+        self._guard.gate.close(ticket)
 
 
-def _read(stream: Any) -> bytes:
-    try:
-        return bytes(stream.read(BLOCK // 2))
-    except TimeoutError as error:
-        raise Abort(error_pages.TOO_SLOW) from error
-    except Exception as error:  # gunicorn has its own exceptions for malformed chunks
-        raise Abort(error_pages.INCOMPLETE) from error
+class _Job:
+    """A call of the worker's handle(), which reads one request from a connection and answers it."""
 
+    def __init__(self, handle: Callable[[Any], Any], connection: Any) -> None:
+        self.socket: socket.socket = connection.sock
+        self.result = Future[Any]()
+        self._handle = handle
+        self._connection = connection
 
-def _send_and_discard(content: bytes, stream: Any, connection: socket.socket) -> Iterator[bytes]:
-    """After a refusal, read the rest of the body for a moment. A client whose writes fail may not read the response."""
-    yield content
-    deadline = time.monotonic() + LINGER
-    with suppress(Exception):  # as in `_read`
-        connection.settimeout(LINGER)
-        # A large read would wait long for a slow client. But gunicorn copies its whole buffer for each small one.
-        received = 0
-        while data := stream.read(min(1024 + received // 8, BLOCK)):
-            received += len(data)
-            if time.monotonic() > deadline:
-                break
+    def can_peek(self) -> bool:
+        """Return True if the socket has the beginning of the request, unencrypted."""
+        if self._connection.cfg.is_ssl:
+            return False
+        parser = self._connection.parser
+        return parser is None or not parser.unreader.buf.getvalue()
+
+    def run(self) -> None:
+        try:
+            result = self._handle(self._connection)
+        except BaseException as error:
+            self.result.set_exception(error)
         else:
-            return
-    with suppress(OSError):
-        connection.shutdown(socket.SHUT_RDWR)  # gunicorn would read on
-
-
-def _has_left(connection: socket.socket) -> bool:
-    poll = select.poll()
-    with suppress(ValueError):  # it is closed
-        poll.register(connection, select.POLLRDHUP)
-    return bool(poll.poll(0))
+            self.result.set_result(result)

@@ -6,7 +6,7 @@ import socket
 import struct
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import wait
+from concurrent.futures import Executor, wait
 from contextlib import ExitStack
 from typing import Any
 from wsgiref.util import FileWrapper
@@ -14,57 +14,88 @@ from wsgiref.util import FileWrapper
 from django.db import connections
 
 from litefs_django._litefs.system.threads import run_in_thread
-from litefs_django.server.admission import Gate, Ticket
-from litefs_django.server.guard import DOWNLOAD_TIMEOUT
+from litefs_django.server.admission import Gate
+from litefs_django.server.guard import DOWNLOAD_TIMEOUT, is_event_stream
 from litefs_django.server.spool import BLOCK, Backlog
+from litefs_django.server.ticket import Ticket
 
 _PROMPT = 0.2  # seconds for the rest of a response, after which the visitor counts as slow
 
 
 class Response:
-    """Calls `site`. Files and the first block, which fits into the socket, go out directly; the rest by a `_Sender`."""
+    """Files and the first block, which fits into the socket, go out directly; the rest by a `_Sender`.
+
+    All code of the site runs in `thread`, or without one in the caller's thread.
+    """
 
     def __init__(
         self,
-        site: Callable[..., Any],
-        environ: dict[str, Any],
-        start_response: Callable[..., Callable[[bytes], None]],
         gate: Gate,
         ticket: Ticket,
+        start_response: Callable[..., Callable[[bytes], None]],
+        thread: Executor | None,
     ) -> None:
         self.cleanup = ExitStack()
-        self._gate, self._ticket = gate, ticket
+        self._gate = gate
+        self._ticket = ticket
         self._start_response = start_response
+        self._thread = thread
         self._is_file = False
         self._sender: _Sender | None = None
         self._error: BaseException | None = None  # of closing `_result` early
+
+    def begin(self, site: Callable[..., Any], environ: dict[str, Any]) -> None:
         timeout = struct.pack("ll", int(DOWNLOAD_TIMEOUT), 0)
         environ["gunicorn.socket"].setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, timeout)
         environ["wsgi.file_wrapper"] = _File
-        ticket.run_in_this_thread()
+        self._in_thread(self._call, site, environ)
+
+    def __iter__(self) -> Iterator[bytes]:
+        """Send the body with WSGI's write(). Yielding it would change threads for each part."""
+        self._in_thread(self._send)
+        return iter(())
+
+    def close(self) -> None:
+        with self.cleanup:
+            self._in_thread(self._close_result)
+        if self._error is not None:
+            raise self._error
+
+    def _in_thread(self, step: Callable[..., None], *args: object) -> None:
+        if self._thread is None:
+            step(*args)
+        else:
+            self._thread.submit(step, *args).result()
+
+    def _call(self, site: Callable[..., Any], environ: dict[str, Any]) -> None:
+        self._ticket.run_in_this_thread()
         self._result = site(environ, self._start)
-        gate.respond(ticket)
+        self._gate.respond(self._ticket)
 
     def _start(self, status: str, headers: list[tuple[str, str]], *exc_info: Any) -> Callable[[bytes], None]:
         self._write = self._start_response(status, headers, *exc_info)
         self._is_file = ("Accept-Ranges", "bytes") in headers
+        if is_event_stream(headers):
+            self._gate.pause(self._ticket)
         return self._write
 
-    def __iter__(self) -> Iterator[bytes]:
+    def _send(self) -> None:
         try:
-            yield from self._produce()
+            self._produce()
         finally:
             if self._sender is not None:
                 self._finish(self._sender)
 
-    def _produce(self) -> Iterator[bytes]:
-        size, can_pause = 0, self._gate.places > 1  # a download must not keep the only place
+    def _produce(self) -> None:
+        size = 0
+        can_pause = self._gate.places > 1  # a download must not keep the only place
         for data in self._result:
-            if (size := size + len(data)) < BLOCK:
-                yield data
+            size += len(data)
+            if size < BLOCK:
+                self._write(data)
             elif can_pause and (self._is_file or isinstance(self._result, _File)):
                 self._gate.pause(self._ticket)
-                yield data
+                self._write(data)
             else:
                 self._sender = self._sender or _Sender(self._write)
                 self._sender.add(data, on_full=lambda: self._gate.pause(self._ticket))
@@ -77,21 +108,14 @@ class Response:
                 connections.close_all()
             except Exception as error:
                 self._error = error
+            self._gate.leave(self._ticket)
         sender.sent.result()
 
     def _close_result(self) -> None:
-        result, self._result = self._result, ()
-        try:
-            if hasattr(result, "close"):
-                result.close()
-        finally:
-            self._gate.leave(self._ticket)
-
-    def close(self) -> None:
-        with self.cleanup:
-            self._close_result()
-        if self._error is not None:
-            raise self._error
+        result = self._result
+        self._result = ()
+        if hasattr(result, "close"):
+            result.close()
 
 
 class _File(FileWrapper):

@@ -15,7 +15,9 @@ from tests.support.pages import add_author, assert_not_saved, authors, held, ran
 
 CONFIG = """
 from litefs_django.server import admission
+admission.BURST = 0.0
 admission.PATIENCE = 1.0
+admission._PERIOD = 0.1
 from litefs_django.server import watchdog
 watchdog.HUNG, watchdog._INTERVAL = 3.0, 0.1
 graceful_timeout = 1

@@ -6,7 +6,6 @@ import asyncio
 import gc
 import hashlib
 import os
-import sys
 import threading
 import time
 from collections.abc import AsyncIterator, Iterator
@@ -19,7 +18,7 @@ from django.urls import path
 from prometheus_client import generate_latest
 
 from litefs_django.decorators import reads
-from litefs_django.server.admission import Ticket
+from litefs_django.server.ticket import Ticket
 
 HERE = Path(os.environ.get("SITE_PATH", ""))
 SECRET_KEY, ALLOWED_HOSTS, ROOT_URLCONF = "key", ["*"], __name__
@@ -68,7 +67,7 @@ def clock(request: HttpRequest) -> HttpResponse:
     """Return True if the request's ticket has the clock of this thread."""
     own = time.pthread_getcpuclockid(threading.get_ident())
     tickets = [it for it in gc.get_objects() if type(it) is Ticket and it.path == "GET /clock/"]
-    return HttpResponse(str([it._clock and it._clock[0] for it in tickets] == [own]))
+    return HttpResponse(str([it._clock for it in tickets] == [own]))
 
 
 def closing(request: HttpRequest, pieces: int) -> HttpResponse:
@@ -116,6 +115,12 @@ def stream(request: HttpRequest, pieces: int) -> StreamingHttpResponse:
     return StreamingHttpResponse(in_threads() if hasattr(request, "scope") else content())
 
 
+def events(request: HttpRequest) -> StreamingHttpResponse:
+    response = stream(request, 1)
+    response["Content-Type"] = "text/event-stream"
+    return response
+
+
 def ranges(request: HttpRequest) -> FileResponse:
     """Send the end of the file for "Range: bytes=START-", with the headers that `litefs_django.files` sets."""
     file = (HERE / "file").open("rb")
@@ -146,7 +151,7 @@ urlpatterns = [
     path("litefs/metrics", wait_for_gate, {"name": "metrics"}),
     path("litefs/primary", wait_for_gate, {"name": "primary"}),
     path("counters/", lambda request: HttpResponse(generate_latest())),
-    path("interval/", lambda request: HttpResponse(sys.getswitchinterval())),
+    path("events/", events),
     path("ranges/", ranges),
     path("wait/<name>/", wait_for_gate),
     path("other/<name>/", wait_for_gate),

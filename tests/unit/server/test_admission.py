@@ -1,61 +1,67 @@
-"""The gate's decisions, with a fake clock. The tests say whether the GIL is free."""
+"""The gate's decisions, with a fake clock."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from unittest.mock import Mock
+from types import SimpleNamespace
 
 import pytest
 
-from litefs_django.server import admission, cpu_time
-from litefs_django.server.admission import PATIENCE, Gate, Ticket
-from litefs_django.server.guard import patience
+from litefs_django.server import admission
+from litefs_django.server.admission import BURST, PATIENCE, Gate
 from litefs_django.server.routes import View
+from litefs_django.server.ticket import Ticket
 
-
-class Done(Exception):
-    pass
+MAX_WAITING = 200
 
 
 class Site:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, places: int = 4) -> None:
-        self.cpu = (0.0, 0.0)  # of the process, and of its main thread
-        monkeypatch.setattr(cpu_time, "_read_clocks", lambda: self.cpu)
-        self.now, self.gate = 1000.0, Gate(places, 1000)
+        self.now = 1000.0
+        self.load = 1.0  # of each running request
+        self.is_behind = False
+        self.gate = Gate(places, MAX_WAITING, 100, lambda: self.is_behind)
         self.running: list[Ticket] = []
         self.refused: list[Ticket] = []
-        self._looks: Iterator[bool] = iter(())
-        monkeypatch.setattr(admission, "time", Mock(monotonic=lambda: self.now))
-        monkeypatch.setattr(admission, "_is_gil_free", self._look)
-        monkeypatch.setattr(self.gate._changed, "wait", self._look)
+        monkeypatch.setattr(admission, "time", SimpleNamespace(monotonic=lambda: self.now, sleep=lambda _: None))
+        monkeypatch.setattr(Ticket, "cpu_time", lambda _: self.now * self.load)
 
-    def _look(self, *timeout: object) -> bool:
-        if (is_free := next(self._looks, None)) is None:
-            raise Done
-        self.now += 0.001
-        return is_free
-
-    def dispatch(self, *looks: bool) -> None:
-        self._looks = iter(looks)
-        with pytest.raises(Done):
+    def wait(self, seconds: float) -> None:
+        for _ in range(int(seconds * 4)):
+            self.now += 0.25
             self.gate._dispatch()
 
     def visit(self, path: str, count: int = 1) -> None:
         """The first letter of the path is the view."""
         for _ in range(count):
-            self._enqueue(Ticket(View(path[0]), path))
+            self.enqueue(Ticket(View(path[0]), path))
 
-    def _enqueue(self, ticket: Ticket, patience: float = PATIENCE) -> None:
-        assert self.gate.open(ticket)
-        self.gate.enqueue(ticket, lambda may_run: (self.running if may_run else self.refused).append(ticket), patience)
+    def enqueue(self, ticket: Ticket) -> Ticket:
+        def decide(may_run: bool) -> None:
+            if may_run:
+                self.running.append(ticket)
+            else:
+                self.refused.append(ticket)
+                self.gate.close(ticket)
+
+        if self.gate.open(ticket):
+            self.gate.enqueue(ticket, decide)
+        else:
+            self.refused.append(ticket)
+        return ticket
 
     def finish(self, count: int = 1) -> str:
         """Return the paths of the oldest requests."""
-        paths = ""
+        paths = []
         for _ in range(count):
-            self.gate.close(ticket := self.running.pop(0))
-            paths += ticket.path
-        return paths
+            ticket = self.running.pop(0)
+            self.gate.close(ticket)
+            paths.append(ticket.path)
+        return " ".join(paths)
+
+    def overload(self) -> None:
+        self.visit("a", 5)
+        self.wait(BURST + PATIENCE + 0.25)
+        self.refused.pop()
 
 
 @pytest.fixture
@@ -63,157 +69,112 @@ def site(monkeypatch: pytest.MonkeyPatch) -> Site:
     return Site(monkeypatch)
 
 
-FREE, BUSY = [True] * 50, [False] * 50
-
-
-def test_requests_that_compute_take_turns_by_view(site: Site) -> None:
-    site.visit("a", 4)
+def test_views_and_their_paths_take_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+    site = Site(monkeypatch, places=1)
+    site.visit("a1", 4)
+    site.visit("a2")
     site.visit("b", 2)
-    site.dispatch(*BUSY)
-    assert len(site.running) == 1
-    assert site.finish(6) == "aababa"
+    assert site.finish(7) == "a1 a1 b a2 b a1 a1"
 
 
-@pytest.mark.parametrize(("computes", "expected"), [(True, "aab"), (False, "aaaab")])
-def test_long_requests_let_others_pass_and_pile_up_only_if_they_wait(
-    site: Site, monkeypatch: pytest.MonkeyPatch, computes: bool, expected: str
-) -> None:
-    monkeypatch.setattr(Ticket, "has_computed", lambda *_: computes)
-    site.visit("a", 4)
-    for _ in range(4):
-        site.now += 0.5
-        site.dispatch(*BUSY)
-    site.visit("b")
-    assert "".join(ticket.path for ticket in site.running) == expected
-
-
-def test_the_window_stays_open_until_the_gil_is_busy(site: Site) -> None:
-    site.visit("a", 20)
-    site.dispatch(*FREE)
-    site.finish(2)
-    assert len(site.running) == 4
-    site.visit("b", 2)
-    site.dispatch(*BUSY)
-    site.finish(3)
-    assert len(site.running) == 1
-
-
-@pytest.mark.parametrize(
-    ("main_thread", "requests", "expected"),
-    [(0.05, 0.05, 8), (0.0, 0.5, 1), (0.5, 0.0, 1)],
-    ids=["requests wait", "requests compute", "the event loop computes"],
-)
-def test_beside_a_computation_the_window_grows_only_for_requests_that_wait(
-    site: Site, monkeypatch: pytest.MonkeyPatch, main_thread: float, requests: float, expected: int
-) -> None:
-    monkeypatch.setattr(Ticket, "cpu_time", lambda it: requests * site.cpu[0] * (it is site.running[0]))
-    site.visit("a", 4)
-    site.visit("b", 4)
-    for step in range(1, 10):
-        site.cpu = (step * 0.02, step * 0.02 * main_thread)
-        site.dispatch(False)
+@pytest.mark.parametrize(("load", "expected"), [(0.1, 5), (0.001, 8)])
+def test_more_requests_run_only_beside_those_that_wait(site: Site, load: float, expected: int) -> None:
+    site.load = load
+    for number in range(20):
+        site.visit(f"a{number}")
+    site.wait(10)
     assert len(site.running) == expected
 
 
-@pytest.mark.parametrize("thread_ends", [False, True])
-def test_cheap_pages_that_end_between_two_samples_keep_the_window_narrow(
-    site: Site, monkeypatch: pytest.MonkeyPatch, thread_ends: bool
-) -> None:
-    seconds: dict[Ticket, float] = {}
-    monkeypatch.setattr(Ticket, "cpu_time", lambda it: seconds.get(it, 0.0))
-    site.visit("a", 100)
-    for count in range(1, 81):
-        seconds[site.running[0]], site.cpu = 0.001, (count * 0.001, 0.0)
-        if thread_ends:
-            site.gate.respond(site.running[0])
-            seconds.clear()
-        site.finish()
-        if count % 20 == 0:
-            site.dispatch(False)
-    assert len(site.running) == 1
+def test_another_path_and_another_view_pass_a_crowd(site: Site) -> None:
+    for path in ("a1", "a2", "b"):
+        site.visit(path, 10)
+    assert [ticket.path for ticket in site.running] == ["a1"] * 4 + ["a2", "b"]
+
+
+def test_a_stream_counts_while_it_computes(site: Site) -> None:
+    site.visit("a", 20)
+    for _ in range(5):
+        for ticket in site.running:
+            site.gate.respond(ticket)
+        site.wait(1)
+    assert len(site.running) == 5
+
+
+def test_new_connections_come_before_more_threads(site: Site) -> None:
+    site.is_behind = True
+    site.visit("a", 3)
+    site.visit("b")
+    assert [ticket.path for ticket in site.running] == ["a", "b"]
+    site.is_behind = False
+    site.wait(0.25)
+    assert len(site.running) == 4
 
 
 @pytest.mark.parametrize(("places", "expected"), [(4, [8, 8, 4, 2, 1, 1]), (1, [1, 0, 0, 0, 0, 0])])
 def test_views_that_hang_leave_places(monkeypatch: pytest.MonkeyPatch, places: int, expected: list[int]) -> None:
     site = Site(monkeypatch, places)
+    site.load = 0
     for view in "abcdef":
         for number in range(10):
             site.visit(f"{view}{number}")
-        site.dispatch(*FREE)
+        site.wait(5)
     assert [sum(it.view.name == view for it in site.running) for view in "abcdef"] == expected
 
 
-def test_a_burst_waits_and_a_crowd_is_refused_at_once(site: Site) -> None:
+def test_only_a_lasting_overload_is_refused(site: Site) -> None:
     site.visit("a", 100)
-    site.now += PATIENCE - 1
-    site.visit("a", 4)
-    site.dispatch(*FREE)
-    assert (len(site.running), len(site.refused)) == (4, 0)
-    site.now += 1
-    site.dispatch(*FREE)
+    site.wait(30)
+    assert site.refused == []
+    site.wait(4)
     assert len(site.refused) == 96
-    site.visit("a")
-    site.visit("a2")  # its path has a place
-    site.dispatch(*FREE)
-    assert (site.running[-1].path, len(site.refused)) == ("a2", 97)
-    site.finish(5)
-    site.dispatch(*FREE)
-    site.visit("a", 100)
-    assert len(site.refused) == 97
+    site.visit("a", 10)
+    site.visit("b", 10)
+    site.wait(4)
+    assert [ticket.path for ticket in site.refused] == ["a"] * 106
 
 
-@pytest.mark.parametrize(
-    ("view", "seconds", "expected"),
-    [
-        (View("POST "), 0.002, 4),
-        (View("POST "), 0.3, 1),
-        (View("GET "), 0.002, 1),
-        (View("POST ", is_async=True), 0, 1),
-    ],
-)
-def test_cheap_writes_run_at_once_to_share_commits(
-    site: Site, monkeypatch: pytest.MonkeyPatch, view: View, seconds: float, expected: int
-) -> None:
-    monkeypatch.setattr(Ticket, "cpu_time", lambda _: seconds)
-    for _ in range(20):
-        site._enqueue(Ticket(view, "/"))
-    for _ in range(10):
-        site.gate.respond(site.running[0])
-        site.finish()
-    assert len(site.running) == expected
+def test_an_overload_ends(site: Site) -> None:
+    site.overload()
+    site.wait(11)
+    site.visit("a", 10)
+    site.wait(30)
+    assert site.refused == []
 
 
-def test_a_standing_queue_has_little_patience(site: Site) -> None:
-    site.visit("a", 5)
-    site.dispatch(*FREE)
-    site.now += PATIENCE - 0.5
-    site.visit("a")
-    site.now += 1
-    site.dispatch(*FREE)
+def test_a_full_queue_is_an_overload(site: Site) -> None:
+    site.visit("a", 4 + MAX_WAITING + 1)
+    site.visit("b", 2)
     assert len(site.refused) == 1
-    site.visit("a", 2)
-    site.now += 1.5
-    site.dispatch(*FREE)
-    assert len(site.refused) == 3
+    site.wait(4)
+    assert len(site.refused) == MAX_WAITING + 1
 
 
-def test_a_request_with_little_patience_does_not_make_the_queue_standing(site: Site) -> None:
+@pytest.mark.parametrize("paths", [("a", "a"), ("a1", "a2")])
+@pytest.mark.parametrize(("seconds", "first"), [(2, 0), (4, 1)])
+def test_in_a_long_queue_the_newest_goes_first(
+    monkeypatch: pytest.MonkeyPatch, paths: tuple[str, str], seconds: int, first: int
+) -> None:
+    site = Site(monkeypatch, places=1)
+    site.visit("a")
+    tickets = [site.enqueue(Ticket(View("a"), path)) for path in paths]
+    site.wait(seconds)
+    site.finish()
+    assert site.running == [tickets[first]]
+
+
+def test_the_wait_on_another_node_counts_only_in_an_overload(site: Site) -> None:
+    site.overload()
+    site.visit("b")
+    forwarded = [site.enqueue(Ticket(View(view), view, waited_before=PATIENCE - 1)) for view in "ab"]
+    site.wait(1.5)
+    assert site.refused == forwarded[:1]
+
+
+def test_a_worker_that_stops_answers_each_request(site: Site) -> None:
     site.visit("a", 10)
-    site.dispatch(*FREE)
-    site._enqueue(impatient := Ticket(View("a"), "a"), patience("9"))
-    site.now += 1
-    site.dispatch(*FREE)
-    site.visit("a", 10)
-    assert site.refused == [impatient]
-
-
-@pytest.mark.parametrize("waited", [0.3, 2.0, PATIENCE + 0.1])
-def test_a_forwarded_write_is_refused_within_five_seconds_in_all(site: Site, waited: float) -> None:
-    site.visit("a", 4)
-    site.dispatch(*FREE)
-    visitor_began = site.now - waited
-    for _ in range(20):
-        site._enqueue(Ticket(View("a"), "a"), patience(str(waited)))
-    site.now = visitor_began + 4.8
-    site.dispatch(*FREE)
-    assert len(site.refused) == 20
+    site.gate.stop_within(20)
+    site.wait(15)
+    assert site.refused == []
+    site.wait(3)
+    assert len(site.refused) == 6

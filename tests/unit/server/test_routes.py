@@ -6,15 +6,28 @@ from typing import Any
 import pytest
 from django.conf.urls.i18n import i18n_patterns
 from django.http import HttpRequest, HttpResponse
-from django.urls import include, path, re_path, register_converter
+from django.urls import URLResolver, clear_url_caches, get_resolver, include, path, re_path, register_converter
 from django.urls.converters import StringConverter
+from django.urls.resolvers import RegexPattern
 
-from litefs_django.server.routes import View, find_view
+from litefs_django.server.routes import View, _find_view, find_view
 
 
 class Forbidden(StringConverter):
     def to_python(self, value: str) -> str:
         raise AssertionError("A converter may use the database.")
+
+
+class AppHooks(URLResolver):
+    @property
+    def url_patterns(self) -> Any:
+        raise AssertionError("django CMS uses the database here.")
+
+
+class TenantPrefix(RegexPattern):
+    @property
+    def regex(self) -> Any:  # type: ignore[override]
+        raise AssertionError("A pattern may use the database.")
 
 
 def page(request: HttpRequest) -> HttpResponse:
@@ -27,6 +40,8 @@ async def poll(request: HttpRequest) -> HttpResponse:
 
 register_converter(Forbidden, "forbidden")
 urlpatterns = [
+    AppHooks(RegexPattern(""), "hooks"),
+    URLResolver(TenantPrefix(""), []),
     path("shop/", include([path("<forbidden:item>/", page)])),
     re_path(r"^shop/.*\.txt$", page),
     *i18n_patterns(path("poll/", poll)),
@@ -36,8 +51,9 @@ urlpatterns = [
 @pytest.fixture(autouse=True)
 def _urls(settings: Any) -> Iterator[None]:
     settings.ROOT_URLCONF, settings.USE_I18N = __name__, True
+    assert get_resolver().url_patterns
     yield
-    find_view.cache_clear()
+    _find_view.cache_clear()
 
 
 @pytest.mark.parametrize(
@@ -53,3 +69,15 @@ def _urls(settings: Any) -> Iterator[None]:
 )
 def test_find_view(method: str, url: str, is_asgi: bool, view: View) -> None:
     assert find_view(method, url, is_asgi) == view
+
+
+def test_the_urlconf_is_imported_by_a_request() -> None:
+    clear_url_caches()
+    assert find_view("POST", "/shop/a/", False) == View("POST (unknown view)", may_only_read=True)
+    assert get_resolver().url_patterns
+    assert find_view("POST", "/shop/a/", False).name.endswith(".page)")
+
+
+def test_a_broken_urlconf_is_left_to_django(settings: Any) -> None:
+    del settings.ROOT_URLCONF
+    assert find_view("GET", "/", False).name == "GET (unknown view)"

@@ -24,8 +24,6 @@ from tests.unit.server.site import PIECE
 
 BODY = os.urandom(3 << 20)
 DIGEST = hashlib.sha256(BODY).hexdigest().encode()
-# On a busy host, a thread that computes often has no processor, and the GIL then seems free.
-BUSY_GIL = "import time\nadmission._is_gil_free = lambda: bool(time.sleep(0.001))"
 
 
 def hang(server: Server, path: str, count: int = PLACES) -> None:
@@ -52,13 +50,64 @@ def test_slow_uploads_take_no_place(start: Start) -> None:
 
 
 @pytest.mark.parametrize("start", ["wsgi"], indirect=True)
-def test_many_transfers_lengthen_the_switch_interval(start: Start) -> None:
-    server = start("")
-    uploads = [server.send("/digest/", "POST", b"x", Content_Length=2) for _ in range(120)]
-    server.wait_for(lambda: float(server.get("/interval/").read()) == pytest.approx(0.005), "it is Python's default")
+def test_the_site_runs_in_its_warm_threads(start: Start) -> None:
+    server = start("admission.BURST = admission._PERIOD = 600")
+    worker = server.worker
+    uploads = [server.send("/", "POST", b"x", Content_Length=2) for _ in range(40)]
+    server.wait_for(lambda: worker.num_threads() > len(uploads), "each upload has a thread")
     for upload in uploads:
-        upload.close()
-    server.wait_for(lambda: float(server.get("/interval/").read()) < 0.001, "it is short again")
+        upload.send(b"x")
+    pages = [server.send("/") for _ in range(40)]
+    assert len({server.response(each).read() for each in uploads + pages}) <= PLACES + 2
+
+
+@pytest.mark.parametrize("start", ["wsgi"], indirect=True)
+def test_requests_wait_without_a_thread(start: Start) -> None:
+    server = start("admission.BURST = 600")
+    hang(server, "/wait/a/")
+    waiting = [server.send("/wait/a/") for _ in range(100)]
+    server.wait_for(lambda: server.worker.num_threads() < 30, "the worker has few threads")
+    server.open_gate()
+    assert {server.response(each).status for each in waiting} == {200}
+
+
+def test_malformed_and_pipelined_requests_keep_no_place(start: Start) -> None:
+    server = start("")
+    for _ in range(2 * PLACES):
+        assert server.get("/", **{"Bad(name": "a"}).status == 400
+    connection = server.send("/", "GET", b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
+    with connection.sock.makefile("rb") as stream:
+        assert stream.read().count(b"HTTP/1.1 200") == 2
+
+
+def test_event_streams_do_not_wait_for_each_other(start: Start) -> None:
+    server = start("admission._IDLE_LOAD = -1")
+    assert {server.get("/events/?gate").status for _ in range(3 * PLACES)} == {200}
+
+
+@pytest.mark.parametrize("start", ["wsgi"], indirect=True)
+def test_an_upgraded_connection_does_not_hang(start: Start) -> None:
+    server = start("watchdog.SLOW, watchdog.HUNG = 0.2, 0.1")
+    for _ in range(PLACES):
+        server.send("/other/socket/", Upgrade="websocket", Connection="upgrade")
+    server.wait_for_events("began socket", PLACES)
+    hang(server, "/wait/a/", 1)
+    server.wait_for(lambda: "1 of GET /wait/" in server.log, "the later request is logged")
+    assert "GET /other/" not in server.log
+
+
+def test_a_worker_that_stops_refuses_what_it_cannot_start(start: Start) -> None:
+    server = start("admission.BURST = 600\ndef on_starting(arbiter): arbiter.cfg.set('graceful_timeout', 3)")
+    hang(server, "/wait/a/")
+    waiting = server.send("/wait/a/")
+    assert server.get("/").status == 200
+    server.process.send_signal(signal.SIGTERM)
+    assert server.response(waiting).status == 503
+
+
+def test_a_log_handler_that_fails_changes_no_status(start: Start) -> None:
+    server = start("import logging\nlogging.getLogger('litefs_django.forwarding').addHandler(logging.Handler())")
+    assert server.response(server.send("/digest/", "POST", Content_Length=5 << 20)).status == 413
 
 
 def _unnamed_files(server: Server) -> list[str]:
@@ -100,8 +149,11 @@ def test_a_proxy_can_send_the_rest_of_a_refused_upload(start: Start) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("view", ["large", "stream"])
-def test_slow_downloads_take_no_place_and_little_memory(start: Start, view: str) -> None:
+def test_slow_downloads_take_no_place_and_little_memory(
+    start: Start, view: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The view ends, with any read transaction of its stream, before the visitor has read anything."""
+    monkeypatch.setenv("MALLOC_MMAP_THRESHOLD_", str(1 << 20))  # glibc would keep the freed memory
     server, pieces = start(""), 600
     before, downloads = server.worker.memory_info().rss, []
     for count in range(1, PLACES + 3):
@@ -235,7 +287,7 @@ def test_a_request_that_has_waited_for_the_start_is_patient(start: Start) -> Non
 
 
 def test_a_forwarded_request_does_not_wait_twice(start: Start) -> None:
-    server = start("admission.PATIENCE = guard.PATIENCE = 600")
+    server = start("admission.PATIENCE = guard.PATIENCE = 600\nadmission.BURST = -600")
     hang(server, "/wait/a/")
     first = server.send("/wait/a/")
     assert server.get("/wait/a/", Litefs_Waited=600).status == 503
@@ -249,7 +301,7 @@ def test_a_view_that_computes_starves_no_other(start: Start) -> None:
     worker = server.worker
     hang(server, "/compute/", 2)
     before = worker.cpu_times().user
-    server.wait_for(lambda: worker.cpu_times().user > before + 0.5, "they are no longer young")
+    server.wait_for(lambda: worker.cpu_times().user > before + 0.5, "they compute")
     server.send("/compute/")
     for _ in range(3):
         assert server.get("/stream/1/?gate").status == 200
@@ -257,8 +309,7 @@ def test_a_view_that_computes_starves_no_other(start: Start) -> None:
 
 
 def test_a_computation_does_not_delay_pages_that_wait(start: Start) -> None:
-    """The requests stay young, so the first one would fill the window."""
-    server = start(f"{BUSY_GIL}\nadmission._YOUNG = admission.PATIENCE = guard.PATIENCE = 600")
+    server = start("admission.BURST = 600")
     assert server.get("/background/").status == 200
     hang(server, "/wait/a/")
     hang(server, "/wait/b/")
@@ -286,7 +337,7 @@ def test_a_single_thread(start: Start) -> None:
 
 @pytest.mark.parametrize("start", ["wsgi"], indirect=True)
 def test_a_slow_download_does_not_keep_a_single_thread(start: Start) -> None:
-    server = start("guard.PATIENCE = 20\ndef post_fork(_, worker): worker.cfg.set('threads', 1)")
+    server = start("admission.BURST = 20\ndef post_fork(_, worker): worker.cfg.set('threads', 1)")
     (server.directory / "file").write_bytes(BODY * 4)
     downloads = [server.get("/file/"), server.get("/ranges/", Range="bytes=0-")]
     assert server.get("/").status == 200
@@ -337,16 +388,16 @@ def test_a_worker_with_hung_views_is_replaced(start: Start) -> None:
 
 
 @pytest.mark.slow
-def test_a_worker_is_replaced_if_endless_loops_block_their_view(start: Start) -> None:
-    server = start(f"{BUSY_GIL}\nadmission._COMPUTING_SHARE, watchdog.HUNG, guard.PATIENCE = -1, 0.3, 600")
+def test_a_worker_is_replaced_if_endless_loops_keep_it_busy(start: Start) -> None:
+    server = start("admission._IDLE_LOAD, watchdog.HUNG = -1, 0.3")
     worker = server.worker
     hang(server, "/compute/", 2)
     before = worker.cpu_times().user
     server.wait_for(lambda: worker.cpu_times().user > before + 0.5, "they hang")
-    assert "Replacing" not in server.log, "they block nobody yet"
+    assert "Replacing" not in server.log, "two may be long reports"
     server.send("/compute/")
     server.wait_for(lambda: not worker.is_running(), "the worker has ended")
-    assert "Replacing the worker, because requests that hang block their view: " in server.log
+    assert "Replacing the worker, because requests that hang keep the CPU busy: " in server.log
 
 
 def test_a_stream_hangs_once_its_visitor_has_left(start: Start) -> None:

@@ -1,0 +1,49 @@
+"""The order of the requests that wait for one view."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterator
+from math import inf
+
+from litefs_django.server.ticket import Ticket
+
+
+class Queue:
+    """The requests of one view. Its paths take turns, because one view may serve a whole site. Not thread-safe.
+
+    - `open`, `with_place`, `active`: numbers of its requests
+    - `since`: the time since which the view has had more requests than it can start
+    """
+
+    def __init__(self) -> None:
+        self.open = 0
+        self.with_place = 0
+        self.active = 0
+        self.since = 0.0
+        self.last_refusal = -inf
+        self.waiting: OrderedDict[Ticket, None] = OrderedDict()
+        self._by_path: OrderedDict[str, OrderedDict[Ticket, None]] = OrderedDict()
+
+    def add(self, ticket: Ticket) -> None:
+        self.waiting[ticket] = None
+        self._by_path.setdefault(ticket.path, OrderedDict())[ticket] = None
+
+    def remove(self, ticket: Ticket) -> None:
+        del self.waiting[ticket]
+        del self._by_path[ticket.path][ticket]
+        if not self._by_path[ticket.path]:
+            del self._by_path[ticket.path]
+
+    def oldest(self) -> Ticket:
+        return next(iter(self.waiting))
+
+    def candidates(self, *, newest_first: bool) -> Iterator[Ticket]:
+        """Yield the next request of each path."""
+        if newest_first:
+            return (next(reversed(tickets)) for tickets in reversed(self._by_path.values()))
+        return (next(iter(tickets)) for tickets in self._by_path.values())
+
+    def end_turn(self, path: str, *, newest_first: bool) -> None:
+        """Make this path the last of the candidates."""
+        self._by_path.move_to_end(path, last=not newest_first)

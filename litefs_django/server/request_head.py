@@ -1,0 +1,47 @@
+"""The parts of a request that decide how it waits."""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+from typing import NamedTuple
+from urllib.parse import unquote
+
+WAITED = "Litefs-Waited"  # the header with the seconds that a forwarded request has waited on the first node
+
+_MAX_PEEK = 32 << 10  # bytes
+_REQUEST_LINE = re.compile(r"([A-Z]+) (/[^ ?#]*)\S* HTTP/1\.[01]")
+# These change the path, or mean that the visitor sends more.
+_SPECIAL_HEADERS = {"expect", "script_name", "transfer-encoding", "upgrade"}
+
+
+class Head(NamedTuple):
+    """`start` is the proxy's Unix time in X-Request-Start, and `waited` is the header WAITED."""
+
+    method: str
+    path: str
+    has_body: bool
+    start: str
+    waited: str
+
+
+def peek(connection: socket.socket) -> Head | None:
+    """Return the head if a whole, plain request has arrived. It stays in the socket, and gunicorn validates it."""
+    try:
+        data = connection.recv(_MAX_PEEK, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+    except OSError:  # nothing has arrived, or gunicorn will find the connection broken
+        return None
+    head, empty_line, body = data.partition(b"\r\n\r\n")
+    first_line, *lines = head.decode("latin-1").split("\r\n")
+    match = _REQUEST_LINE.fullmatch(first_line)
+    if not empty_line or match is None:
+        return None
+    headers = {}
+    for line in lines:
+        name, _, value = line.partition(":")
+        headers[name.strip().lower()] = value.strip()
+    if headers.get("content-length", "0") != str(len(body)) or not _SPECIAL_HEADERS.isdisjoint(headers):
+        return None
+    path = unquote(match[2].removeprefix(os.environ.get("SCRIPT_NAME", "")).encode("latin-1"))
+    return Head(match[1], path, bool(body), headers.get("x-request-start", ""), headers.get(WAITED.lower(), ""))

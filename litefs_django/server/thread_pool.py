@@ -1,0 +1,44 @@
+"""Threads for the WSGI worker."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import Executor, ThreadPoolExecutor
+
+
+class ThreadPool:
+    """Starts any number of threads, but keeps few. The last one that was used is used next.
+
+    A site keeps state in each thread, such as database connections and API clients. So a new thread is expensive.
+    """
+
+    def __init__(self, max_idle: int) -> None:
+        self._max_idle = max_idle
+        self._idle: list[Executor] = []
+
+    def take(self) -> Executor:
+        """Return a single thread, which the caller gives back."""
+        try:
+            return self._idle.pop()
+        except IndexError:
+            return ThreadPoolExecutor(1)
+
+    def give_back(self, thread: Executor) -> None:
+        if len(self._idle) < self._max_idle:
+            self._idle.append(thread)
+        else:
+            thread.shutdown(wait=False)
+
+    def run(self, work: Callable[[], object], then: Callable[[], object] | None = None) -> None:
+        """Start `work`. The thread is available again when it calls `then`. Raise RuntimeError if it cannot start."""
+        thread = self.take()
+
+        def run_and_return() -> None:
+            try:
+                work()
+            finally:
+                self.give_back(thread)
+                if then is not None:
+                    then()
+
+        thread.submit(run_and_return)

@@ -1,0 +1,69 @@
+"""The state of one request in a worker."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from litefs_django.server.routes import View
+
+
+def _never() -> bool:
+    return False
+
+
+def _ignore(may_run: bool) -> None:
+    pass
+
+
+@dataclass(eq=False, slots=True)
+class Ticket:
+    """A request, from its head to the end of its response. Times are those of time.monotonic().
+
+    - `waited_before`: the seconds that a forwarded request has waited on the first node
+    - `held_until`: the later deadline of a request that has waited for the start of this process
+    - `began`: 0 until the request may run
+    - `is_upgrade`: True if the site may take over the connection, as for a WebSocket under WSGI
+    - `has_left`: returns True if the visitor has disconnected
+    """
+
+    view: View
+    path: str
+    waited_before: float = 0.0
+    held_until: float = 0.0
+    arrived: float = 0.0
+    began: float = 0.0
+    has_place: bool = False
+    is_upgrade: bool = False
+    decide: Callable[[bool], object] = _ignore
+    has_left: Callable[[], bool] = _never
+    _clock: int | None = None
+    _measured_at: float = 0.0
+    _measured_cpu_time: float | None = None
+
+    def run_in_this_thread(self) -> None:
+        self._clock = time.pthread_getcpuclockid(threading.get_ident())
+
+    def cpu_time(self) -> float:
+        """Return the seconds that its thread has computed, or 0 if it has no thread."""
+        if self._clock is None:
+            return 0.0
+        try:
+            return time.clock_gettime(self._clock)
+        except OSError:  # under ASGI, the thread can end before the request
+            return 0.0
+
+    def measure_load(self, now: float, period: float) -> float | None:
+        """Return the share of a processor that its thread has used, once after each `period`. Otherwise return None.
+
+        The first period has no result, because each request computes at its start.
+        """
+        seconds = now - (self._measured_at or self.began)
+        if seconds < period:
+            return None
+        before = self._measured_cpu_time
+        self._measured_at = now
+        self._measured_cpu_time = self.cpu_time()
+        return None if before is None else (self._measured_cpu_time - before) / seconds

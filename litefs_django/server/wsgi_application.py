@@ -1,0 +1,149 @@
+"""The WSGI application that gunicorn calls in place of the site."""
+
+from __future__ import annotations
+
+import select
+import socket
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, suppress
+from functools import partial
+from queue import SimpleQueue
+from typing import Any
+
+from litefs_django.forwarding import error_pages
+from litefs_django.forwarding.error_pages import Abort
+from litefs_django.server.admission import PATIENCE
+from litefs_django.server.guard import LINGER, UPLOAD_TIMEOUT, Guard, record_wait
+from litefs_django.server.request_head import WAITED, Head
+from litefs_django.server.spool import BLOCK, Upload
+from litefs_django.server.thread_pool import ThreadPool
+from litefs_django.server.ticket import Ticket
+from litefs_django.server.wsgi_response import Response
+
+Environ = dict[str, Any]
+
+_WAITED = f"HTTP_{WAITED.upper().replace('-', '_')}"
+_START = "HTTP_X_REQUEST_START"
+
+
+class Application:
+    """Receives the body, waits for a place, runs `site` in one of `threads`, and sends the response.
+
+    `decided` has the requests that have already waited, without a thread. If they may run, they are in such a thread.
+    """
+
+    def __init__(self, site: Callable[..., Any], guard: Guard, threads: ThreadPool) -> None:
+        self.decided: dict[socket.socket, Ticket] = {}
+        self._site = site
+        self._guard = guard
+        self._threads = threads
+
+    def __call__(self, environ: Environ, start_response: Callable[..., Any]) -> Iterable[bytes]:
+        connection = environ["gunicorn.socket"]
+        stream = environ["wsgi.input"]
+        decided = self.decided.pop(connection, None)
+        with ExitStack() as stack:
+            try:
+                ticket = self._admit(environ, decided, stack)
+            except Abort as abort:
+                refusal = self._guard.refuse(abort.page, environ.get("HTTP_ACCEPT", ""))
+            else:
+                thread = None
+                if decided is None:
+                    thread = self._threads.take()
+                    stack.callback(self._threads.give_back, thread)
+                response = Response(self._guard.gate, ticket, start_response, thread)
+                response.begin(self._site, environ)
+                response.cleanup = stack.pop_all()
+                return response
+        start_response(f"{refusal.status} {refusal.reason}", refusal.headers)
+        content = b"" if environ["REQUEST_METHOD"] == "HEAD" else refusal.content
+        return _send_and_discard(content, stream, connection) if _has_body(environ) else [content]
+
+    def _admit(self, environ: Environ, decided: Ticket | None, stack: ExitStack) -> Ticket:
+        """Return the ticket once the request may run. Raise Abort if it is refused."""
+        ticket = decided
+        if ticket is None:
+            ticket = self._guard.open(_head(environ))
+            stack.callback(self._guard.gate.close, ticket)
+        ticket.is_upgrade = "HTTP_UPGRADE" in environ
+        ticket.has_left = partial(_has_left, environ["gunicorn.socket"])
+        if _has_body(environ):
+            upload = self._guard.new_upload(ticket)
+            stack.callback(upload.file.close)
+            _receive(environ, upload)
+        if decided is None:
+            decision = SimpleQueue[bool]()
+            self._guard.gate.enqueue(ticket, decision.put)
+            decision.get()
+        environ.pop(_WAITED, None)
+        if waited := record_wait(ticket):
+            environ[_WAITED] = waited
+        if not ticket.began:
+            raise Abort(error_pages.OVERLOADED)
+        is_late = ticket.held_until or ticket.began > ticket.arrived + PATIENCE
+        if is_late and ticket.has_left():
+            raise Abort(error_pages.NOT_AVAILABLE)
+        return ticket
+
+
+def _head(environ: Environ) -> Head:
+    path = environ["PATH_INFO"].encode("latin-1").decode(errors="replace")
+    return Head(environ["REQUEST_METHOD"], path, _has_body(environ), environ.get(_START, ""), environ.get(_WAITED, ""))
+
+
+def _has_body(environ: Environ) -> bool:
+    return environ.get("CONTENT_LENGTH", "") not in ("", "0") or "HTTP_TRANSFER_ENCODING" in environ
+
+
+def _receive(environ: Environ, upload: Upload) -> None:
+    """Replace the request's stream by the whole body."""
+    length = int(environ.get("CONTENT_LENGTH") or 0)
+    connection = environ["gunicorn.socket"]
+    upload.expect(length)
+    connection.settimeout(UPLOAD_TIMEOUT)
+    while data := _read(environ["wsgi.input"]):
+        upload.write(data)
+    if upload.size < length:
+        raise Abort(error_pages.INCOMPLETE)
+    connection.settimeout(None)
+    upload.file.seek(0)
+    if start := environ.get(_START):
+        environ[_START] = upload.postpone(start)
+    environ.pop("HTTP_TRANSFER_ENCODING", None)
+    environ |= {"wsgi.input": upload.file, "CONTENT_LENGTH": str(upload.size)}
+
+
+def _read(stream: Any) -> bytes:
+    try:
+        return bytes(stream.read(BLOCK // 2))
+    except TimeoutError as error:
+        raise Abort(error_pages.TOO_SLOW) from error
+    except Exception as error:  # gunicorn has its own exceptions for malformed chunks
+        raise Abort(error_pages.INCOMPLETE) from error
+
+
+def _send_and_discard(content: bytes, stream: Any, connection: socket.socket) -> Iterator[bytes]:
+    """After a refusal, read the rest of the body for a moment. A client whose writes fail may not read the response."""
+    yield content
+    deadline = time.monotonic() + LINGER
+    with suppress(Exception):  # as in `_read`
+        connection.settimeout(LINGER)
+        # A large read would wait long for a slow client. But gunicorn copies its whole buffer for each small one.
+        received = 0
+        while data := stream.read(min(1024 + received // 8, BLOCK)):
+            received += len(data)
+            if time.monotonic() > deadline:
+                break
+        else:
+            return
+    with suppress(OSError):
+        connection.shutdown(socket.SHUT_RDWR)  # gunicorn would read on
+
+
+def _has_left(connection: socket.socket) -> bool:
+    poll = select.poll()
+    with suppress(ValueError):  # it is closed
+        poll.register(connection, select.POLLRDHUP)
+    return bool(poll.poll(0))
