@@ -92,6 +92,7 @@ def _gunicorn(interface: str, worker_class: str, log: Path) -> Iterator[str]:
 async def _measure(requests: list[Request], url: str, log: Path) -> Outcome:
     connector = aiohttp.TCPConnector(limit=0, force_close=True)
     async with aiohttp.ClientSession(url, connector=connector, timeout=aiohttp.ClientTimeout(_TIMEOUT)) as session:
+        session._retry_connection = False  # a second attempt would hide a dropped connection
         first_pid = await _worker_pid(session)
         started = time.monotonic()
         answers = await asyncio.gather(*(_answer(session, request) for request in requests))
