@@ -80,6 +80,8 @@ def _gunicorn(interface: str, worker_class: str, log: Path) -> Iterator[str]:
             start_new_session=True,
         )
     try:
+        # A fork of fork_server.py does not inherit the limit of this process.
+        resource.prlimit(process.pid, resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE))
         yield url
     except Exception as error:
         error.add_note(log.read_text())

@@ -42,6 +42,13 @@ def compute(seconds: float) -> None:
     _repeat(lambda: sum(range(2000)), seconds)
 
 
+def compute_for(seconds: float) -> None:
+    """Compute until this time has passed, so that a busy machine takes no longer."""
+    end = time.monotonic() + seconds
+    while time.monotonic() < end:
+        compute(0.001)
+
+
 def resize(seconds: float) -> None:
     """Hold memory and compute outside the GIL, as Pillow does."""
     picture = memoryview(b"x" * (16 * MB))
@@ -64,6 +71,7 @@ def connect(seconds: float) -> None:
 COSTS: dict[str, Callable[[float], None]] = {
     "allocate": allocate,
     "compute": compute,
+    "compute_for": compute_for,
     "connect": connect,
     "resize": resize,
     "wait": time.sleep,
