@@ -12,7 +12,8 @@ import django
 
 NAMES = (
     "backup caches commits deployed distances failover forwarding full_load idle large local_start losses metrics "
-    "migrations pages queues reads relay replicas sizes strangers synchronous uploads versions workers writers"
+    "migrations overload pages queues reads relay replicas sizes strangers synchronous uploads versions "
+    "workers writers"
 )
 
 

@@ -50,19 +50,19 @@ class Outcome:
 
 
 def replay(requests: list[Request], interface: str, worker_class: str) -> Outcome:
-    # A burst needs more than the usual 1,024 files, on both ends.
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, 8192)), hard))
     with tempfile.TemporaryDirectory() as directory:
         log = Path(directory, "log")
-        with _gunicorn(interface, worker_class, log) as url:
+        with gunicorn(interface, worker_class, log) as url:
             return asyncio.run(_measure(requests, url, log))
 
 
 @contextmanager
-def _gunicorn(interface: str, worker_class: str, log: Path) -> Iterator[str]:
+def gunicorn(interface: str, worker_class: str, log: Path, *options: str) -> Iterator[str]:
+    # A burst needs more than the usual 1,024 files, on both ends.
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, 8192)), hard))
     command = [sys.executable, "-m", "gunicorn", f"{site.__name__}:{interface}()", "--no-control-socket"]
-    command += ["--workers=1", f"--worker-class={worker_class}"]
+    command += ["--workers=1", f"--worker-class={worker_class}", *options]
     if interface == "wsgi":
         command.append(f"--threads={THREADS}")
     variables = {

@@ -149,12 +149,10 @@ def test_a_proxy_can_send_the_rest_of_a_refused_upload(start: Start) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("view", ["large", "stream"])
-def test_slow_downloads_take_no_place_and_little_memory(
-    start: Start, view: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_slow_downloads_take_no_place_and_little_memory(start: Start, view: str) -> None:
     """The view ends, with any read transaction of its stream, before the visitor has read anything."""
-    monkeypatch.setenv("MALLOC_MMAP_THRESHOLD_", str(1 << 20))  # glibc would keep the freed memory
-    server, pieces = start(""), 600
+    server = start("import ctypes\nctypes.CDLL(None).mallopt(-3, 1 << 20)")  # or glibc keeps the freed memory
+    pieces = 600
     before, downloads = server.worker.memory_info().rss, []
     for count in range(1, PLACES + 3):
         downloads.append(server.get(f"/{view}/{pieces}/"))
