@@ -38,8 +38,9 @@ if not DEBUG:
         "SECRET": os.environ["LITEFS_SECRET"],
         "MOUNT_PATH": os.environ.get("LITEFS_MOUNT_PATH", "/litefs"),
         "DATA_PATH": os.environ.get("LITEFS_DATA_PATH", "/var/lib/litefs"),
-        "FORWARDING_TIMEOUT": float(os.environ.get("LITEFS_FORWARDING_TIMEOUT", 20)),
     }
+    if "LITEFS_FORWARDING_TIMEOUT" in os.environ:
+        LITEFS["FORWARDING_TIMEOUT"] = float(os.environ["LITEFS_FORWARDING_TIMEOUT"])
     if "LITEFS_RUN_PATH" in os.environ:
         LITEFS["RUN_PATH"] = os.environ["LITEFS_RUN_PATH"]
 

@@ -55,7 +55,7 @@ async def send(outgoing: OutgoingRequest) -> PrimaryResponse:
     url = outgoing.url.replace("https:", "http:", 1) if outgoing.tunnel else outgoing.url
     try:
         async with asyncio.timeout(outgoing.timeout) as limit:
-            with _checking(limit, outgoing.should_give_up):
+            with _checking(limit, outgoing):
                 response = await _session(outgoing.tunnel).request(
                     outgoing.method,
                     URL(url + outgoing.target, encoded=True),
@@ -186,15 +186,19 @@ async def _close_with_loop(session: aiohttp.ClientSession) -> None:
 
 
 @contextmanager
-def _checking(limit: asyncio.Timeout, should_give_up: Callable[[], bool]) -> Iterator[None]:
-    """Let the time limit expire as soon as `should_give_up` returns True."""
+def _checking(limit: asyncio.Timeout, outgoing: OutgoingRequest) -> Iterator[None]:
+    """Let the time limit expire as soon as `should_give_up` returns True. Until then, apply `extension`."""
     loop = asyncio.get_running_loop()
     timer: asyncio.TimerHandle
 
     def check() -> None:
         nonlocal timer
-        if should_give_up():
+        deadline = limit.when()
+        if outgoing.should_give_up():
             _expire_in(limit, 0.0)
+        elif outgoing.extension is not None and deadline is not None:
+            left = deadline - loop.time()
+            _expire_in(limit, left + outgoing.extension(left))
         timer = loop.call_later(CHECK_INTERVAL, check)
 
     timer = loop.call_later(CHECK_INTERVAL, check)

@@ -12,7 +12,7 @@ import socket
 import ssl
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from http.client import HTTPConnection, HTTPException, HTTPResponse, IncompleteRead, LineTooLong
@@ -42,13 +42,12 @@ _CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 class _Response(HTTPResponse):
     """An HTTPResponse that accepts more than 100 headers, and skips all informational responses (1xx), not just 100."""
 
-    def __init__(
-        self, sock: socket.socket, *args: Any, timeout: float, should_give_up: Callable[[], bool], **options: Any
-    ) -> None:
+    def __init__(self, sock: socket.socket, *args: Any, outgoing: OutgoingRequest, **options: Any) -> None:
         super().__init__(sock, *args, **options)
         self._sock = sock
-        self._timeout = timeout
-        self._should_give_up = should_give_up
+        self._timeout = outgoing.timeout
+        self._should_give_up = outgoing.should_give_up
+        self._extension = outgoing.extension
 
     def _wait(self) -> None:
         """Return when the response begins. Raise TimeoutError."""
@@ -58,6 +57,8 @@ class _Response(HTTPResponse):
             try:
                 self.fp.peek(1)
             except TimeoutError:
+                if self._extension is not None:
+                    deadline += self._extension(deadline - time.monotonic())
                 if time.monotonic() >= deadline:
                     raise
                 if self._should_give_up():
@@ -157,9 +158,7 @@ def send(outgoing: OutgoingRequest) -> PrimaryResponse:
     connection = confirmed or _pool.take((_destination(outgoing), False))
     if connection is None:
         connection = HTTPConnection("tunnel") if outgoing.tunnel else new_connection(outgoing.url, outgoing.identity)
-    connection.response_class = partial(  # type: ignore[assignment]
-        _Response, timeout=outgoing.timeout, should_give_up=outgoing.should_give_up
-    )
+    connection.response_class = partial(_Response, outgoing=outgoing)  # type: ignore[assignment]
     try:
         if connection.sock is None:
             _connect(connection, outgoing)

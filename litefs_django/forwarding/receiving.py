@@ -37,7 +37,8 @@ def accept(original: OriginalRequest, settings: LiteFSSettings) -> Steps[HttpRes
     if original.length > settings.max_upload_size:
         raise _as_forged("its body is too large")
     # Until then, the sender may still be waiting, and would repeat a refused request.
-    recorded_until = hop.until + settings.forwarding_timeout
+    patience = settings.forwarding_timeout if settings.is_forwarding_timeout_set else signing.QUEUE_TIME
+    recorded_until = hop.until + patience
     if time.time() > recorded_until:
         _warn_expired()
         raise Abort(error_pages.NOT_AVAILABLE)

@@ -19,6 +19,7 @@ from litefs_django.forwarding.error_pages import Abort
 from litefs_django.forwarding.log import describe, logger, warn_rarely
 from litefs_django.forwarding.original_request import OriginalRequest
 from litefs_django.forwarding.receiving import DISK_FULL_STATUS, VALUE_CHANGED_STATUS
+from litefs_django.forwarding.slow_responses import Extension
 from litefs_django.forwarding.transport import (
     CONNECT_TIMEOUT,
     ConnectionLost,
@@ -55,6 +56,9 @@ class Forwarder:
         self.is_outcome_unknown = False
         # Well below the timeout for a response, to be sure that nothing was sent.
         self._connect_timeout = min(CONNECT_TIMEOUT, settings.forwarding_timeout / 2)
+        self._began = time.monotonic()
+        # The first signature is short, so that a primary that was frozen does not start a request after its 504.
+        self._queue_time = 0.0
 
     def is_this_node(self, primary: Node | None) -> bool:
         return primary is not None and primary.name == self.settings.cluster.this_name
@@ -104,6 +108,7 @@ class Forwarder:
         began = time.monotonic()
         yield ReadBody(self.original)
         self.wait.exclude_time_since(began)
+        self._began += time.monotonic() - began
 
     def _find_primary(self) -> Steps[Node | None]:
         """Return the primary. A fixed one may accept requests even if LiteFS here has lost the connection to it."""
@@ -176,7 +181,7 @@ class Forwarder:
                 client=self.original.client,
                 digest=body.digest,
                 issued=now,
-                until=signing.expiry(now, body.length),
+                until=signing.expiry(now, body.length) + self._queue_time,
             ),
             parts,
         )
@@ -209,7 +214,13 @@ class Forwarder:
             on_connected=self.wait.end,
             # The former primary may be cut off, or its threads may all wait for this node.
             should_give_up=OldPrimaryTimeout(lambda: node.has_successor(primary.name)),
+            extension=self._extension(primary.url),
         )
+
+    def _extension(self, url: str) -> Extension | None:
+        if self.settings.is_forwarding_timeout_set:
+            return None
+        return Extension(url, https_identity(self.settings), self.settings.forwarding_timeout, self._began)
 
     def _handle_refusal(self, primary: Node, response: PrimaryResponse, began: float) -> None:
         """Choose the error page. Raise Abort if the clocks of the nodes differ, so that no attempt can succeed."""
@@ -226,5 +237,9 @@ class Forwarder:
                 signing.WINDOW,
             )
             raise Abort(error_pages.NOT_AVAILABLE)
+        elif not self._queue_time and not self.settings.is_forwarding_timeout_set:
+            # The signature has expired in the primary's queue. The next one must outlast that queue.
+            self._queue_time = signing.QUEUE_TIME
+            self.wait.exclude_time_since(began)
         is_full = response.status_code == DISK_FULL_STATUS
         self.error_page = error_pages.DISK_FULL if is_full else error_pages.NOT_AVAILABLE

@@ -28,6 +28,8 @@ REFUSAL = "Litefs-Django-Refusal"
 
 # Seconds. How long a signature is valid, and how much the nodes' clocks may differ.
 WINDOW = 10.0
+# Seconds that a request may spend in the queue of a busy primary, in addition to WINDOW.
+QUEUE_TIME = 30.0
 # Bytes per second. A node receives the whole body before it accepts the request.
 SLOWEST_TRANSFER = 1 << 16
 

@@ -45,6 +45,7 @@ class OutgoingRequest:
 
     `timeout` is in seconds, for each chunk of the body and then for the response headers. Before the response headers,
     the request ends with ConnectionLost when `should_give_up` returns True. The WSGI client calls `on_connected`.
+    `extension` gets the seconds that are left for the response headers, and returns the seconds to add.
     """
 
     url: str
@@ -58,6 +59,7 @@ class OutgoingRequest:
     tunnel: Tunnel | None = None  # replaces the connection to `url`
     on_connected: Callable[[], None] = field(default=lambda: None, repr=False)
     should_give_up: Callable[[], bool] = field(default=lambda: False, repr=False)
+    extension: Callable[[float], float] | None = field(default=None, repr=False)
 
     def check_sent(self, headers: Mapping[str, str] | Message) -> None:
         """Raise NotSent if the response with these headers says that the tunnel has reached no server."""

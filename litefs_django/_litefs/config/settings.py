@@ -232,6 +232,8 @@ class LiteFSSettings:
         validators.one_of(*get_args(ForwardingMode)), "forward", "'forward', 'redirect' or 'replay'"
     )
     forwarding_timeout: float = setting(seconds(least=0.001), 20.0, "seconds, like 20, or timedelta(seconds=20)")
+    # Not in the repr, for the same reason as Node.priority.
+    is_forwarding_timeout_set: bool = field(default=False, repr=False, compare=False)
     max_waiting_requests: int = setting(validators.count, 4, "a number below that of the server's threads, like 4")
     max_upload_size: int = setting(validators.count, 1 << 30, "a number of bytes, like 1073741824")
     writes: tuple[str, ...] = setting(validators.path_patterns, (), "a list of paths, like ['/login/callback/*']")

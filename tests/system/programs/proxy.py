@@ -59,7 +59,7 @@ class Proxy(CleanedUp, Endpoint):
             "listen 443 ": f"listen 127.0.0.1:{self.port} ",
             "/etc/nginx/www.example.com.pem": str(certificate),
             "/etc/nginx/www.example.com.key": str(key),
-            "proxy_read_timeout 30s": "proxy_read_timeout 5s",
+            "proxy_read_timeout 90s": "proxy_read_timeout 5s",
             f"{HOST} {{\n": f"https://{HOST}:{self.port} {{\n\tbind 127.0.0.1\n\ttls {certificate} {key}\n",
         }
         self.process: subprocess.Popen[bytes] | None = None

@@ -120,6 +120,25 @@ def test_refusal_of_expired_signature(
         assert isinstance(result, Sleep)
 
 
+@pytest.mark.parametrize("is_set", [False, True])
+def test_only_the_default_timeout_is_extended(settings: Any, is_set: bool) -> None:
+    if is_set:
+        settings.LITEFS = {**settings.LITEFS, "FORWARDING_TIMEOUT": 20}
+    assert (forward(begin()).outgoing.extension is None) == is_set
+
+
+def test_second_signature_outlasts_the_queue(monkeypatch: pytest.MonkeyPatch) -> None:
+    steps = begin()
+    first = forward(steps)
+    monotonic = time.monotonic
+    monkeypatch.setattr(time, "monotonic", lambda: monotonic() + 33)
+    assert isinstance(refuse(steps, first, status=403), Sleep)
+    second = forward(steps)
+    steps.close()
+    hops = [Signer((SECRET,)).read(dict(sent.outgoing.headers)[HOP]) for sent in (first, second)]
+    assert [hop.is_valid_at(hop.issued + 33) for hop in hops] == [False, True]
+
+
 def test_view_runs_with_a_body_that_was_sent(monkeypatch: pytest.MonkeyPatch) -> None:
     """The primary was sent a large body to read the browser's writes, and did not respond."""
 

@@ -1,0 +1,77 @@
+"""Extends the wait for a response while the primary's server answers health checks.
+
+The lease cannot show that: a fixed primary has none, and a node keeps its lease for a while if only its server freezes.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cache
+from http.client import HTTPException
+from math import inf
+
+from litefs_django._litefs.peers.applications import health_check
+from litefs_django._litefs.peers.identity import Identity
+
+# Seconds for a whole request. At 90 s, a deployed Caddy gives up, and this node's worker counts the request as hanging.
+LONGEST_WAIT = 88.0
+
+_LAST_PART = 0.25  # of the timeout, in which the server must answer a health check
+_PROXY_ERRORS = (502, 504)
+
+
+class _Probe:
+    """Health checks of one server, one at a time. All requests of a process share them."""
+
+    def __init__(self, url: str) -> None:
+        self.answered_at = -inf
+        self._url = url
+        self._running = threading.Lock()
+
+    def start(self, identity: Identity | None, timeout: float) -> None:
+        if self._running.acquire(blocking=False):
+            try:
+                threading.Thread(target=self._ask, args=(identity, timeout), name="primary probe", daemon=True).start()
+            except RuntimeError:  # the process has too many threads
+                self._running.release()
+
+    def _ask(self, identity: Identity | None, timeout: float) -> None:
+        try:
+            with suppress(OSError, HTTPException), health_check(self._url, "liveness", timeout, identity) as response:
+                # A server that calls itself unhealthy still finishes its requests.
+                if response.status not in _PROXY_ERRORS:
+                    self.answered_at = time.monotonic()
+        finally:
+            self._running.release()
+
+
+_get_probe = cache(_Probe)
+os.register_at_fork(after_in_child=_get_probe.cache_clear)
+
+
+@dataclass(frozen=True, slots=True)
+class Extension:
+    """Restarts a `timeout` that is about to expire, if the server at `url` is alive. `began` is a time.monotonic()."""
+
+    url: str
+    identity: Identity | None
+    timeout: float
+    began: float
+
+    def __call__(self, left: float) -> float:
+        """Return the seconds to add to a timeout that expires in `left` seconds. Never block."""
+        now = time.monotonic()
+        deadline = now + left
+        limit = self.began + LONGEST_WAIT
+        last_part = self.timeout * _LAST_PART
+        if left > last_part or deadline >= limit:
+            return 0.0
+        probe = _get_probe(self.url)
+        if probe.answered_at < deadline - last_part:
+            probe.start(self.identity, last_part)
+            return 0.0
+        return min(probe.answered_at + self.timeout, limit) - deadline

@@ -1,0 +1,77 @@
+"""Both HTTP clients wait beyond their timeout only while the server answers health checks."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext, suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+from django.test import RequestFactory
+
+from litefs_django.forwarding import aiohttp_client, http_client
+from litefs_django.forwarding.original_request import keep_original
+from litefs_django.forwarding.slow_responses import LONGEST_WAIT, Extension
+from litefs_django.forwarding.transport import ConnectionLost, OutgoingRequest, close_resources
+
+TIMEOUT = 0.5
+
+
+@contextmanager
+def slow_server(health: int | None) -> Iterator[str]:
+    """Yield the URL. `health` is the status of health checks; with None, they hang."""
+    ended = threading.Event()
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            if health is None:
+                ended.wait()
+            else:
+                self.answer(health)
+
+        def do_POST(self) -> None:
+            if not ended.wait(2 * TIMEOUT):
+                self.answer(204)
+
+        def answer(self, status: int) -> None:
+            self.send_response_only(status)
+            with suppress(OSError):  # the client has given up
+                self.end_headers()
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        try:
+            yield f"http://127.0.0.1:{server.server_port}"
+        finally:
+            ended.set()
+            server.shutdown()
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize(
+    ("health", "age", "is_served"),
+    [(200, 0, True), (None, 0, False), (502, 0, False), (200, LONGEST_WAIT - 1.2 * TIMEOUT, False)],
+    ids=["alive", "frozen", "only its proxy is alive", "view hangs"],
+)
+def test_slow_view(
+    monkeypatch: pytest.MonkeyPatch, is_async: bool, health: int | None, age: float, is_served: bool
+) -> None:
+    monkeypatch.setattr(aiohttp_client if is_async else http_client, "CHECK_INTERVAL", 0.01)
+    with slow_server(health) as url:
+        outgoing = OutgoingRequest(
+            url=url,
+            method="POST",
+            target="/",
+            headers=[("Host", "web1")],
+            body=keep_original(RequestFactory().get("/")).body(),
+            timeout=TIMEOUT,
+            connect_timeout=TIMEOUT,
+            extension=Extension(url, None, 4 * TIMEOUT, time.monotonic() - age),
+        )
+        with nullcontext() if is_served else pytest.raises(ConnectionLost):
+            response = asyncio.run(aiohttp_client.send(outgoing)) if is_async else http_client.send(outgoing)
+            close_resources(response)
+            assert response.status_code == 204
