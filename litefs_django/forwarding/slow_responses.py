@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from functools import cache
 from http.client import HTTPException
 from math import inf
+from typing import ClassVar
 
 from litefs_django._litefs.peers.applications import health_check
 from litefs_django._litefs.peers.identity import Identity
@@ -62,6 +63,8 @@ class Extension:
     timeout: float
     began: float
 
+    last_deadline: ClassVar[float] = -inf  # of the request that this process has last extended
+
     def __call__(self, left: float) -> float:
         """Return the seconds to add to a timeout that expires in `left` seconds. Never block."""
         now = time.monotonic()
@@ -74,4 +77,6 @@ class Extension:
         if probe.answered_at < deadline - last_part:
             probe.start(self.identity, last_part)
             return 0.0
-        return min(probe.answered_at + self.timeout, limit) - deadline
+        new_deadline = min(probe.answered_at + self.timeout, limit)
+        Extension.last_deadline = new_deadline
+        return new_deadline - deadline

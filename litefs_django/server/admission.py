@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from collections import Counter, OrderedDict, defaultdict
@@ -16,9 +17,11 @@ from litefs_django.server.ticket import Ticket
 BURST = 30.0  # seconds for which a view may have a queue before it counts as overloaded
 PATIENCE = 3.0  # seconds that a request may wait for an overloaded view
 _CALM = 10.0  # seconds without a refusal, after which an empty queue ends the overload
+_MANY = 16  # active requests that count as a queue; under ASGI, many more start before one waits
 _IDLE_LOAD = 0.1  # of a processor, divided by the places; a request that uses less waits for something
 _PERIOD = 1.0  # seconds for one measurement of a request's load
 _PAUSE = 0.002  # seconds between two additional starts, in which the main thread accepts connections
+_PROCESSORS = os.cpu_count() or 1
 
 
 class Gate:
@@ -36,6 +39,7 @@ class Gate:
         self._max_waiting = max_waiting
         self._max_transfers = max_transfers
         self._is_behind = is_behind
+        self._is_refusing = False
         self._last_deadline = inf
 
         self._queues: defaultdict[View, Queue] = defaultdict(Queue)
@@ -88,7 +92,7 @@ class Gate:
             return
         with self._lock:
             queue = self._queues[ticket.view]
-            if not queue.waiting and ticket.arrived > queue.last_refusal + _CALM:
+            if not queue.waiting and queue.active < _MANY and ticket.arrived > queue.last_refusal + _CALM:
                 queue.since = ticket.arrived
             queue.add(ticket)
             self._waiting += 1
@@ -101,6 +105,8 @@ class Gate:
             return
         with self._lock:
             self.last_response = time.monotonic()
+            queue = self._queues[ticket.view]
+            queue.cost += (ticket.cpu_time() - queue.cost) / 4
             if self.places > 1:
                 self._free_place(ticket)
 
@@ -165,7 +171,7 @@ class Gate:
         if not self._turns:
             return False
         # Outside the lock, because a system call gives up the GIL.
-        is_behind = bool(self._active) and self._is_behind()
+        is_behind = self._is_refusing or (bool(self._active) and self._is_behind())
         with self._lock:
             ticket = self._find_next(is_behind=is_behind)
             if ticket is not None:
@@ -179,6 +185,8 @@ class Gate:
         for queue in self._turns:
             # More threads would take the GIL from the main thread, and the queue would grow in the kernel.
             if is_behind and queue.active:
+                continue
+            if _has_enough_work(queue):
                 continue
             if ticket := self._find_in(queue):
                 return ticket
@@ -267,8 +275,10 @@ class Gate:
                     self._deactivate(ticket)
                 else:
                     self._activate(ticket)
+        self._is_refusing = bool(refused)
         for ticket in refused:
             ticket.decide(False)
+        self._is_refusing = False
 
     def _timed_out(self, queue: Queue, now: float) -> list[Ticket]:
         if now > self._last_deadline:
@@ -276,6 +286,15 @@ class Gate:
         if now < queue.since + BURST + PATIENCE:
             return []
         return [it for it in queue.waiting if now > max(it.arrived + PATIENCE - it.waited_before, it.held_until)]
+
+
+def _has_enough_work(queue: Queue) -> bool:
+    """Return True if further requests of a crowd would only slow down the running ones, and all other pages.
+
+    A request that waits is active for two periods. So this much work keeps a processor busy in any case.
+    """
+    is_crowd = time.monotonic() > queue.since + BURST / 2
+    return is_crowd and queue.active >= _PROCESSORS and queue.active * queue.cost > 2 * _PERIOD
 
 
 def _is_long(queue: Queue) -> bool:

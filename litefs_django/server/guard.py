@@ -58,6 +58,7 @@ class Guard:
         # As many as gunicorn's own worker and its share of the kernel's queue hold.
         self.max_waiting: int = worker.cfg.worker_connections + worker.cfg.backlog // worker.cfg.workers
         self.gate = Gate(places, self.max_waiting, transfers, self._is_behind)
+        self._refusals: dict[tuple[ErrorPage, str], Refusal] = {}
         self._started = time.time()
         self._settings: LiteFSSettings | None = None
         with suppress(ImproperlyConfigured):  # the middleware reports it
@@ -88,13 +89,23 @@ class Guard:
 
     def refuse(self, page: ErrorPage, accept: str) -> Refusal:
         """Count the refusal, and return its response. `accept` is the request's header."""
+        self.count(page)
+        variant = _variant(page, accept)
+        if variant not in self._refusals:
+            self._refusals[variant] = _render(*variant)
+        return self._refusals[variant]
+
+    def rendered(self, page: ErrorPage, accept: str) -> Refusal | None:
+        """Return the response of an earlier refusal. Rendering may run the site's code, and fail."""
+        return self._refusals.get(_variant(page, accept))
+
+    def count(self, page: ErrorPage) -> None:
         if reason := _REASONS.get(page):
             metrics.increment(metrics.refused_requests, reason)
             with suppress(Exception):  # a log handler of the site, perhaps in the event loop
                 warn_rarely("Refusing requests with the status %d (%s)", page.status, reason.replace("_", " "))
         if page is error_pages.OVERLOADED:
             self._watchdog.refused += 1
-        return _render(page, "application/json" if page is not error_pages.HANGING and _wants_json(accept) else "")
 
     def _held_until(self, head: Head) -> float:
         """Return the deadline of a request that is older than this process, or 0."""
@@ -142,12 +153,18 @@ def _as_request(accept: str) -> HttpRequest:
 
 @lru_cache(maxsize=64)
 def _wants_json(accept: str) -> bool:
-    return error_pages.prefers_json(_as_request(accept))
+    try:
+        return error_pages.prefers_json(_as_request(accept))
+    except (LookupError, ValueError):  # a parameter with an unknown encoding
+        return False
 
 
-@lru_cache
+def _variant(page: ErrorPage, accept: str) -> tuple[ErrorPage, str]:
+    is_json = page is not error_pages.HANGING and _wants_json(accept)
+    return page, "application/json" if is_json else ""
+
+
 def _render(page: ErrorPage, accept: str) -> Refusal:
-    """Return the response. It is cached, because a refusal must cost far less than a page."""
     response = page.response(_as_request(accept))
     headers = [(name, value) for name, value in response.items() if name != "Expires"]
     headers.append(("Content-Length", str(len(response.content))))

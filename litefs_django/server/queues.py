@@ -14,6 +14,7 @@ class Queue:
 
     - `open`, `with_place`, `active`: numbers of its requests
     - `since`: the time since which the view has had more requests than it can start
+    - `cost`: the usual CPU time of a request, in seconds
     """
 
     def __init__(self) -> None:
@@ -21,6 +22,7 @@ class Queue:
         self.with_place = 0
         self.active = 0
         self.since = 0.0
+        self.cost = 0.0
         self.last_refusal = -inf
         self.waiting: OrderedDict[Ticket, None] = OrderedDict()
         self._by_path: OrderedDict[str, OrderedDict[Ticket, None]] = OrderedDict()

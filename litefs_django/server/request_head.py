@@ -10,7 +10,7 @@ from urllib.parse import unquote
 
 WAITED = "Litefs-Waited"  # the header with the seconds that a forwarded request has waited on the first node
 
-_MAX_PEEK = 32 << 10  # bytes
+MAX_PEEK = 32 << 10  # bytes
 _REQUEST_LINE = re.compile(r"([A-Z]+) (/[^ ?#]*)\S* HTTP/1\.[01]")
 # These change the path, or mean that the visitor sends more.
 _SPECIAL_HEADERS = {"expect", "script_name", "transfer-encoding", "upgrade"}
@@ -24,12 +24,13 @@ class Head(NamedTuple):
     has_body: bool
     start: str
     waited: str
+    accept: str = ""
 
 
 def peek(connection: socket.socket) -> Head | None:
     """Return the head if a whole, plain request has arrived. It stays in the socket, and gunicorn validates it."""
     try:
-        data = connection.recv(_MAX_PEEK, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+        data = connection.recv(MAX_PEEK, socket.MSG_PEEK | socket.MSG_DONTWAIT)
     except OSError:  # nothing has arrived, or gunicorn will find the connection broken
         return None
     head, empty_line, body = data.partition(b"\r\n\r\n")
@@ -44,4 +45,11 @@ def peek(connection: socket.socket) -> Head | None:
     if headers.get("content-length", "0") != str(len(body)) or not _SPECIAL_HEADERS.isdisjoint(headers):
         return None
     path = unquote(match[2].removeprefix(os.environ.get("SCRIPT_NAME", "")).encode("latin-1"))
-    return Head(match[1], path, bool(body), headers.get("x-request-start", ""), headers.get(WAITED.lower(), ""))
+    return Head(
+        method=match[1],
+        path=path,
+        has_body=bool(body),
+        start=headers.get("x-request-start", ""),
+        waited=headers.get(WAITED.lower(), ""),
+        accept=headers.get("accept", ""),
+    )

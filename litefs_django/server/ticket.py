@@ -40,18 +40,20 @@ class Ticket:
     decide: Callable[[bool], object] = _ignore
     has_left: Callable[[], bool] = _never
     _clock: int | None = None
+    _clock_at_start: float = 0.0
     _measured_at: float = 0.0
     _measured_cpu_time: float | None = None
 
     def run_in_this_thread(self) -> None:
+        self._clock_at_start = time.thread_time()
         self._clock = time.pthread_getcpuclockid(threading.get_ident())
 
     def cpu_time(self) -> float:
-        """Return the seconds that its thread has computed, or 0 if it has no thread."""
+        """Return the seconds that the request has computed, or 0 if it has no thread."""
         if self._clock is None:
             return 0.0
         try:
-            return time.clock_gettime(self._clock)
+            return time.clock_gettime(self._clock) - self._clock_at_start
         except OSError:  # under ASGI, the thread can end before the request
             return 0.0
 

@@ -21,7 +21,8 @@ from litefs_django._litefs import overload
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.system.threads import Loop
 from litefs_django.db.backends.sqlite3.writing.write_locks import longest_write
-from litefs_django.server.admission import Gate
+from litefs_django.forwarding.slow_responses import Extension
+from litefs_django.server.admission import PATIENCE, Gate
 from litefs_django.server.ticket import Ticket
 
 logger = logging.getLogger("litefs_django.server")
@@ -79,9 +80,12 @@ class Watchdog:
         silence = now - self._gate.last_response
         places = self._gate.places
         views = {it.view.without_method for it in stuck}
-        self.is_stuck = silence > STUCK and len(stuck) >= places and (len(views) > 1 or places == 1)
+        is_blocked = len(stuck) >= places and (len(views) > 1 or places == 1)
+        waits_for_primary = now < Extension.last_deadline
+        self.is_stuck = silence > STUCK and is_blocked and not waits_for_primary
         self._report(ages, slow)
-        if self._settings is not None and silence < 2 * _INTERVAL:
+        is_computing = any(self._gate.is_active(it) for it, age in ages.items() if PATIENCE < age < SLOW)
+        if self._settings is not None and (silence < 2 * _INTERVAL or is_computing):
             overload.record_progress(self._settings.run_path)
         if len(hung) >= min(MANY, places):
             self._replace_worker("requests hang", hung)

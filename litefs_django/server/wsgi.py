@@ -14,15 +14,17 @@ from typing import Any
 import gunicorn
 from asgiref.sync import iscoroutinefunction
 from django.core.exceptions import ImproperlyConfigured
+from django.utils.http import http_date
 from gunicorn.workers import gthread
 
-from litefs_django.forwarding.error_pages import Abort
-from litefs_django.server.guard import Guard
-from litefs_django.server.request_head import peek
+from litefs_django.forwarding.error_pages import OVERLOADED, Abort
+from litefs_django.server.guard import Guard, Refusal, record_wait
+from litefs_django.server.request_head import MAX_PEEK, Head, peek
 from litefs_django.server.thread_pool import ThreadPool
 from litefs_django.server.ticket import Ticket
 from litefs_django.server.wsgi_application import Application
 
+_SOCKET_BUFFER = 8 << 10  # bytes that a socket takes without waiting
 _FIRST_BYTES = 100  # milliseconds; a proxy sends its request right after it has connected
 
 
@@ -110,10 +112,17 @@ class _Scheduler(Executor):
             ticket = self._guard.open(head)
         except Abort:  # the application sends the refusal
             return False
-        self._guard.gate.enqueue(ticket, partial(self._start, job, ticket))
+        self._guard.gate.enqueue(ticket, partial(self._start, job, head, ticket))
         return True
 
-    def _start(self, job: _Job, ticket: Ticket, may_run: bool) -> None:
+    def _start(self, job: _Job, head: Head, ticket: Ticket, may_run: bool) -> None:
+        refusal = None if may_run else self._guard.rendered(OVERLOADED, head.accept)
+        if refusal is not None and len(refusal.content) <= _SOCKET_BUFFER:
+            record_wait(ticket)
+            self._guard.count(OVERLOADED)
+            self._guard.gate.close(ticket)
+            job.refuse(head, refusal)
+            return
         threads = self._site_threads if may_run else self._other_threads
         self.application.decided[job.socket] = ticket
         try:
@@ -144,6 +153,16 @@ class _Job:
             return False
         parser = self._connection.parser
         return parser is None or not parser.unreader.buf.getvalue()
+
+    def refuse(self, head: Head, refusal: Refusal) -> None:
+        """Answer without gunicorn and without a thread, because a refusal must cost far less than a page."""
+        lines = [f"HTTP/1.1 {refusal.status} {refusal.reason}", f"Date: {http_date()}", "Connection: close"]
+        lines += [f"{name}: {value}" for name, value in refusal.headers]
+        content = b"" if head.method == "HEAD" else refusal.content
+        with suppress(OSError):  # the visitor has left
+            self.socket.recv(MAX_PEEK, socket.MSG_DONTWAIT)  # unread data would reset the connection
+            self.socket.send("\r\n".join([*lines, "", ""]).encode("latin-1") + content, socket.MSG_DONTWAIT)
+        self.result.set_exception(Abort(OVERLOADED))  # gunicorn then closes the connection
 
     def run(self) -> None:
         try:

@@ -8,6 +8,7 @@ capacity follows from the cost of the page. Beside the crowd, visitors ask for `
 from __future__ import annotations
 
 import asyncio
+import os
 import tempfile
 import time
 from collections.abc import Iterator
@@ -22,7 +23,7 @@ from litefs_django.server.admission import PATIENCE
 from tests.support.oracle.kinds import THREADS
 from tests.support.oracle.replay import INTERFACES, OURS, gunicorn
 
-BURST = 2
+BURST = float(os.environ.get("LITEFS_BENCH_SECONDS", "2"))
 WINDOW = 8
 START = BURST + PATIENCE
 END = START + WINDOW

@@ -178,3 +178,23 @@ def test_a_worker_that_stops_answers_each_request(site: Site) -> None:
     assert site.refused == []
     site.wait(3)
     assert len(site.refused) == 6
+
+
+def test_a_crowd_on_a_heavy_page_gets_few_threads(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(admission, "_PROCESSORS", 2)
+    site.visit("a", 20)
+    site.gate.respond(site.running[0])
+    site.finish(4)
+    assert len(site.running) == 4
+    site.wait(BURST)
+    site.finish(4)
+    assert len(site.running) == 2
+
+
+def test_many_active_requests_count_as_a_queue(monkeypatch: pytest.MonkeyPatch) -> None:
+    site = Site(monkeypatch, places=30)
+    site.visit("a", 20)
+    site.wait(BURST)
+    site.visit("a", 11)
+    site.wait(4)
+    assert len(site.refused) == 1

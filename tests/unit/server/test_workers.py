@@ -424,6 +424,23 @@ def test_probes_fail_only_if_nothing_is_completed(start: Start) -> None:
     server.wait_for(lambda: server.get("/").status == server.get("/litefs/liveness").status, "the probe passes")
 
 
+def test_each_refusal_is_a_whole_response(start: Start) -> None:
+    server = start("")
+    hang(server, "/wait/a/")
+    first = server.get("/wait/a/").read()
+    post = server.send("/wait/a/", "GET", b"a", Content_Length=1, Accept="a/b; c*=unknown''%41")
+    assert server.response(post).read() == first
+
+
+@pytest.mark.parametrize("start", ["wsgi"], indirect=True)
+def test_probes_pass_while_requests_wait_for_a_live_primary(start: Start) -> None:
+    server = start("watchdog.STUCK, watchdog.SLOW, watchdog.Extension.last_deadline = 0.1, 1, float('inf')")
+    hang(server, "/wait/a/")
+    hang(server, "/other/b/", 1)
+    server.wait_for(lambda: "have been running" in server.log, "the requests are logged")
+    assert server.get("/litefs/liveness").status == 200
+
+
 def test_a_frozen_worker_logs_its_stacks(start: Start) -> None:
     server = start("")
     hang(server, "/wait/a/", 1)
