@@ -32,7 +32,7 @@ _TIMEOUT = 100
 
 @dataclass(frozen=True)
 class Answer:
-    status: str  # the code, or the name of the client's exception
+    status: str  # the code, or the client's exception
     checksum: int | None = None
 
 
@@ -70,7 +70,7 @@ def gunicorn(interface: str, worker_class: str, log: Path, *options: str) -> Ite
         "PYTHONPATH": os.pathsep.join(sys.path),
         "SITE_PATH": str(log.parent),
     }
-    with socket.create_server(("127.0.0.1", 0)) as listener, log.open("w") as output:
+    with socket.create_server(("127.0.0.1", 0), backlog=2048) as listener, log.open("w") as output:
         url = f"http://127.0.0.1:{listener.getsockname()[1]}"
         process = subprocess.Popen(
             [*command, f"--bind=fd://{listener.fileno()}"],
@@ -127,7 +127,7 @@ async def _answer(session: aiohttp.ClientSession, request: Request) -> Answer:
     except aiohttp.WSServerHandshakeError as error:
         return Answer(str(error.status))
     except (aiohttp.ClientError, aiohttp.WSMessageTypeError, OSError) as error:
-        return Answer(type(error).__name__)
+        return Answer(f"{method}: {error!r}")
 
 
 async def _exchange_messages(session: aiohttp.ClientSession, url: str, seconds: float) -> Answer:
