@@ -63,7 +63,7 @@ class Extension:
     timeout: float
     began: float
 
-    last_deadline: ClassVar[float] = -inf  # of the request that this process has last extended
+    last_deadline: ClassVar[float] = -inf  # of all requests that this process has extended
 
     def __call__(self, left: float) -> float:
         """Return the seconds to add to a timeout that expires in `left` seconds. Never block."""
@@ -78,5 +78,5 @@ class Extension:
             probe.start(self.identity, last_part)
             return 0.0
         new_deadline = min(probe.answered_at + self.timeout, limit)
-        Extension.last_deadline = new_deadline
+        Extension.last_deadline = max(Extension.last_deadline, new_deadline)
         return new_deadline - deadline
