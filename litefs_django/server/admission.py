@@ -15,7 +15,7 @@ from litefs_django.server.routes import PROBE, View
 from litefs_django.server.ticket import Ticket
 
 BURST = 30.0  # seconds for which a view may have a queue before it counts as overloaded
-PATIENCE = 3.0  # seconds that a request may wait for an overloaded view
+PATIENCE = 2.0  # seconds that a request may wait for an overloaded view
 _CALM = 10.0  # seconds without a refusal, after which an empty queue ends the overload
 _MANY = 16  # active requests that count as a queue; under ASGI, many more start before one waits
 _IDLE_LOAD = 0.1  # of a processor, divided by the places; a request that uses less waits for something
@@ -73,7 +73,7 @@ class Gate:
             queue = self._queues[ticket.view]
             if ticket.view is not PROBE and not ticket.held_until:
                 if self._waiting >= self._max_waiting and len(queue.waiting) >= self.places:
-                    queue.since = -inf  # more than a burst
+                    queue.since = -inf  # this is more than a burst
                     return False
                 # No view gets more transfers than it leaves free.
                 if queue.open - len(queue.waiting) >= self._max_transfers - (self._open - self._waiting):
@@ -95,6 +95,8 @@ class Gate:
             if not queue.waiting and queue.active < _MANY and ticket.arrived > queue.last_refusal + _CALM:
                 queue.since = ticket.arrived
             queue.add(ticket)
+            if _is_long(queue) and not self._places_by_path[ticket.path]:
+                queue.renew(ticket.path)
             self._waiting += 1
             self._turns[queue] = None
         self._advance()
@@ -118,15 +120,11 @@ class Gate:
     def leave(self, ticket: Ticket) -> None:
         """Stop counting the request as running."""
         with self._lock:
-            if ticket not in self._running:
-                return
-            self._running.remove(ticket)
-            self._seconds.update({ticket.view.name: time.monotonic() - ticket.began})
-            self._deactivate(ticket)
-            self._free_place(ticket)
-        self._advance()
+            was_running = self._stop_running(ticket)
+        if was_running:
+            self._advance()
 
-    def close(self, ticket: Ticket) -> None:
+    def close(self, ticket: Ticket, *, start_next: bool = True) -> None:
         with self._lock:
             queue = self._queues[ticket.view]
             queue.open -= 1
@@ -134,12 +132,17 @@ class Gate:
             self._admitted.discard(ticket)
             if ticket in queue.waiting:
                 self._dequeue(ticket)
-        self.leave(ticket)
+            was_running = self._stop_running(ticket)
+        if was_running and start_next:
+            self._advance()
 
     def admitted(self) -> list[Ticket]:
         """Return the open tickets whose requests have started."""
         with self._lock:
             return list(self._admitted)
+
+    def is_crowded(self) -> bool:
+        return self._waiting >= self.places
 
     def is_active(self, ticket: Ticket) -> bool:
         """Return True if the request computes, or has started too recently to tell."""
@@ -154,7 +157,9 @@ class Gate:
 
     def _advance(self) -> None:
         """Start one request for each that arrives or ends. The dispatcher starts any further ones."""
-        if self._start_next():
+        has_more = self._start_next()
+        is_idle = self._dispatcher.interval == _PERIOD
+        if has_more or (self._turns and is_idle):
             self._dispatcher.wake()
 
     def _dispatch(self) -> None:
@@ -176,7 +181,7 @@ class Gate:
             ticket = self._find_next(is_behind=is_behind)
             if ticket is not None:
                 self._admit(ticket)
-            has_more = self._find_next(is_behind=False) is not None
+            has_more = self._find_next(is_behind=is_behind) is not None
         if ticket is not None:
             ticket.decide(True)
         return has_more
@@ -200,7 +205,9 @@ class Gate:
         if queue.with_place >= min(2 * self.places, self._free_places):
             return None
         if self._active_threads < self.places:
-            return next((it for it in candidates if self._places_by_path[it.path] < self.places), None)
+            # Endless loops on one path must leave some CPU time to the others.
+            limit = _MANY // 2 if queue.long_active >= _MANY // 2 else self.places
+            return next((it for it in candidates if self._places_by_path[it.path] < limit), None)
         # One thread is spare for another path, and one more for another view.
         spare = 1 if queue.active else 2
         if self._active_threads < self.places + spare:
@@ -218,6 +225,15 @@ class Gate:
         self._activate(ticket)
         if not ticket.view.is_async:
             self._take_place(ticket)
+
+    def _stop_running(self, ticket: Ticket) -> bool:
+        if ticket not in self._running:
+            return False
+        self._running.remove(ticket)
+        self._seconds.update({ticket.view.name: time.monotonic() - ticket.began})
+        self._deactivate(ticket)
+        self._free_place(ticket)
+        return True
 
     def _dequeue(self, ticket: Ticket) -> None:
         queue = self._queues[ticket.view]
@@ -267,18 +283,26 @@ class Gate:
             for ticket in refused:
                 self._dequeue(ticket)
                 self._queues[ticket.view].last_refusal = now
-            for ticket in self._running:
-                load = ticket.measure_load(now, _PERIOD)
-                if load is None:
-                    continue
-                if load < _IDLE_LOAD / self.places:
-                    self._deactivate(ticket)
-                else:
-                    self._activate(ticket)
+            self._measure(now)
         self._is_refusing = bool(refused)
         for ticket in refused:
             ticket.decide(False)
         self._is_refusing = False
+
+    def _measure(self, now: float) -> None:
+        for queue in self._queues.values():
+            queue.long_active = 0
+        for ticket in self._running:
+            load = ticket.measure_load(now, _PERIOD)
+            if load is None:
+                continue
+            if load < _IDLE_LOAD / self.places:
+                self._deactivate(ticket)
+            else:
+                self._activate(ticket)
+                # Streams and views that poll may compute a little for a long time.
+                if ticket.has_place and load > _IDLE_LOAD / _MANY:
+                    self._queues[ticket.view].long_active += 1
 
     def _timed_out(self, queue: Queue, now: float) -> list[Ticket]:
         if now > self._last_deadline:
@@ -293,6 +317,8 @@ def _has_enough_work(queue: Queue) -> bool:
 
     A request that waits is active for two periods. So this much work keeps a processor busy in any case.
     """
+    if queue.long_active >= _MANY:
+        return True
     is_crowd = time.monotonic() > queue.since + BURST / 2
     return is_crowd and queue.active >= _PROCESSORS and queue.active * queue.cost > 2 * _PERIOD
 

@@ -13,6 +13,7 @@ class Queue:
     """The requests of one view. Its paths take turns, because one view may serve a whole site. Not thread-safe.
 
     - `open`, `with_place`, `active`: numbers of its requests
+    - `long_active`: those that were still active after their first seconds, at the last review
     - `since`: the time since which the view has had more requests than it can start
     - `cost`: the usual CPU time of a request, in seconds
     """
@@ -21,6 +22,7 @@ class Queue:
         self.open = 0
         self.with_place = 0
         self.active = 0
+        self.long_active = 0
         self.since = 0.0
         self.cost = 0.0
         self.last_refusal = -inf
@@ -36,6 +38,10 @@ class Queue:
         del self._by_path[ticket.path][ticket]
         if not self._by_path[ticket.path]:
             del self._by_path[ticket.path]
+
+    def renew(self, path: str) -> None:
+        """Make this path the newest. Otherwise, a crowd on new paths would always go before it."""
+        self._by_path.move_to_end(path)
 
     def oldest(self) -> Ticket:
         return next(iter(self.waiting))

@@ -41,6 +41,7 @@ class Ticket:
     has_left: Callable[[], bool] = _never
     _clock: int | None = None
     _clock_at_start: float = 0.0
+    _load: float | None = None
     _measured_at: float = 0.0
     _measured_cpu_time: float | None = None
 
@@ -58,14 +59,16 @@ class Ticket:
             return 0.0
 
     def measure_load(self, now: float, period: float) -> float | None:
-        """Return the share of a processor that its thread has used, once after each `period`. Otherwise return None.
+        """Return the share of a processor that its thread has used in the last whole `period`.
 
-        The first period has no result, because each request computes at its start.
+        Return None for two periods: the first does not count, because each request computes at its start.
         """
         seconds = now - (self._measured_at or self.began)
         if seconds < period:
-            return None
+            return self._load
         before = self._measured_cpu_time
         self._measured_at = now
         self._measured_cpu_time = self.cpu_time()
-        return None if before is None else (self._measured_cpu_time - before) / seconds
+        if before is not None:
+            self._load = (self._measured_cpu_time - before) / seconds
+        return self._load

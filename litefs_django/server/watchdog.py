@@ -22,18 +22,21 @@ from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.system.threads import Loop
 from litefs_django.db.backends.sqlite3.writing.write_locks import longest_write
 from litefs_django.forwarding.slow_responses import Extension
-from litefs_django.server.admission import PATIENCE, Gate
+from litefs_django.server.admission import Gate
 from litefs_django.server.ticket import Ticket
 
 logger = logging.getLogger("litefs_django.server")
 
 # Seconds that a request has been running.
+_MEASURED = 3.0  # by then, the gate knows whether it computes
 STUCK = 8.0
 SLOW = 30.0
 HUNG = 90.0
 
 MANY = 8  # requests
 _MANY_COMPUTING = 3
+_MAX_SWITCHING = 32
+_SHORT_SWITCH_INTERVAL = 0.0005  # seconds
 _INTERVAL = 1.0
 _MEMORY = 60  # intervals
 _REPORT_EVERY = 5  # intervals
@@ -51,6 +54,7 @@ class Watchdog:
         self._worker = worker
         self._settings = settings
         self._checks = 0
+        self._usual_interval = 0.0  # while the short one is set
         self._history = deque([(0, Counter[str]())], maxlen=_MEMORY)  # `refused`, and the time of each view
         self._due_since: dict[Ticket, float] = {}
         self._next_log = 0.0
@@ -84,7 +88,9 @@ class Watchdog:
         waits_for_primary = now < Extension.last_deadline
         self.is_stuck = silence > STUCK and is_blocked and not waits_for_primary
         self._report(ages, slow)
-        is_computing = any(self._gate.is_active(it) for it, age in ages.items() if PATIENCE < age < SLOW)
+        computing = [age for it, age in ages.items() if age > _MEASURED and self._gate.is_active(it)]
+        self._share_gil(len(computing))
+        is_computing = any(age < SLOW for age in computing)
         if self._settings is not None and (silence < 2 * _INTERVAL or is_computing):
             overload.record_progress(self._settings.run_path)
         if len(hung) >= min(MANY, places):
@@ -97,6 +103,16 @@ class Watchdog:
             self._next_log = now + SLOW
             self._logged = set(slow)
             logger.warning("Requests have been running for more than %g s: %s", SLOW, _describe(slow))
+
+    def _share_gil(self, computing: int) -> None:
+        """After each system call, a page waits for one switch interval of each thread that computes."""
+        # Each thread that waits for the GIL wakes up once in an interval, which is expensive for many.
+        if _MANY_COMPUTING <= computing <= _MAX_SWITCHING:
+            self._usual_interval = self._usual_interval or sys.getswitchinterval()
+            sys.setswitchinterval(_SHORT_SWITCH_INTERVAL)
+        elif self._usual_interval:
+            sys.setswitchinterval(self._usual_interval)
+            self._usual_interval = 0.0
 
     def _report(self, ages: dict[Ticket, float], slow: list[Ticket]) -> None:
         self._checks += 1

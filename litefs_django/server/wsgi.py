@@ -5,10 +5,11 @@ from __future__ import annotations
 import resource
 import select
 import socket
+import time
 from collections.abc import Callable
-from concurrent.futures import Executor, Future
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import gunicorn
@@ -17,7 +18,8 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.http import http_date
 from gunicorn.workers import gthread
 
-from litefs_django.forwarding.error_pages import OVERLOADED, Abort
+from litefs_django.forwarding.error_pages import OVERLOADED, Abort, ErrorPage
+from litefs_django.forwarding.log import warn_rarely
 from litefs_django.server.guard import Guard, Refusal, record_wait
 from litefs_django.server.request_head import MAX_PEEK, Head, peek
 from litefs_django.server.thread_pool import ThreadPool
@@ -25,7 +27,7 @@ from litefs_django.server.ticket import Ticket
 from litefs_django.server.wsgi_application import Application
 
 _SOCKET_BUFFER = 8 << 10  # bytes that a socket takes without waiting
-_FIRST_BYTES = 100  # milliseconds; a proxy sends its request right after it has connected
+_FIRST_BYTES = 1.0  # seconds; a proxy sends its request right after it has connected
 
 
 class Worker(gthread.ThreadWorker):
@@ -46,6 +48,7 @@ class Worker(gthread.ThreadWorker):
         wanted = guard.max_waiting + 2 * self.cfg.worker_connections
         max_files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         self.worker_connections = max(self.cfg.worker_connections, min(wanted, max_files // 2))
+        self._gate = guard.gate
         self.tpool = _Scheduler(self.wsgi, guard)
         self.wsgi = self.tpool.application
         super().run()
@@ -61,20 +64,35 @@ class Worker(gthread.ThreadWorker):
                 connection.sock.shutdown(socket.SHUT_RD)
         return keeps_connection
 
-    if gunicorn.version_info < (24,):
+    def accept(self, *args: Any) -> None:
+        """Accept many connections at once, with few system calls: each one gives up the GIL.
 
-        def accept(self, server: object, listener: socket.socket) -> None:
-            """Start a thread at once. gunicorn would wait for the first bytes, and drop the request at a shutdown."""
-            with suppress(BlockingIOError, ConnectionAbortedError):
+        Before 24, gunicorn also passes the address. It would wait for the first bytes, and drop the request at a stop.
+        """
+        listener = args[-1]
+        address = _address_of(listener)
+        for _ in range(self.cfg.threads):
+            try:
                 connection, client = listener.accept()
-                self.nr_conns += 1
-                self.enqueue_req(gthread.TConn(self.cfg, connection, client, server))
+            except (BlockingIOError, ConnectionAbortedError):
+                return
+            self.nr_conns += 1
+            self.enqueue_req(gthread.TConn(self.cfg, connection, client, address))
+            if not self._gate.is_crowded() or not self.is_accepting():
+                return  # other workers get their share
+
+    if gunicorn.version_info < (24,):
 
         def handle_request(self, request: Any, connection: object) -> Any:
             """gunicorn 21 would accept a visitor's SCRIPT_NAME, and X_FORWARDED_FOR as X-Forwarded-For."""
             if not hasattr(self.cfg, "header_map"):
                 request.headers = [(name, value) for name, value in request.headers if "_" not in name]
             return super().handle_request(request, connection)
+
+
+@cache
+def _address_of(listener: socket.socket) -> object:
+    return listener.getsockname()
 
 
 class _Scheduler(Executor):
@@ -87,49 +105,65 @@ class _Scheduler(Executor):
         self._guard = guard
         self._site_threads = ThreadPool(max_idle=2 * guard.gate.places)
         self._other_threads = ThreadPool(max_idle=guard.gate.places)
+        self._polling_threads = ThreadPoolExecutor(guard.gate.places)
         self.application = Application(site, guard, self._site_threads)
 
     def submit(self, handle: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         job = _Job(handle, *args)
-        if not self._enqueue(job):
-            self._other_threads.run(partial(self._receive, job))
+        if not job.can_peek():
+            self._receive(job)
+        elif not self._enqueue(job):
+            with suppress(RuntimeError):  # no further thread can start, but the pool has queued the job
+                self._polling_threads.submit(self._await_first_bytes, job, time.monotonic() + _FIRST_BYTES)
         return job.result
 
-    def _receive(self, job: _Job) -> None:
-        if job.can_peek():
-            poll = select.poll()
-            poll.register(job.socket, select.POLLIN)
-            poll.poll(_FIRST_BYTES)
+    def _await_first_bytes(self, job: _Job, deadline: float) -> None:
+        poll = select.poll()
+        poll.register(job.socket, select.POLLIN)
+        poll.poll(1000 * max(0.0, deadline - time.monotonic()))
         if not self._enqueue(job):
-            job.run()
+            self._receive(job)
+
+    def _receive(self, job: _Job) -> None:
+        try:
+            self._other_threads.run(job.run)
+        except RuntimeError as error:
+            job.fail(error)
 
     def _enqueue(self, job: _Job) -> bool:
         """Return False if the request needs a thread first."""
-        head = peek(job.socket) if job.can_peek() else None
+        head = peek(job.socket)
         if head is None:
             return False
         try:
             ticket = self._guard.open(head)
-        except Abort:  # the application sends the refusal
-            return False
+        except Abort as abort:
+            return self._refuse(job, head, abort.page)
         self._guard.gate.enqueue(ticket, partial(self._start, job, head, ticket))
         return True
 
+    def _refuse(self, job: _Job, head: Head, page: ErrorPage) -> bool:
+        """Return False if the application must send the refusal, in a thread."""
+        refusal = self._guard.rendered(page, head.accept)
+        if refusal is None or len(refusal.content) > _SOCKET_BUFFER:
+            return False
+        self._guard.count(page)
+        job.refuse(head, refusal)
+        return True
+
     def _start(self, job: _Job, head: Head, ticket: Ticket, may_run: bool) -> None:
-        refusal = None if may_run else self._guard.rendered(OVERLOADED, head.accept)
-        if refusal is not None and len(refusal.content) <= _SOCKET_BUFFER:
+        if not may_run and self._refuse(job, head, OVERLOADED):
             record_wait(ticket)
-            self._guard.count(OVERLOADED)
             self._guard.gate.close(ticket)
-            job.refuse(head, refusal)
             return
         threads = self._site_threads if may_run else self._other_threads
         self.application.decided[job.socket] = ticket
         try:
             threads.run(job.run, then=partial(self._end, job, ticket))
-        except RuntimeError as error:  # no thread can start, so gunicorn closes the connection
-            job.result.set_exception(error)
-            self._end(job, ticket)
+        except RuntimeError as error:
+            del self.application.decided[job.socket]
+            self._guard.gate.close(ticket, start_next=False)
+            job.fail(error)
 
     def _end(self, job: _Job, ticket: Ticket) -> None:
         # gunicorn does not call the application for a malformed request.
@@ -154,6 +188,12 @@ class _Job:
         parser = self._connection.parser
         return parser is None or not parser.unreader.buf.getvalue()
 
+    def fail(self, error: RuntimeError) -> None:
+        """Let gunicorn close the connection, because no thread can start."""
+        self.result.set_exception(error)
+        with suppress(Exception):  # a log handler of the site
+            warn_rarely("Closing connections: %s. Raise the service's TasksMax.", error)
+
     def refuse(self, head: Head, refusal: Refusal) -> None:
         """Answer without gunicorn and without a thread, because a refusal must cost far less than a page."""
         lines = [f"HTTP/1.1 {refusal.status} {refusal.reason}", f"Date: {http_date()}", "Connection: close"]
@@ -162,7 +202,7 @@ class _Job:
         with suppress(OSError):  # the visitor has left
             self.socket.recv(MAX_PEEK, socket.MSG_DONTWAIT)  # unread data would reset the connection
             self.socket.send("\r\n".join([*lines, "", ""]).encode("latin-1") + content, socket.MSG_DONTWAIT)
-        self.result.set_exception(Abort(OVERLOADED))  # gunicorn then closes the connection
+        self.result.set_exception(ConnectionAbortedError())  # gunicorn then closes the connection
 
     def run(self) -> None:
         try:

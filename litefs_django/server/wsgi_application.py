@@ -67,7 +67,7 @@ class Application:
         if ticket is None:
             ticket = self._guard.open(_head(environ))
             stack.callback(self._guard.gate.close, ticket)
-        ticket.is_upgrade = "HTTP_UPGRADE" in environ
+        ticket.is_upgrade = environ.get("HTTP_UPGRADE") not in (None, "h2c")  # some clients offer h2c in each request
         ticket.has_left = partial(_has_left, environ["gunicorn.socket"])
         if _has_body(environ):
             upload = self._guard.new_upload(ticket)

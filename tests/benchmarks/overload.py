@@ -1,6 +1,6 @@
 """One worker under a lasting overload, without Caddy and LiteFS. Arguments select crowds and interfaces.
 
-A burst may last for BURST seconds here, and the figures are those of the WINDOW seconds after its first refusals. The
+A burst may last for LITEFS_BENCH_SECONDS (2) here. The figures are those after the first refusals. The
 capacity follows from the cost of the page. Beside the crowd, visitors ask for `another path` of its view, and for
 `another view`. Both pages wait for 0.2 s.
 """
@@ -24,7 +24,7 @@ from tests.support.oracle.kinds import THREADS
 from tests.support.oracle.replay import INTERFACES, OURS, gunicorn
 
 BURST = float(os.environ.get("LITEFS_BENCH_SECONDS", "2"))
-WINDOW = 8
+WINDOW = max(8, BURST)
 START = BURST + PATIENCE
 END = START + WINDOW
 TIMEOUT = 8
@@ -35,8 +35,12 @@ OTHER_RATE = 8
 CROWDS = {
     "quick": ("/view0/0/?compute=0.01", 100, 300),
     "computes": ("/view0/0/?compute=0.05", 20, 100),
+    "many_paths": ("/view0/{number}/?compute=0.05", 20, 100),
+    "slightly_more": ("/view0/0/?compute=0.05", 20, 26),
     "heavy": ("/view0/0/?compute=0.5", 2, 20),
     "waits": ("/view0/0/?wait=1", THREADS, 80),
+    "waits_long": ("/view0/0/?wait=6", THREADS / 6, 4),
+    "loops": ("/view0/0/?compute=60", 0, 1),
     "hangs": ("/view0/0/?wait=60", 0, 20),
     "hangs_anywhere": ("/view2/{number}/?wait=60", 0, 20),
 }
@@ -95,6 +99,8 @@ def _figures(crowd: str, visits: list[Visit], *others: list[Visit]) -> Iterator[
     served = sum(it.status == 200 and START <= it.began + it.seconds < END for it in visits)
     late = [it for it in visits if it.began >= START]
     yield "served", served / WINDOW / capacity if capacity else None
+    early = sum(it.status == 200 and it.began + it.seconds < START for it in visits)
+    yield "served before", early / START / capacity if capacity else None
     yield "slowest 503, s", max((it.seconds for it in late if it.status == 503), default=None)
     yield "no answer", sum(not it.status for it in late) / len(late)
     for name, group in zip(OTHERS, others, strict=True):

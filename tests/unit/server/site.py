@@ -6,6 +6,7 @@ import asyncio
 import gc
 import hashlib
 import os
+import sys
 import threading
 import time
 from collections.abc import AsyncIterator, Iterator
@@ -151,6 +152,7 @@ urlpatterns = [
     path("litefs/metrics", wait_for_gate, {"name": "metrics"}),
     path("litefs/primary", wait_for_gate, {"name": "primary"}),
     path("counters/", lambda request: HttpResponse(generate_latest())),
+    path("interval/", lambda request: HttpResponse(sys.getswitchinterval())),
     path("events/", events),
     path("ranges/", ranges),
     path("wait/<name>/", wait_for_gate),

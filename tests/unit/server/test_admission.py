@@ -134,6 +134,15 @@ def test_only_a_lasting_overload_is_refused(site: Site) -> None:
     assert [ticket.path for ticket in site.refused] == ["a"] * 106
 
 
+def test_a_crawler_does_not_starve_a_popular_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    site = Site(monkeypatch, places=1)
+    for path in ("a1", "a", "a2", "a3"):
+        site.visit(path)
+    site.wait(4)
+    site.visit("a")
+    assert site.finish(2) == "a1 a"
+
+
 def test_an_overload_ends(site: Site) -> None:
     site.overload()
     site.wait(11)
@@ -151,7 +160,7 @@ def test_a_full_queue_is_an_overload(site: Site) -> None:
 
 
 @pytest.mark.parametrize("paths", [("a", "a"), ("a1", "a2")])
-@pytest.mark.parametrize(("seconds", "first"), [(2, 0), (4, 1)])
+@pytest.mark.parametrize(("seconds", "first"), [(1, 0), (4, 1)])
 def test_in_a_long_queue_the_newest_goes_first(
     monkeypatch: pytest.MonkeyPatch, paths: tuple[str, str], seconds: int, first: int
 ) -> None:
@@ -176,7 +185,7 @@ def test_a_worker_that_stops_answers_each_request(site: Site) -> None:
     site.gate.stop_within(20)
     site.wait(15)
     assert site.refused == []
-    site.wait(3)
+    site.wait(4)
     assert len(site.refused) == 6
 
 
@@ -197,4 +206,13 @@ def test_many_active_requests_count_as_a_queue(monkeypatch: pytest.MonkeyPatch) 
     site.wait(BURST)
     site.visit("a", 11)
     site.wait(4)
-    assert len(site.refused) == 1
+    assert (len(site.running), len(site.refused)) == (20, 11)
+
+
+def test_endless_loops_do_not_take_all_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    site = Site(monkeypatch, places=16)
+    for _ in range(10):
+        site.visit("a1")
+        site.wait(3)
+    site.visit("a2", 4)
+    assert [ticket.path for ticket in site.running] == ["a1"] * 8 + ["a2"] * 4

@@ -71,6 +71,24 @@ def test_requests_wait_without_a_thread(start: Start) -> None:
     assert {server.response(each).status for each in waiting} == {200}
 
 
+@pytest.mark.parametrize("start", ["wsgi"], indirect=True)
+def test_a_worker_survives_the_limit_on_threads(start: Start) -> None:
+    server = start(
+        "import threading\n"
+        "def start_few(thread, start=threading.Thread.start):\n"
+        "    if threading.active_count() > 15: raise RuntimeError('no thread')\n"
+        "    start(thread)\n"
+        "threading.Thread.start = start_few"
+    )
+    worker = server.worker
+    uploads = [server.send("/", "POST", Content_Length=2) for _ in range(20)]
+    server.wait_for(lambda: "Closing connections: no thread" in server.log, "the limit is reached")
+    for upload in uploads:
+        upload.close()
+    server.wait_for(lambda: worker.num_threads() < 15, "the threads have ended")
+    assert server.worker == worker
+
+
 def test_malformed_and_pipelined_requests_keep_no_place(start: Start) -> None:
     server = start("")
     for _ in range(2 * PLACES):
@@ -439,6 +457,17 @@ def test_probes_pass_while_requests_wait_for_a_live_primary(start: Start) -> Non
     hang(server, "/other/b/", 1)
     server.wait_for(lambda: "have been running" in server.log, "the requests are logged")
     assert server.get("/litefs/liveness").status == 200
+
+
+@pytest.mark.parametrize("start", ["wsgi"], indirect=True)
+def test_the_switch_interval_is_short_only_beside_long_computations(start: Start) -> None:
+    server = start("admission._IDLE_LOAD, watchdog._MEASURED = -1, 0.3")
+    usual = float(server.get("/interval/").read())
+    assert usual == pytest.approx(0.005)
+    hang(server, "/wait/a/", 3)
+    server.wait_for(lambda: float(server.get("/interval/").read()) < 0.001, "it is short")
+    server.open_gate()
+    server.wait_for(lambda: float(server.get("/interval/").read()) == usual, "it is as before")
 
 
 def test_a_frozen_worker_logs_its_stacks(start: Start) -> None:
