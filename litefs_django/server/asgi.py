@@ -225,7 +225,8 @@ class _Response:
             self._begin(message["headers"])
         body = message.get("body", b"")
         self._size += len(body)
-        if message["type"] == _BODY and self._size >= BLOCK:
+        self._ticket.is_download = self._size >= BLOCK
+        if message["type"] == _BODY and self._ticket.is_download:
             await self._keep(body, is_last=not message.get("more_body", False))
             await asyncio.sleep(0)  # a stream that never waits must not block the event loop
         else:

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
+from django.db import connections
 from django.http import HttpRequest
 
 from litefs_django import conf, metrics
@@ -65,6 +66,7 @@ class Guard:
             self._settings = conf.get_settings() if conf.is_enabled_in_settings() else None
         self._watchdog = Watchdog(self.gate, worker, self._settings)
         metrics.create_server_series(_REASONS.values())
+        self._prepare_refusals()
         self.gate.start()
         self._watchdog.start()
 
@@ -106,6 +108,13 @@ class Guard:
                 warn_rarely("Refusing requests with the status %d (%s)", page.status, reason.replace("_", " "))
         if page is error_pages.OVERLOADED:
             self._watchdog.refused += 1
+
+    def _prepare_refusals(self) -> None:
+        """In an overload, loading the templates would take many seconds."""
+        for accept in ("application/json", ""):
+            with suppress(Exception):  # the first refusal tries again, and reports the error
+                self._refusals[error_pages.OVERLOADED, accept] = _render(error_pages.OVERLOADED, accept)
+        connections.close_all()
 
     def _held_until(self, head: Head) -> float:
         """Return the deadline of a request that is older than this process, or 0."""

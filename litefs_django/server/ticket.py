@@ -26,6 +26,7 @@ class Ticket:
     - `held_until`: the later deadline of a request that has waited for the start of this process
     - `began`: 0 until the request may run
     - `is_upgrade`: True if the site may take over the connection, as for a WebSocket under WSGI
+    - `is_download`: True once the response is larger than the socket's buffer
     - `has_left`: returns True if the visitor has disconnected
     """
 
@@ -37,6 +38,7 @@ class Ticket:
     began: float = 0.0
     has_place: bool = False
     is_upgrade: bool = False
+    is_download: bool = False
     decide: Callable[[bool], object] = _ignore
     has_left: Callable[[], bool] = _never
     _clock: int | None = None

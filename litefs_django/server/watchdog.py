@@ -24,6 +24,7 @@ from litefs_django.db.backends.sqlite3.writing.write_locks import longest_write
 from litefs_django.forwarding.slow_responses import Extension
 from litefs_django.server.admission import Gate
 from litefs_django.server.ticket import Ticket
+from litefs_django.server.tuning import Tuning
 
 logger = logging.getLogger("litefs_django.server")
 
@@ -35,8 +36,6 @@ HUNG = 90.0
 
 MANY = 8  # requests
 _MANY_COMPUTING = 3
-_MAX_SWITCHING = 32
-_SHORT_SWITCH_INTERVAL = 0.0005  # seconds
 _INTERVAL = 1.0
 _MEMORY = 60  # intervals
 _REPORT_EVERY = 5  # intervals
@@ -54,7 +53,7 @@ class Watchdog:
         self._worker = worker
         self._settings = settings
         self._checks = 0
-        self._usual_interval = 0.0  # while the short one is set
+        self._tuning = Tuning()
         self._history = deque([(0, Counter[str]())], maxlen=_MEMORY)  # `refused`, and the time of each view
         self._due_since: dict[Ticket, float] = {}
         self._next_log = 0.0
@@ -89,7 +88,8 @@ class Watchdog:
         self.is_stuck = silence > STUCK and is_blocked and not waits_for_primary
         self._report(ages, slow)
         computing = [age for it, age in ages.items() if age > _MEASURED and self._gate.is_active(it)]
-        self._share_gil(len(computing))
+        self._tuning.share_gil(len(computing))
+        self._tuning.save_memory(sum(ticket.is_download for ticket in self._gate.admitted()))
         is_computing = any(age < SLOW for age in computing)
         if self._settings is not None and (silence < 2 * _INTERVAL or is_computing):
             overload.record_progress(self._settings.run_path)
@@ -103,16 +103,6 @@ class Watchdog:
             self._next_log = now + SLOW
             self._logged = set(slow)
             logger.warning("Requests have been running for more than %g s: %s", SLOW, _describe(slow))
-
-    def _share_gil(self, computing: int) -> None:
-        """After each system call, a page waits for one switch interval of each thread that computes."""
-        # Each thread that waits for the GIL wakes up once in an interval, which is expensive for many.
-        if _MANY_COMPUTING <= computing <= _MAX_SWITCHING:
-            self._usual_interval = self._usual_interval or sys.getswitchinterval()
-            sys.setswitchinterval(_SHORT_SWITCH_INTERVAL)
-        elif self._usual_interval:
-            sys.setswitchinterval(self._usual_interval)
-            self._usual_interval = 0.0
 
     def _report(self, ages: dict[Ticket, float], slow: list[Ticket]) -> None:
         self._checks += 1

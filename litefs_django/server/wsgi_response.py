@@ -91,7 +91,8 @@ class Response:
         can_pause = self._gate.places > 1  # a download must not keep the only place
         for data in self._result:
             size += len(data)
-            if size < BLOCK:
+            self._ticket.is_download = size >= BLOCK
+            if not self._ticket.is_download:
                 self._write(data)
             elif can_pause and (self._is_file or isinstance(self._result, _File)):
                 self._gate.pause(self._ticket)

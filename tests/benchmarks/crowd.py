@@ -75,7 +75,7 @@ def deploy(project: Project, side: str, server: str) -> None:
 
 def restart_site(machines: Machines) -> None:
     """Drop the queues and the memory that the last row has left."""
-    machines.run(1, "systemctl stop litefs-site.socket litefs-site; systemctl start litefs-site")
+    machines.run(1, "systemctl stop litefs-site.socket litefs-site; systemctl restart caddy litefs-site")
     wait_until(lambda: request(machines, 1, text="again")[0] == 200, "the site is back")
 
 

@@ -169,7 +169,7 @@ def test_a_proxy_can_send_the_rest_of_a_refused_upload(start: Start) -> None:
 @pytest.mark.parametrize("view", ["large", "stream"])
 def test_slow_downloads_take_no_place_and_little_memory(start: Start, view: str) -> None:
     """The view ends, with any read transaction of its stream, before the visitor has read anything."""
-    server = start("import ctypes\nctypes.CDLL(None).mallopt(-3, 1 << 20)")  # or glibc keeps the freed memory
+    server = start("from litefs_django.server import tuning\ntuning._MANY_DOWNLOADS = 1")
     pieces = 600
     before, downloads = server.worker.memory_info().rss, []
     for count in range(1, PLACES + 3):
@@ -442,8 +442,8 @@ def test_probes_fail_only_if_nothing_is_completed(start: Start) -> None:
     server.wait_for(lambda: server.get("/").status == server.get("/litefs/liveness").status, "the probe passes")
 
 
-def test_each_refusal_is_a_whole_response(start: Start) -> None:
-    server = start("")
+def test_the_refusal_is_rendered_before_the_overload(start: Start) -> None:
+    server = start("watchdog.Watchdog.start = lambda _: delattr(guard, '_render')")
     hang(server, "/wait/a/")
     first = server.get("/wait/a/").read()
     post = server.send("/wait/a/", "GET", b"a", Content_Length=1, Accept="a/b; c*=unknown''%41")
