@@ -109,6 +109,10 @@ class Gate:
             self.last_response = time.monotonic()
             queue = self._queues[ticket.view]
             queue.cost += (ticket.cpu_time() - queue.cost) / 4
+            if queue.active > _MANY + 1:
+                queue.last_crowded = self.last_response
+            if ticket.began > queue.last_crowded:
+                queue.duration += (self.last_response - ticket.began - queue.duration) / 4
             if self.places > 1:
                 self._free_place(ticket)
 
@@ -313,14 +317,17 @@ class Gate:
 
 
 def _has_enough_work(queue: Queue) -> bool:
-    """Return True if further requests of a crowd would only slow down the running ones, and all other pages.
-
-    A request that waits is active for two periods. So this much work keeps a processor busy in any case.
-    """
+    """Return True if further requests of a crowd would only slow down the running ones, and all other pages."""
     if queue.long_active >= _MANY:
         return True
-    is_crowd = time.monotonic() > queue.since + BURST / 2
-    return is_crowd and queue.active >= _PROCESSORS and queue.active * queue.cost > 2 * _PERIOD
+    if time.monotonic() < queue.since + BURST / 2:
+        return False
+    # A processor stays busy if the active requests have work for as long as each of them stays active.
+    work = queue.active * queue.cost
+    if queue.active > _MANY and _is_long(queue) and work > queue.duration:
+        return True
+    # A request that waits is active for two periods at most.
+    return queue.active >= _PROCESSORS and work > 2 * _PERIOD
 
 
 def _is_long(queue: Queue) -> bool:

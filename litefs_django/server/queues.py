@@ -16,6 +16,8 @@ class Queue:
     - `long_active`: those that were still active after their first seconds, at the last review
     - `since`: the time since which the view has had more requests than it can start
     - `cost`: the usual CPU time of a request, in seconds
+    - `duration`: the usual seconds until the response, while few requests are active
+    - `last_crowded`: the last time at which many were active
     """
 
     def __init__(self) -> None:
@@ -25,6 +27,8 @@ class Queue:
         self.long_active = 0
         self.since = 0.0
         self.cost = 0.0
+        self.duration = 0.0
+        self.last_crowded = -inf
         self.last_refusal = -inf
         self.waiting: OrderedDict[Ticket, None] = OrderedDict()
         self._by_path: OrderedDict[str, OrderedDict[Ticket, None]] = OrderedDict()

@@ -216,3 +216,18 @@ def test_endless_loops_do_not_take_all_threads(monkeypatch: pytest.MonkeyPatch) 
         site.wait(3)
     site.visit("a2", 4)
     assert [ticket.path for ticket in site.running] == ["a1"] * 8 + ["a2"] * 4
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(0.01, 17), (1.0, 40)])
+def test_an_overload_gets_many_threads_only_if_its_page_waits(
+    monkeypatch: pytest.MonkeyPatch, seconds: float, expected: int
+) -> None:
+    site = Site(monkeypatch, places=40)
+    monkeypatch.setattr(Ticket, "cpu_time", lambda _: 0.005)
+    site.visit("a")
+    site.now += seconds
+    site.gate.respond(site.running[0])
+    site.visit("a", 150)
+    site.now += BURST
+    site.finish(40)
+    assert len(site.running) == expected
