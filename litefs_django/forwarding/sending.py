@@ -57,7 +57,7 @@ class Forwarder:
         # Well below the timeout for a response, to be sure that nothing was sent.
         self._connect_timeout = min(CONNECT_TIMEOUT, settings.forwarding_timeout / 2)
         self._began = time.monotonic()
-        # The first signature is short, so that a primary that was frozen does not start a request after its 504.
+        # The first signature expires soon, so a primary that was frozen does not start a request after its 504.
         self._queue_time = 0.0
 
     def is_this_node(self, primary: Node | None) -> bool:

@@ -47,7 +47,7 @@ class Gate:
         self._open = 0
         self._waiting = 0
 
-        # Each of these contains the next one.
+        # Each set is a superset of the next one.
         self._admitted: set[Ticket] = set()
         self._running: set[Ticket] = set()
         self._active: set[Ticket] = set()

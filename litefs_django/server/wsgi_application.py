@@ -30,7 +30,7 @@ _START = "HTTP_X_REQUEST_START"
 class Application:
     """Receives the body, waits for a place, runs `site` in one of `threads`, and sends the response.
 
-    `decided` has the requests that have already waited, without a thread. If they may run, they are in such a thread.
+    `decided` has the requests that have already waited without a thread. Admitted ones arrive in one of `threads`.
     """
 
     def __init__(self, site: Callable[..., Any], guard: Guard, threads: ThreadPool) -> None:

@@ -25,7 +25,7 @@ _PROMPT = 0.2  # seconds for the rest of a response, after which the visitor cou
 class Response:
     """Files and the first block, which fits into the socket, go out directly; the rest by a `_Sender`.
 
-    All code of the site runs in `thread`, or without one in the caller's thread.
+    All code of the site runs in `thread`, or in the caller's thread if `thread` is None.
     """
 
     def __init__(
