@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import logging
 import os
-import threading
-import time
+from contextlib import suppress
 from functools import cache
 
 from django.db import connections
 
 from litefs_django import conf
+from litefs_django._litefs.system.threads import Loop
 from litefs_django.files import read_only_copies
 
 logger = logging.getLogger("litefs_django.files")
@@ -20,30 +20,27 @@ _INTERVAL = 5.0  # seconds
 
 def start(**kwargs: object) -> None:
     """Start the thread, unless this process has it."""
-    _start_in(os.getpid())
+    with suppress(RuntimeError):  # the process has too many threads; the next request tries again
+        _start_in(os.getpid())
 
 
 @cache
 def _start_in(process: int) -> None:
     if conf.is_enabled() and not conf.is_test_run():
-        threading.Thread(target=_run, name="litefs-upload-copies", daemon=True).start()
+        Loop("upload-copies", _Sweeper().sweep, _INTERVAL).start()
 
 
-def _run() -> None:
-    has_failed = False
-    while True:
-        time.sleep(_INTERVAL)
+class _Sweeper:
+    def __init__(self) -> None:
+        self._has_failed = False
+
+    def sweep(self) -> None:
         try:
-            _sweep()
-            has_failed = False
-        except Exception as error:
-            if not has_failed:
+            read_only_copies.sweep()
+            self._has_failed = False
+        except Exception as error:  # as during a failover
+            if not self._has_failed:
                 logger.warning("Cannot remove the copies of deleted uploads, retrying: %s", error)
-            has_failed = True
-
-
-def _sweep() -> None:
-    try:
-        read_only_copies.sweep()
-    finally:
-        connections.close_all()
+            self._has_failed = True
+        finally:
+            connections.close_all()

@@ -34,3 +34,9 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
 def _read_settings_again() -> None:
     """An earlier test, or a thread that it has started, may have left its own settings in the cache."""
     conf.read.cache_clear()
+
+
+@pytest.fixture(autouse=True)
+def _no_sweeper(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its thread would outlast the test, and use the databases of later ones."""
+    monkeypatch.setattr("litefs_django.files.copy_sweeper._start_in", lambda process: None)

@@ -53,10 +53,11 @@ def apply(state, *operations):
         return migration.apply(state.clone(), editor)
 
 def upload(name):
-    return storage.save(storage.generate_filename(name), ContentFile(b"content"))
+    return storage.save(name, ContentFile(b"content"))
 
 def is_used(name):
-    return storage.generate_filename(name) != name
+    storage.exists("other")  # directly after delete(), the name may be replaced
+    return not storage.is_name_available(name)
 """
 
 IDS = """

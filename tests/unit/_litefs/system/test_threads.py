@@ -34,6 +34,7 @@ STARTERS = {
     "db/backends/sqlite3/writing/group_queue.py": "test_the_thread_fails",
     "deploy/on_machine/waiting_room.py": "test_an_error_ends_only_its_visit",
     "forwarding/aiohttp_client.py": "",  # only waits until the event loop ends
+    "forwarding/slow_responses.py": "test_slow_view",  # for one health check
     "monitoring/signal_sender.py": "test_the_thread_survives_an_error",
     "server/asgi.py": "test_streams_and_files",  # for one response, which gets its error
 }
