@@ -13,6 +13,7 @@ from typing import Any
 
 import uvicorn
 from django.core.exceptions import ImproperlyConfigured
+from django.core.handlers.asgi import get_script_prefix
 from django.core.handlers.wsgi import WSGIHandler
 from django.core.signals import request_started
 from django.utils.encoding import force_str
@@ -89,7 +90,7 @@ class Application:
             return
         guard = self._guard
         headers = {name: value.decode("latin-1") for name, value in scope["headers"]}
-        path = scope["path"].removeprefix(scope.get("root_path", ""))
+        path = _path_info(scope)
         length = int(headers.get(b"content-length") or 0)
         body = _RequestBody(receive, has_more=length > 0 or b"transfer-encoding" in headers)
         head = Head(scope["method"], path, body.has_more, headers.get(_START, ""), headers.get(_WAITED, ""))
@@ -139,6 +140,16 @@ class Application:
         if not ticket.began:
             raise Abort(error_pages.OVERLOADED)
         return _with_header(scope, _WAITED, waited)
+
+
+def _path_info(scope: Message) -> str:
+    """Return the path that Django resolves. Newer versions ignore a slash at the end of the prefix."""
+    path: str = scope["path"]
+    script_name = get_script_prefix(scope)
+    for prefix in (script_name, script_name.rstrip("/")):
+        if f"{path}/".startswith(f"{prefix}/"):
+            return path.removeprefix(prefix) or "/"
+    return path
 
 
 def _with_header(scope: Message, name: bytes, value: str) -> Message:

@@ -98,6 +98,14 @@ def test_malformed_and_pipelined_requests_keep_no_place(start: Start) -> None:
         assert stream.read().count(b"HTTP/1.1 200") == 2
 
 
+@pytest.mark.parametrize("start", ["asgi"], indirect=True)
+def test_limits_apply_below_a_forced_script_name(start: Start) -> None:
+    server = start("from django.conf import settings\nsettings.FORCE_SCRIPT_NAME = '/shop'")
+    hang(server, "/shop/wait/a/")
+    assert server.get("/shop/wait/a/").status == 503
+    assert server.get("/wait/a/").status == 503  # the proxy has removed the prefix
+
+
 def test_event_streams_do_not_wait_for_each_other(start: Start) -> None:
     server = start("admission._IDLE_LOAD = -1")
     assert {server.get("/events/?gate").status for _ in range(3 * PLACES)} == {200}
