@@ -1,6 +1,6 @@
 """Finds the view of a request before the request may run.
 
-This happens in the main thread or the event loop, so it must run no code of the site, which may use the database.
+The search runs in the main thread or the event loop. It must run no code of the site, which may use the database.
 """
 
 from __future__ import annotations

@@ -49,7 +49,8 @@ def test_backup_and_restore(pair: Cluster, tmp_path: Path, receiver: str) -> Non
         node.environment["LITEFS_TEST_RECEIVER"] = receiver
     primary, replica = pair.nodes
     said = succeed(primary, "litefs_import", "default", make_file(tmp_path / "plain"), SETTINGS)
-    assert "integrity check passed.\n" in said
+    assert "integrity check passed." in said
+    assert ("The old content is kept" in said) == (receiver == "writes")  # it has created a table meanwhile
     pair.wait_equal()
     for node in (replica, primary):
         said = succeed(node, "litefs_export", "default", tmp_path / "copy", "--noinput", SETTINGS)
