@@ -138,7 +138,11 @@ def wsgi() -> Callable[..., Any]:
 
 
 def asgi() -> Callable[..., Any]:
-    django = get_asgi_application()
+    return with_echo(get_asgi_application())
+
+
+def with_echo(django: Callable[..., Any]) -> Callable[..., Any]:
+    """Return an ASGI application that also returns each message of a WebSocket."""
 
     async def application(scope: Any, receive: Any, send: Any) -> None:
         if scope["type"] != "websocket":

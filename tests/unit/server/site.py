@@ -11,7 +11,6 @@ import threading
 import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
-from typing import Any
 
 from asgiref.sync import sync_to_async
 from django.http import FileResponse, HttpRequest, HttpResponse, StreamingHttpResponse
@@ -129,21 +128,6 @@ def ranges(request: HttpRequest) -> FileResponse:
     file.seek(start)
     headers = {"Accept-Ranges": "bytes", "Content-Range": f"bytes {start}-{size - 1}/{size}"}
     return FileResponse(file, status=206, headers=headers)
-
-
-def with_echo(django: Any) -> Any:
-    """Return an ASGI application that also returns each message of a WebSocket."""
-
-    async def application(scope: Any, receive: Any, send: Any) -> None:
-        if scope["type"] != "websocket":
-            await django(scope, receive, send)
-            return
-        await receive()
-        await send({"type": "websocket.accept"})
-        while (message := await receive())["type"] == "websocket.receive":
-            await send({"type": "websocket.send", "bytes": message["bytes"]})
-
-    return application
 
 
 urlpatterns = [

@@ -237,7 +237,7 @@ def test_a_client_that_expects_100_continue(start: Start) -> None:
 def test_websockets_have_no_limits(start: Start) -> None:
     server = start(
         "def post_worker_init(worker):\n"
-        "    from tests.unit.server.site import with_echo\n"
+        "    from tests.support.oracle.site import with_echo\n"
         "    worker.wsgi = with_echo(worker.wsgi)"
     )
     hang(server, "/wait/a/")
