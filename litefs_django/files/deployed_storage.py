@@ -85,8 +85,8 @@ class DeployedStorage(DatabaseStorage):
     def generate_filename(self, filename: Any) -> str:
         """Add a random suffix if another visitor could have a signature for the name.
 
-        That is true of each private name: a lost machine can take the last trace of an upload with it. And after an
-        invalid form, 001e453a and older have signed any name without a directory.
+        Each private name gets one, because an upload that is lost with its machine leaves no marker. So does a name
+        without a directory: after an invalid form, 001e453a and older have signed such names.
         """
         name = _stored_name(super().generate_filename(filename))
         if _needs_signature(name) or "/" not in name or is_stored(name) or used_names.is_marked(name):

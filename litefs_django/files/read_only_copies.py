@@ -63,7 +63,7 @@ def is_copy(path: str) -> bool:
 
 
 def name_of(path: str) -> str | None:
-    """Return the name of the file for which `copy_of` returns this path, None if the file is deleted.
+    """Return the name of the upload whose copy has this path, or None if the upload is deleted.
 
     Raise SuspiciousFileOperation for a path that was derived from a copy's, such as that of a thumbnail beside it.
     """
