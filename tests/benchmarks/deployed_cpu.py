@@ -1,0 +1,53 @@
+"""The CPU time of deployed machines, by kind of process."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from pathlib import Path
+
+from tests.system.deploy.machines import Machines
+
+# A part of each kind's command line. The first match counts.
+_COMMANDS = {
+    "lease": "_litefs.election",
+    "supervisor": "_litefs.supervisor",
+    "launcher": "on_machine.server",
+    "worker": "gunicorn",
+    "Caddy": "caddy run",
+    "LiteFS": "litefs mount",
+}
+KINDS = ("worker", "Caddy", "LiteFS", "lease", "supervisor", "launcher", "other")
+
+
+def cpu_ms(machines: Machines, *, is_plain: bool = False) -> Counter[str]:
+    """Return the milliseconds so far of the plain site's services, or of all else on the machines."""
+    pattern = f"litefs-test-{machines.computer}-*"
+    root = Path("/sys/fs/cgroup")
+    cgroups = [*root.glob(pattern), *root.glob(f"unified/{pattern}")]
+    plain = _by_kind([service for cgroup in cgroups for service in cgroup.rglob("plain*.service")])
+    return plain if is_plain else _by_kind(cgroups) - plain
+
+
+def _by_kind(cgroups: list[Path]) -> Counter[str]:
+    """The kind "other" includes the processes that have ended."""
+    used = Counter[str]()
+    for cgroup in cgroups:
+        for processes in cgroup.rglob("cgroup.procs"):
+            for pid in processes.read_text().split():
+                used.update(_of_process(int(pid)))
+    microseconds = sum(int((cgroup / "cpu.stat").read_text().split()[1]) for cgroup in cgroups)
+    used["other"] = microseconds // 1000 - used.total()
+    return used
+
+
+def _of_process(pid: int) -> dict[str, int]:
+    try:
+        command = Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " ")
+        nanoseconds = time.clock_gettime_ns(~pid << 3 | 2)  # as clock_getcpuclockid(3), which Python lacks
+    except OSError:  # it has ended
+        return {}
+    for kind, part in _COMMANDS.items():
+        if part in command:
+            return {kind: nanoseconds // 10**6}
+    return {}
