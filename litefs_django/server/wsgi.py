@@ -22,12 +22,13 @@ from litefs_django.forwarding.error_pages import OVERLOADED, Abort, ErrorPage
 from litefs_django.forwarding.log import warn_rarely
 from litefs_django.server.guard import Guard, Refusal, record_wait
 from litefs_django.server.request_head import MAX_PEEK, Head, peek
+from litefs_django.server.reuse import Reuse, Socket, is_offered
 from litefs_django.server.thread_pool import ThreadPool
 from litefs_django.server.ticket import Ticket
 from litefs_django.server.wsgi_application import Application
 
 _SOCKET_BUFFER = 8 << 10  # bytes that a socket takes without waiting
-_FIRST_BYTES = 1.0  # seconds; a proxy sends its request right after it has connected
+_FIRST_BYTES = 0.1  # seconds; a proxy sends its request right after it has connected, or keeps the connection for later
 
 
 class Worker(gthread.ThreadWorker):
@@ -49,6 +50,8 @@ class Worker(gthread.ThreadWorker):
         max_files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         self.worker_connections = max(self.cfg.worker_connections, min(wanted, max_files // 2))
         self._gate = guard.gate
+        # Earlier versions may send a body after a 204, or leave open connections unanswered while they stop.
+        self._reuse = Reuse(may_keep=gunicorn.version_info >= (27,))
         self.tpool = _Scheduler(self.wsgi, guard)
         self.wsgi = self.tpool.application
         super().run()
@@ -73,21 +76,23 @@ class Worker(gthread.ThreadWorker):
         address = _address_of(listener)
         for _ in range(self.cfg.threads):
             try:
-                connection, client = listener.accept()
+                accepted, client = listener.accept()
             except (BlockingIOError, ConnectionAbortedError):
                 return
+            connection = Socket(fileno=accepted.detach())
             self.nr_conns += 1
             self.enqueue_req(gthread.TConn(self.cfg, connection, client, address))
             if not self._gate.is_crowded() or not self.is_accepting():
                 return  # other workers get their share
 
-    if gunicorn.version_info < (24,):
-
-        def handle_request(self, request: Any, connection: object) -> Any:
-            """gunicorn 21 would accept a visitor's SCRIPT_NAME, and X_FORWARDED_FOR as X-Forwarded-For."""
-            if not hasattr(self.cfg, "header_map"):
-                request.headers = [(name, value) for name, value in request.headers if "_" not in name]
-            return super().handle_request(request, connection)
+    def handle_request(self, request: Any, connection: Any) -> Any:
+        # gunicorn 21 would accept a visitor's SCRIPT_NAME, and X_FORWARDED_FOR as X-Forwarded-For.
+        if gunicorn.version_info < (22,):
+            request.headers = [(name, value) for name, value in request.headers if "_" not in name]
+        respond = partial(super().handle_request, request, connection)
+        if is_offered(request.headers) and isinstance(connection.sock, Socket):  # TLS replaces the socket
+            return self._reuse.answer(connection.sock, request.headers, respond)
+        return respond()
 
 
 @cache
@@ -135,6 +140,7 @@ class _Scheduler(Executor):
         head = peek(job.socket)
         if head is None:
             return False
+        job.skip_waiting()
         try:
             ticket = self._guard.open(head)
         except Abort as abort:
@@ -187,6 +193,10 @@ class _Job:
             return False
         parser = self._connection.parser
         return parser is None or not parser.unreader.buf.getvalue()
+
+    def skip_waiting(self) -> None:
+        """gunicorn would make four system calls to find that the request has arrived."""
+        self._connection.data_ready = True
 
     def fail(self, error: RuntimeError) -> None:
         """Let gunicorn close the connection, because no thread can start."""

@@ -52,6 +52,16 @@ async def poll(request: HttpRequest) -> HttpResponse:
     return HttpResponse()
 
 
+def crash(request: HttpRequest) -> HttpResponse:
+    note("began crash")
+    os._exit(1)
+
+
+def port(request: HttpRequest) -> HttpResponse:
+    note("began port")
+    return HttpResponse(request.META["REMOTE_PORT"])
+
+
 def compute(request: HttpRequest) -> HttpResponse:
     note("began compute")
     while True:
@@ -78,6 +88,12 @@ def closing(request: HttpRequest, pieces: int) -> HttpResponse:
             raise LookupError("after the response")
 
     return Response(PIECE * pieces)
+
+
+def afterwards(request: HttpRequest) -> HttpResponse:
+    response = HttpResponse(PIECE, headers={"Content-Length": len(PIECE)})
+    response._resource_closers.append(lambda: wait_for_gate(request, "afterwards"))  # type: ignore[attr-defined]
+    return response
 
 
 def digest(request: HttpRequest) -> HttpResponse:
@@ -142,9 +158,13 @@ urlpatterns = [
     path("wait/<name>/", wait_for_gate),
     path("other/<name>/", wait_for_gate),
     path("poll/", poll),
+    path("crash/", crash),
+    path("port/", port),
+    path("nothing/", lambda request: HttpResponse("a forbidden body", status=204)),
     path("compute/", compute),
     path("background/", background),
     path("closing/<int:pieces>/", closing),
+    path("afterwards/", afterwards),
     path("clock/", clock),
     path("digest/", digest),
     path("search/", reads(lambda request: digest(request))),

@@ -1,0 +1,108 @@
+"""Lets Caddy reuse a connection for pages, without ever repeating one that has run (DESIGN.md, "Connections")."""
+
+from __future__ import annotations
+
+import select
+import socket
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from litefs_django._litefs.system.threads import Loop
+
+# Caddy sends both headers, so any other server closes the connection.
+_OFFER = ("CONNECTION", "litefs-reuse")
+_CLOSE = ("CONNECTION", "close")
+_FIRST_BYTE = b"H"  # of "HTTP/1.1"
+
+_LIFETIME = 1.0  # seconds; a new connection goes to the worker that has time
+_INTERVAL = 0.1  # seconds between two searches for blocked connections
+_IDLE_INTERVAL = 3600.0
+
+
+class Socket(socket.socket):
+    """An accepted connection, which can send the first byte of a response before gunicorn does."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.accepted_at = time.monotonic()
+        self._is_ahead = False
+
+    def send_first_byte(self) -> None:
+        self.send(_FIRST_BYTE)
+        self._is_ahead = True
+
+    def sendall(self, data: Any, flags: int = 0, /) -> None:
+        if self._is_ahead:
+            self._is_ahead = False
+            data = data.removeprefix(_FIRST_BYTE)
+        super().sendall(data, flags)
+
+
+def is_offered(headers: list[tuple[str, str]]) -> bool:
+    return _OFFER in headers and _CLOSE in headers
+
+
+def _has_body(headers: list[tuple[str, str]]) -> bool:
+    return any(name in ("CONTENT-LENGTH", "TRANSFER-ENCODING") for name, _ in headers)
+
+
+class Reuse:
+    """Answers the requests that Caddy would repeat if their connection broke. Thread-safe."""
+
+    def __init__(self, *, may_keep: bool) -> None:
+        self._may_keep = may_keep
+        self._lock = threading.Lock()
+        self._began: dict[Socket, float] = {}  # the running requests whose connections stay open
+        self._last_request = 0.0
+        self._loop = Loop("reuse", self._close_blocked, _IDLE_INTERVAL).start()
+
+    def answer(self, connection: Socket, headers: list[tuple[str, str]], respond: Callable[[], bool]) -> bool:
+        """Call `respond`, which obeys `headers`. Like it, return True if the connection stays open."""
+        connection.send_first_byte()
+        headers.remove(_OFFER)
+        now = time.monotonic()
+        if not self._may_keep or now > connection.accepted_at + _LIFETIME or _has_body(headers):
+            return respond()
+        headers.remove(_CLOSE)
+        self._watch(connection, now)
+        try:
+            stays_open = respond()
+        finally:
+            with self._lock:
+                was_closed = self._began.pop(connection, None) is None
+        return stays_open and not was_closed
+
+    def _watch(self, connection: Socket, now: float) -> None:
+        with self._lock:
+            self._began[connection] = now
+            self._last_request = now
+            if self._loop.interval == _IDLE_INTERVAL:
+                self._loop.interval = _INTERVAL
+                self._loop.wake()
+
+    def _close_blocked(self) -> None:
+        """The site may work on after its response. Caddy then sends the waiting request on another connection."""
+        with self._lock:
+            recently = time.monotonic() - _INTERVAL
+            if not self._began and self._last_request < recently:
+                self._loop.interval = _IDLE_INTERVAL
+            slow = [connection for connection, began in self._began.items() if began < recently]
+            for connection in _with_next_request(slow):
+                del self._began[connection]
+                with suppress(OSError):  # gunicorn has just closed it, after an error
+                    connection.shutdown(socket.SHUT_RDWR)
+
+
+def _with_next_request(connections: list[Socket]) -> list[Socket]:
+    """Return those that are readable. Caddy sends a request only after it has the whole response before it."""
+    by_descriptor = {connection.fileno(): connection for connection in connections}
+    by_descriptor.pop(-1, None)  # closed ones
+    if not by_descriptor:
+        return []
+    poll = select.poll()
+    for descriptor in by_descriptor:
+        poll.register(descriptor, select.POLLIN)
+    return [by_descriptor[descriptor] for descriptor, _ in poll.poll(0)]
