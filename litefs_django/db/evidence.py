@@ -20,7 +20,6 @@ from litefs_django._litefs.peers.peers import Peers, peers_from_settings
 from litefs_django.exceptions import CommitOutcomeUnknown
 
 if sys.platform != "win32":  # there, no database is on LiteFS
-    from litefs_django._litefs.health.supervisor_status import ask_status
     from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
     from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable
     from litefs_django.db.backends.sqlite3.writing import standby_wait
@@ -97,6 +96,8 @@ class Evidence:
 
     def _required_nodes(self, peers: Peers, primary: str) -> set[str]:
         """Return the nodes that have each acknowledged commit. Raise _Doubt if this node may have another history."""
+        from litefs_django._litefs.health.supervisor_status import ask_status  # slow, and a server's start needs none
+
         settings = self._file.settings
         if not peers.client(primary).info().is_primary:
             raise _Doubt(f"{primary} is no longer the primary")

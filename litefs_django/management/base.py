@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import shlex
 import sqlite3
 import sys
@@ -35,6 +36,10 @@ class LiteFSCommand(BaseCommand):
     """
 
     requires_system_checks = []
+
+    def run_from_argv(self, argv: list[str]) -> None:
+        gc.freeze()  # searching the loaded site for garbage, also at the exit, would slow a short command down
+        super().run_from_argv(argv)
 
     def execute(self, *args: Any, **options: Any) -> str | None:
         self.verbosity: int = options["verbosity"]

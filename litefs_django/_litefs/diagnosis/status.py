@@ -18,7 +18,7 @@ from litefs_django._litefs.health.in_sync import alone_since, find_standbys, out
 from litefs_django._litefs.health.judge import find_problems
 from litefs_django._litefs.health.rules import Problem
 from litefs_django._litefs.health.supervisor_status import SupervisorStatus
-from litefs_django._litefs.peers.peers import NodeReport
+from litefs_django._litefs.peers.peers import NodeReport, Peers
 from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.replication.unreplicated import UnreplicatedTransactions
 from litefs_django._litefs.system.threads import run_in_thread
@@ -71,13 +71,15 @@ class ClusterStatus:
         return primaries[0] if len(primaries) == 1 else None
 
 
-def cluster_status(settings: LiteFSSettings) -> ClusterStatus:
-    """Ask all nodes. Returns within about 5 seconds, even if some do not answer."""
-    facts = gather_facts(settings)
+def cluster_status(settings: LiteFSSettings, peers: Peers | None = None) -> ClusterStatus:
+    """Ask all nodes. Returns within about 5 seconds, even if some do not answer. With `peers`, SECRET is not needed."""
+    facts = gather_facts(settings, peers=peers)
     lease = _as_lease(facts.lease) if facts.lease else None
     primary = facts.supervisor(lease.holder if lease else None)
-    times, standbys = out_of_sync_times(facts), find_standbys(facts)
-    far, reasons = distances(primary), role_reasons(primary)
+    times = out_of_sync_times(facts)
+    standbys = find_standbys(facts)
+    far = distances(primary)
+    reasons = role_reasons(primary)
     nodes = {
         report.name: replace(_node(report, facts.supervisor(report.name), times), reason=reasons.get(report.name))
         for report in facts.reports
@@ -113,7 +115,9 @@ def _spaces(data_path: Path) -> dict[str, Space]:
 def _node(
     report: NodeReport, supervisor: SupervisorStatus, out_of_sync_times: Mapping[str, datetime | None]
 ) -> NodeStatus:
-    info, since, written_at = report.info, out_of_sync_times.get(report.name), supervisor.written_at
+    info = report.info
+    since = out_of_sync_times.get(report.name)
+    written_at = supervisor.written_at
     return NodeStatus(
         name=report.name,
         role=None if info is None else "primary" if info.is_primary else "replica",

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from typing import TYPE_CHECKING
 
 from litefs_django._litefs.config.settings import LeaderElectionMode, LiteFSSettings
 from litefs_django._litefs.health.deploy_commands import CHECK, LOGS, REGAIN_MAJORITY, STOP_OTHER, with_command
-from litefs_django._litefs.health.facts import Facts
 from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django._litefs.peers.peers import NodeReport
+
+if TYPE_CHECKING:  # each server imports this module, and needs none of Raft's
+    from litefs_django._litefs.health.facts import Facts
 
 _NO_MAJORITY = "A majority of nodes must be up and connected on RELAY_PORT, and one of them must have the newest data."
 _NO_PRIMARY: dict[LeaderElectionMode, tuple[str, str | None]] = {

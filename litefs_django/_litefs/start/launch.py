@@ -25,6 +25,7 @@ from litefs_django._litefs.peers.applications import https_identity
 from litefs_django._litefs.peers.control import ProgressCallback
 from litefs_django._litefs.peers.peers import peers_from_settings
 from litefs_django._litefs.raft.raft_file import RaftFile
+from litefs_django._litefs.start import health_settings
 from litefs_django._litefs.start.application_files import create_application_files
 from litefs_django._litefs.start.directory_locks import lock_directory, lock_mount_path
 from litefs_django._litefs.start.joining import check_joining, check_members, check_name
@@ -72,7 +73,8 @@ def prepare(
     wait_for_address(settings, report)
     check_joining(settings)
     check_litefs_port(settings)
-    litefs_config, lease = ConfigGenerator(settings), None
+    litefs_config = ConfigGenerator(settings)
+    lease = None
     if settings.has_lease_process:
         litefs_config = ConfigGenerator(settings, loopback.choose_address())
         lease = _prepare_lease(settings, litefs_config.local_url, is_bootstrap=is_bootstrap)
@@ -81,6 +83,7 @@ def prepare(
     if lease is None:
         (settings.run_path / received_file.NAME).unlink(missing_ok=True)  # left by a start with Raft
     create_application_files(settings)
+    health_settings.write(settings)
     watch_config.write_config(settings, alert)
     config = _basic_config(settings, lease, directory_locks)
     config = replace(
@@ -160,7 +163,9 @@ def _write(config: SupervisorConfig) -> Path:
 
 def _prepare_lease(settings: LiteFSSettings, litefs_url: str | None, *, is_bootstrap: bool) -> LeaseCommand:
     """Write the lease process's configuration and open its socket. Call this after DATA_PATH is locked."""
-    cluster, this, peers = settings.cluster, settings.cluster.this_node, peers_from_settings(settings)
+    cluster = settings.cluster
+    this = cluster.this_node
+    peers = peers_from_settings(settings)
     assert peers.identity is not None
     check_relay_port(settings)
     check_name(cluster, peers.identity)

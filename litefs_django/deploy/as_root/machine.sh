@@ -19,8 +19,18 @@ SOCKET=/run/litefs-site.socket
 TEMPORARY=("$STATE"/{download,imported,rehearsal,restored})
 
 fail() { echo "$*" >&2; exit 1; }
-content() { cat "$1" 2> /dev/null || true; }
-link_name() { basename "$(readlink "$1" || true)"; }
+# Prints a text file, if it exists. A deploy reads hundreds of them, so this starts no program.
+content() {
+    local parts=()
+    mapfile -d '' parts 2> /dev/null < "$1" || true
+    printf %s "${parts[@]}"
+}
+link_name() {
+    local target
+    target=$(readlink "$1") || true
+    target=${target%/}
+    echo "${target##*/}"
+}
 # Prints the output only after an error. So a lost connection does not end the command.
 quietly() { local output; output=$("$@" 2>&1 < /dev/null) || fail "$(tail -n 60 <<< "$output")"; }
 # write FILE [OPTIONS OF INSTALL]: replaces the file by stdin.
@@ -37,7 +47,8 @@ set_link() { if [ -n "$2" ]; then replace_link "releases/$2" "$SITE/$1"; else rm
 # Fails if the distribution has replaced the Python of a virtual environment.
 has_python() {
     local name
-    name=$(basename "$(readlink -f "$1/bin/python")")
+    name=$(readlink -f "$1/bin/python") || true
+    name=${name##*/}
     [ -x "$1/bin/python" ] && [[ $name != python3.* || -d $1/lib/$name ]]
 }
 as_site() { setpriv --reuid=litefs-site --regid=litefs-site --clear-groups "$@"; }
@@ -72,7 +83,7 @@ unlock() {
 # A pinned machine keeps its hold, because a litefs_run of format 3 ignores the pin.
 reset_lock() {
     flock 8
-    rm -f "$DEPLOY"/{token,hold-bootstrap,hold-reader,hold-visitors}
+    rm -f "$DEPLOY"/{token,migrated,hold-bootstrap,hold-reader,hold-visitors}
     [ -e "$SITE/unswitched" ] || end_hold
 } 8>> "$DEPLOY/step"
 
@@ -210,20 +221,44 @@ recent_log() {
     journalctl --quiet --priority=info --output=cat --unit="$1" --lines="$2" --since="@$(cat "$DEPLOY/since")"
 }
 
+# status ID: prints the JSON of this release's litefs_status. The node answers sooner, if it has the same settings,
+# secret and packages. Witnesses lack the socket, and so do 050d4e30 and older.
+status() {
+    local started answer
+    started=$SITE/releases/$(link_name "$RUN/started")
+    if [[ -S $RUN/status.socket && ! -e $CONFIG/next_secret ]] && has_python "$started/venv" &&
+        cmp -s "$started/fingerprint" "$SITE/releases/$1/fingerprint" &&
+        answer=$(as_site curl --disable --silent --max-time 6 --noproxy '*' --unix-socket "$RUN/status.socket" localhost); then
+        echo "$answer"
+    else
+        run "$1" python manage.py litefs_status --format=json
+    fi
+}
+
 # await_server GENERATION: prints "serving", "failed", "outdated" or "crashing", or nothing after 20 seconds. Without a
 # generation, any state of the server ends the wait.
 await_server() {
-    local restarts state release generation
+    local restarts state
     restarts=$(systemctl show --property=NRestarts --value litefs-site)
+    state=$(as_site bash --norc -c "$(declare -f watch_server); watch_server \"\$@\"" bash "$RUN/server" "$1" | tr -cd a-z)
+    if [ -n "$state" ]; then
+        echo "$state"
+    elif (($(systemctl show --property=NRestarts --value litefs-site) >= restarts + 2)); then
+        echo crashing
+    fi
+}
+
+# watch_server FILE GENERATION: runs as the site's user, because the file may be a link.
+watch_server() {
+    local state release generation
     while ((SECONDS < 20)); do
-        read -r state release generation <<< "$(from_site "$RUN/server")"
-        if [[ (-z $1 && -n $state) || ($generation = "$1" && $state =~ ^(serving|failed|outdated)$) ]]; then
+        read -r -n 100 state release generation 2> /dev/null < "$1"
+        if [[ (-z $2 && -n $state) || ($generation = "$2" && $state =~ ^(serving|failed|outdated)$) ]]; then
             echo "$state"
             return
         fi
-        sleep 0.2
+        sleep 0.05
     done
-    (($(systemctl show --property=NRestarts --value litefs-site) < restarts + 2)) || echo crashing
 }
 
 # status_of DOMAIN PATH: prints the status of this machine's server's response, and the target of a redirect.
@@ -643,6 +678,9 @@ publish_and_start_timers() { publish "$1"; start_timers; }
 switch_and_publish() { switch "$@"; publish "$3"; }
 
 switch_and_end_hold() { switch "$@"; end_hold; }
+
+# For a replica that has all migrations. Its server starts without litefs_migrate, except under 050d4e30 and older.
+switch_migrated() { echo "$3" > "$DEPLOY/migrated"; switch_and_end_hold "$@"; }
 
 # No server starts until the next switch, not even after a reboot.
 pin() {

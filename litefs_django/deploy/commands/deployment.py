@@ -51,10 +51,11 @@ class Deployment:
             file = replace(file, text=file.text or settings_module(file, first, checkout, console))
         elif not file.text:
             others = "".join(f"\nFor {each.path.name}, use --deployment {each.name}." for each in file.others())
+            option = "" if file.name == PRODUCTION else f" --deployment {file.name}"
             raise DeployError(
                 f"There is no {file.path.name} yet. The first time, name the domain and the machines:\n"
                 f"manage.py litefs_deploy example.com root@203.0.113.1 root@203.0.113.2 root@203.0.113.3"
-                f"{f' --deployment {file.name}' * (file.name != PRODUCTION)}{others}"
+                f"{option}{others}"
             )
         self._file = file
         self._checkout = checkout
@@ -70,6 +71,10 @@ class Deployment:
         if file.name != PRODUCTION or first is not None:
             file.check_separate(self._settings, self._loaded, checkout)
         self.cluster = Cluster(self._settings, console)
+
+    @property
+    def project(self) -> Path:
+        return self._file.project
 
     def plan_deploy(self, *, keeps_serving: bool, updates_requirements: bool) -> None:
         clearance = self._check(None, replaces_secrets=True)
@@ -107,7 +112,8 @@ class Deployment:
     def deploy(
         self, *, copies_data: bool | None, keeps_serving: bool, replaces_secrets: bool, updates_requirements: bool
     ) -> None:
-        cluster, console = self.cluster, self._console
+        cluster = self.cluster
+        console = self._console
         with self._locks() as stack:
             clearance = self._check(stack, replaces_secrets=replaces_secrets)
             builder = clearance.builder
@@ -125,9 +131,11 @@ class Deployment:
                 copies_data = console.ask(f"Copy {data} to the machines, with all accounts and their passwords")
             self._save("Commit it, and from now on run litefs_deploy without the domain and the machines.")
             clearance.dns.prove()
-            site, secrets = builder.site, installing.cluster_secrets(cluster)
+            site = builder.site
+            secrets = installing.cluster_secrets(cluster)
             release, archive = self._pack(clearance, secrets, updates_requirements)
             installing.claim_machines(cluster, secrets)
+            backup = redacted(self._loaded.values["LITEFS"].get("BACKUP") or "BACKUP")
             Rollout(cluster, console, self._temporary).deploy(
                 release,
                 archive,
@@ -138,11 +146,13 @@ class Deployment:
                 is_new_site=self._is_new_site,
                 has_alert_urls="alerts" in site.extras,
                 has_database_cache=site.has_database_cache,
-                backup=redacted(self._loaded.values["LITEFS"].get("BACKUP") or "BACKUP") * ("backup" in site.extras),
+                backup=backup if "backup" in site.extras else "",
             )
 
     def _pack(self, clearance: Clearance, secrets: dict[str, str], updates_requirements: bool) -> tuple[Release, Path]:
-        builder, deployed, archive = clearance.builder, clearance.deployed, self._temporary / "release.tar.gz"
+        builder = clearance.builder
+        deployed = clearance.deployed
+        archive = self._temporary / "release.tar.gz"
         assert builder is not None
         with self._console.step("Packing the release"):
             replaced = deployed.replaced_after(builder.site.environment) if deployed else []

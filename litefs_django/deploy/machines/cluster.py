@@ -52,21 +52,33 @@ class Cluster:
         if stack is not None:
             self.lock = partial(Machine.lock, token=secrets.token_hex(8), owner=_owner(), stack=stack)
 
-        def connect(machine: Machine) -> None:
-            try:
-                machine.address  # noqa: B018
-                if stack is not None:
-                    self.lock(machine)
-                machine.read_facts()
-            except Unreachable as error:
-                self.absent[machine] = error
+        def reach(machine: Machine) -> None:
+            machine.address  # noqa: B018
+            if stack is not None:
+                self.lock(machine)
 
         # One machine decides between two deploys that begin together. The other one stops there.
-        rest = sorted(self.machines, key=lambda machine: machine.name)
-        while rest and stack is not None and len(self.absent) == len(self.machines) - len(rest):
-            connect(rest.pop(0))
-        self.each(connect, rest)
+        first = None
+        if stack is not None:
+            by_name = sorted(self.machines, key=lambda machine: machine.name)
+            first = next((machine for machine in by_name if self._attempt(reach, machine)), None)
+
+        def connect(machine: Machine) -> None:
+            if machine is not first:
+                reach(machine)
+            machine.read_facts()
+
+        self.each(partial(self._attempt, connect))
         self.machines = [machine for machine in self.machines if machine not in self.absent]
+
+    def _attempt(self, function: Callable[[Machine], None], machine: Machine) -> bool:
+        """Return False if the machine is unreachable. It then counts as absent."""
+        try:
+            function(machine)
+        except Unreachable as error:
+            self.absent[machine] = error
+            return False
+        return True
 
     def find(self, name: str) -> Machine:
         """Return the machine of this name. Raise DeployError if there is none, or if it does not answer."""
@@ -79,7 +91,8 @@ class Cluster:
 
     def require_primary(self, command: str) -> Machine:
         self.wait_until_healthy([])
-        self.require_this_version(primary := self.wait_for_primary(), command)
+        primary = self.wait_for_primary()
+        self.require_this_version(primary, command)
         return primary
 
     def wait_for_primary(self) -> Machine:
@@ -193,7 +206,8 @@ class Cluster:
             return None
         if any(machine.facts.next_secret for machine in self.machines):
             return as_unfinished("--change-secret")
-        return as_unfinished(intent.action, intent.values) if (intent := self.intent) and not intent.is_done else None
+        intent = self.intent
+        return as_unfinished(intent.action, intent.values) if intent and not intent.is_done else None
 
     @property
     def running(self) -> list[Machine]:
@@ -221,10 +235,12 @@ class Cluster:
 
     def read_status(self) -> None:
         """Ask the machines in turn, until one has a running node. Those with the newest settings come first."""
-        primary, self.status = self.primary, {}
+        primary = self.primary
+        self.status = {}
         for machine in sorted(self.machines, key=lambda each: (-each.facts.generation, each is not primary)):
             with suppress(Unreachable):
-                if (status := machine.read_status()).get("lease"):
+                status = machine.read_status()
+                if status.get("lease"):
                     self.status = status
                     return
 

@@ -30,7 +30,9 @@ _BEGIN = "litefs_deploy output:"  # the line between the output of a login scrip
 _FRAME = f'[ -t 1 ] || echo {_BEGIN}; unset BASH_ENV; exec "$@"'
 _AS_ROOT = 'if [ "$(id -u)" = 0 ]; then exec "$@"; else exec sudo -n "$@"; fi'
 # The script and its arguments arrive on stdin, so no other user or log sees them. The rest of stdin is data.
-_RUN_SCRIPT = ("bash", "--norc", "-c", f'echo {_BEGIN} >&2; IFS= read -r -d "" script && eval "$script"')
+# Its size comes first, because bash makes a system call for each byte if it reads up to a delimiter.
+_READ_SCRIPT = 'LC_ALL=C; read -r size && read -r -N "$size" script'
+_RUN_SCRIPT = ("bash", "--norc", "-c", f'echo {_BEGIN} >&2; {_READ_SCRIPT} && eval "$script"')
 _HEARTBEAT = 5.0  # seconds
 _SSH_FAILED = 255
 _HAS_ALL_TASKS = 6  # the format of the first release that has them
@@ -121,16 +123,18 @@ class Machine:
         stack.callback(Loop("deploy-lock", lambda: _send(process, b"\n"), _HEARTBEAT).start().stop)
 
     def read_facts(self) -> None:
-        if not (facts := Facts.parse(text := self.ask("facts"))).os:
+        text = self.ask("facts")
+        facts = Facts.parse(text)
+        if not facts.os:
             raise DeployError(f"{self} does not run commands. Check its login scripts. It has printed: {text}")
         self.facts = facts
 
     def read_status(self) -> Mapping[str, Any]:
         """Return the JSON of litefs_status; nothing if it cannot run."""
         if self.facts.current:
-            command = ("python", "manage.py", "litefs_status", "--format=json")
+            output = self.call("status", self.facts.current, may_fail=True)
             with suppress(ValueError, IndexError):
-                return dict(json.loads(self.call("run", self.facts.current, *command, may_fail=True).splitlines()[-1]))
+                return dict(json.loads(output.splitlines()[-1]))
         return {}
 
     def read_release(self, id: str) -> Release:
@@ -217,8 +221,9 @@ class Machine:
 
 
 def _script(*call: str, input_size: int = 0) -> bytes:
-    text = f"{_SCRIPT.read_text('utf-8')}\nINPUT_SIZE={input_size}\n{shlex.join(call)}\n\0"
-    return text.encode(errors="surrogateescape")
+    text = f"{_SCRIPT.read_text('utf-8')}\nINPUT_SIZE={input_size}\n{shlex.join(call)}\n"
+    script = text.encode(errors="surrogateescape")
+    return b"%d\n%b" % (len(script), script)
 
 
 def _run(command: list[str], output: IO[bytes], **streams: Any) -> int:

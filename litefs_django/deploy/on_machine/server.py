@@ -24,6 +24,7 @@ from litefs_django.deploy import layout
 from litefs_django.deploy.on_machine.generations import Peers, read_number, read_text
 from litefs_django.deploy.on_machine.ready_lease import ReadyLease
 from litefs_django.deploy.on_machine.reporter import Reporter
+from litefs_django.deploy.on_machine.status_socket import serve_status
 from litefs_django.deploy.on_machine.variables import without_site_variables
 from litefs_django.deploy.on_machine.waiting_room import WaitingRoom
 
@@ -163,6 +164,8 @@ class ServerRunner:
             shutil.rmtree(layout.READER_COPY, ignore_errors=True)
 
     def _migrate(self) -> bool:
+        if self.has_server() and read_number(layout.MIGRATED) == self._order.generation:
+            return True
         command = [str(self._order.release / "run"), "python", "manage.py", "litefs_migrate"]
         process = subprocess.Popen(command, env=without_site_variables())
         try:
@@ -258,6 +261,7 @@ def main() -> None:
     Loop("generation", peers.update, _PEER_INTERVAL).start().wake()
     ReadyLease(layout.READY_SECONDS, layout.SERVER_SOCKET, runner.has_server).start()
     reporter.start()
+    serve_status(layout.STATUS_SOCKET, config)
     runner.run()
     room.close()
 

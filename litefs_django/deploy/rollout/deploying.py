@@ -33,6 +33,7 @@ class Rollout:
         self._directory = directory
         self._history = History(cluster)
         self._current = self._history.deployed
+        self._migrated: list[Machine] = []  # those that had all migrations in the trial, if the primary had them, too
 
     def deploy(
         self,
@@ -49,7 +50,8 @@ class Rollout:
         backup: str,
     ) -> None:
         """`is_new_site` is True if the user has named the domain and the machines. `backup` is its URL, or ""."""
-        cluster, running = self._cluster, self._cluster.running
+        cluster = self._cluster
+        running = cluster.running
         had_data = any(machine.facts.has_data for machine in cluster.machines)
         self._check_data_is_settled()
         if is_new_site and not self._current:
@@ -131,7 +133,7 @@ class Rollout:
             self._cluster.wait_until_healthy(self._cluster.running)
             switch.together("Migrating and switching, while writes wait", aliases=migrations.aliases)
         elif switch.is_needed:
-            switch.one_by_one(primary_first=migrations is not None)
+            switch.one_by_one(primary_first=migrations is not None, migrated=self._migrated)
         else:
             switch.verify()
 
@@ -153,7 +155,8 @@ class Rollout:
         self, release: Release, backup: str, data: LocalData | None, *, had_data: bool, replaces_secrets: bool
     ) -> LocalData | None:
         """Say which data the site starts with, and return what to copy. Raise DeployError if a backup is missing."""
-        cluster, note = self._cluster, self._console.note
+        cluster = self._cluster
+        note = self._console.note
         if not ((backup or had_data) and cluster.wait_for_primary().task(release.id, "databases_with_tables")):
             if backup:
                 new_cluster.refuse_unless_new_site(cluster, backup)
@@ -192,7 +195,11 @@ class Rollout:
                 health.refuse_new_flaws(cluster, release, found[cluster.primary]["flaws"])
         if cluster.primary in found and found[cluster.primary]["has_later_migrations"]:
             self._check_not_older(release, cluster.primary.facts.current)
-        return cluster.primary is not None and (cluster.primary not in found or found[cluster.primary]["is_migrated"])
+        migrated = [machine for machine, result in found.items() if result["is_migrated"]]
+        if cluster.primary in migrated:
+            self._migrated = migrated
+            return True
+        return cluster.primary is not None and cluster.primary not in found
 
     def _check_not_older(self, release: Release, deployed: str, *, may_be_broken: bool = False) -> None:
         """Stop a checkout that is older than the `deployed` release, and may not work with the tables."""

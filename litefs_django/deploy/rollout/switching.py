@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -63,7 +63,8 @@ class Switch:
         self.is_needed = intent.changes_data or not is_served
         if self.is_needed:
             # A change of the data also publishes its generation minus 1, so it needs two.
-            self._intent = replace(intent, generation=cluster.next_generation() + intent.changes_data)
+            skipped = 1 if intent.changes_data else 0
+            self._intent = replace(intent, generation=cluster.next_generation() + skipped)
 
     def _is_serving(self, machine: Machine) -> bool:
         is_switched = (machine.facts.current, machine.facts.generation) == (self._release.id, self._intent.generation)
@@ -77,14 +78,21 @@ class Switch:
         """Check machines that are switched already. An earlier deploy may have ended because its page fails."""
         self._await(self._running)
 
-    def one_by_one(self, *, primary_first: bool = False, needs_health: bool = True) -> None:
-        """Switch without a pause. For some seconds, both releases serve."""
+    def one_by_one(
+        self, *, primary_first: bool = False, needs_health: bool = True, migrated: Collection[Machine] = ()
+    ) -> None:
+        """Switch without a pause. For some seconds, both releases serve.
+
+        The trial has found all migrations on the `migrated` machines. The primary migrates anyway, for post_migrate.
+        """
         primary_first = primary_first or not can_forward_page(self._cluster, self._release)
         for machine in reversed(self._running) if primary_first else self._running:
             with self._console.step(f"Switching {machine.name}"):
                 if needs_health:
                     self._cluster.wait_until_healthy(self._running)
-                self._cluster.each(self._switch, [machine], may_die=True)
+                is_migrated_replica = machine in migrated and machine is not self._cluster.primary
+                function = "switch_migrated" if is_migrated_replica else "switch_and_end_hold"
+                self._cluster.each(partial(self._switch, function=function), [machine], may_die=True)
                 self._await([machine])
 
     def together(

@@ -5,166 +5,56 @@ from __future__ import annotations
 import json
 import re
 import sys
-import tempfile
-from collections.abc import Callable
-from dataclasses import fields
-from pathlib import Path
+from importlib import import_module
 from typing import Any
 
 from django.conf import settings
 from django.core.management.base import CommandError, CommandParser
 
 import litefs_django.management.unix_only  # noqa: F401
-from litefs_django.deploy.commands import cluster_secret, download, logs, nodes, shrinking, status, upgrade_os
-from litefs_django.deploy.commands.arguments import Parser, choose_action, quoted
-from litefs_django.deploy.commands.deployment import Deployment
-from litefs_django.deploy.commands.getting_secrets import get_secrets
-from litefs_django.deploy.commands.interruption import Terminated, interrupting_on_sigterm
-from litefs_django.deploy.commands.restoring import Restore
-from litefs_django.deploy.common import tracebacks
+from litefs_django.deploy.commands.arguments import Parser, choose_action
 from litefs_django.deploy.console import Console
-from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.layout import RESULT
-from litefs_django.deploy.local.visiting import visit_locally
-from litefs_django.deploy.machines.cluster import Cluster
-from litefs_django.deploy.on_machine.tasks import TASKS
-from litefs_django.deploy.project.first_settings import FirstArguments
-from litefs_django.deploy.project.settings_file import choose_deployment
-from litefs_django.deploy.review.description import describe
-from litefs_django.deploy.review.pending import find_pending
-from litefs_django.deploy.rollout.final_check import settle
 from litefs_django.management.base import LiteFSCommand, find_manage_py
 
-_TASKS = dict(TASKS, describe=describe, find_pending=find_pending, visit_locally=visit_locally)
+# Each task runs in a new process, which imports only the module that it needs.
+_LOCAL_TASKS = {
+    "describe": "review.description",
+    "find_pending": "review.pending",
+    "visit_locally": "local.visiting",
+}
 
 
 class Command(LiteFSCommand):
     help = "Deploys the site with ssh. The first time, name the domain and the machines."
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("--task", choices=_TASKS)
+        parser.add_argument("--task")
 
     def create_parser(self, prog_name: str, subcommand: str, **kwargs: Any) -> CommandParser:
         return Parser(super().create_parser(prog_name, subcommand, **kwargs))
 
     def handle(self, *, task: str | None, interactive: bool, **options: Any) -> None:
         if task is not None:
-            result = _TASKS[task](**json.load(sys.stdin))
+            result = _find_task(task)(**json.load(sys.stdin))
             self.stdout.write(f"\n{RESULT}{json.dumps(result, default=str)}")
             return
+        from litefs_django.deploy.commands import dispatch
+
+        _check_choice_of_site(options)
+        choose_action(options)  # wrong options come before a missing manage.py
         console = Console(self.stdout, self.stderr, is_interactive=interactive, verbosity=self.verbosity)
-        try:
-            with interrupting_on_sigterm(), tempfile.TemporaryDirectory() as temporary:
-                _run(console, options, Path(temporary).resolve())
-        except Terminated:
-            raise CommandError(_describe_interruption(console), returncode=143) from None
-        except KeyboardInterrupt:
-            if not options["logs"]:
-                raise CommandError(_describe_interruption(console), returncode=130) from None
-        except DeployError as error:
-            raise CommandError(str(error) if self.verbosity > 1 else tracebacks.shorten(str(error))) from error
-        except OSError as error:
-            raise CommandError(f"{error.filename or 'This computer'}: {error.strerror or error}.") from error
+        dispatch.run(console, options, find_manage_py("litefs_deploy").parent)
 
 
-def _describe_interruption(console: Console) -> str:
-    if console.may_repeat:
-        return "Interrupted. Run the command again to continue."
-    return "Interrupted during the last checks. Do not repeat the command, unless `litefs_deploy status` says so."
+def _find_task(name: str) -> Any:
+    if name in _LOCAL_TASKS:
+        return getattr(import_module(f"litefs_django.deploy.{_LOCAL_TASKS[name]}"), name)
+    from litefs_django.deploy.on_machine.tasks import TASKS
 
-
-def _run(console: Console, options: dict[str, Any], temporary: Path) -> None:
-    _check_choice_of_site(options)
-    action = choose_action(options)
-    file = choose_deployment(find_manage_py("litefs_deploy").parent, options["deployment"])
-    first = _first_arguments(options, action)
-    deployment = Deployment(file, first, console, temporary, is_named=bool(options["deployment"]))
-    if code := _dispatch(action, deployment, console, options, temporary):
-        sys.exit(code)
-    if action and options["update_requirements"]:  # a removal has changed the settings, so they load again
-        _run(console, options | {"remove": None, "recover": False}, temporary)
-
-
-def _run_unlocked(action: str, deployment: Deployment, console: Console, options: dict[str, Any]) -> int:
-    """Return the exit code of a subcommand that takes no lock."""
-    match action:
-        case "--manage":
-            return status.manage(deployment.cluster, options["manage"], options["node"])
-        case "--status":
-            return status.show_status(deployment.cluster, console)
-        case "--logs":
-            selection = logs.Selection.parse(options["since"], options["until"], options["lines"])
-            logs.show_logs(deployment.cluster, console, options["node"], selection, follows=sys.stdout.isatty())
-        case "--secret-key":
-            console.note(status.secret_key(deployment.cluster))
-        case "--get-secrets":
-            get_secrets(deployment.cluster, console, find_manage_py("litefs_deploy").parent)
-    return 0
-
-
-def _dispatch(action: str, deployment: Deployment, console: Console, options: dict[str, Any], temporary: Path) -> int:
-    """Return the exit code."""
-    match action:
-        case "--manage" | "--status" | "--logs" | "--secret-key" | "--get-secrets":
-            return _run_unlocked(action, deployment, console, options)
-        case _ if options["dry_run"]:
-            _plan(action, deployment, options)
-        case "--rollback":
-            deployment.roll_back(replaces_secrets=options["replace_secrets"])
-        case "--remove":
-            deployment.remove(list(dict.fromkeys(options["remove"])))
-        case "--swap":
-            deployment.replace_machines(list(dict.fromkeys(options["swap"])))
-        case "--recover":
-            deployment.recover()
-        case "":
-            deployment.deploy(
-                copies_data=options["copy_data"],
-                keeps_serving=options["keep_serving"],
-                replaces_secrets=options["replace_secrets"],
-                updates_requirements=options["update_requirements"],
-            )
-        case _:
-            with deployment.locked(action) as cluster:
-                return _operate(action, cluster, console, options, temporary)
-    return 0
-
-
-def _plan(action: str, deployment: Deployment, options: dict[str, Any]) -> None:
-    if action == "--rollback":
-        deployment.plan_rollback()
-    elif action == "--restore":
-        deployment.plan_restore(options["restore"])
-    else:
-        deployment.plan_deploy(
-            keeps_serving=options["keep_serving"], updates_requirements=options["update_requirements"]
-        )
-
-
-def _operate(action: str, cluster: Cluster, console: Console, options: dict[str, Any], temporary: Path) -> int:
-    """Return the exit code, which shows the health after an operation that should leave all nodes running."""
-    if options["download"]:
-        download.download(cluster, console, Path(options["download"]))
-    elif action == "--download":
-        download.download_for_development(cluster, console, find_manage_py("litefs_deploy").parent)
-    elif action == "--stop":
-        nodes.stop(cluster, console, options["stop"])
-    else:
-        choice = [f"--{name}={options[name]}" for name in ("deployment", "settings") if options[name]]
-        operations: dict[str, Callable[[], None]] = {
-            "--restore": lambda: Restore(cluster, console, options["restore"], temporary, choice).run(
-                replaces_secrets=options["replace_secrets"]
-            ),
-            "--shrink": lambda: shrinking.shrink(cluster, console, options["shrink"] or "default"),
-            "--update": lambda: upgrade_os.update(cluster, console),
-            "--restart": lambda: nodes.restart(cluster, console, options["restart"]),
-            "--resync": lambda: nodes.resync(cluster, console, options["resync"]),
-            "--change-secret": lambda: cluster_secret.change(cluster, console),
-        }
-        operations[action]()
-        settle(cluster)
-        return status.show_status(cluster, console, is_brief=True)
-    return 0
+    if name not in TASKS:
+        raise CommandError(f"This release has no task {name!r}.")
+    return TASKS[name]
 
 
 def _check_choice_of_site(options: dict[str, Any]) -> None:
@@ -176,17 +66,3 @@ def _check_choice_of_site(options: dict[str, Any]) -> None:
             f"This command runs with {settings.SETTINGS_MODULE}, not {module}. Write --settings in full, or use "
             "--deployment."
         )
-
-
-def _first_arguments(options: dict[str, Any], action: str) -> FirstArguments | None:
-    values = {each.name: options[each.name] for each in fields(FirstArguments)}
-    if not any(values.values()):
-        return None
-    if action:
-        raise CommandError(f"{quoted(action)} takes the machines from litefs_settings.py.")
-    if not options["machines"]:
-        example = f', like LITEFS_DEPLOY["DNS"] = {json.dumps(options["dns"])}' * bool(options["dns"])
-        raise CommandError(
-            f"Name the domain, and then the machines. Later, change these values in litefs_settings.py{example}."
-        )
-    return FirstArguments(**values)

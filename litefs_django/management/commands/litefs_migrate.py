@@ -36,7 +36,6 @@ from litefs_django.management.resumable_migrate import (
 from litefs_django.management.windows import refuse_litefs_on_windows
 
 if sys.platform != "win32":  # there, the command runs only without LiteFS
-    from litefs_django._litefs.health.supervisor_status import ask_status
     from litefs_django._litefs.system.file_lock import migration_lock_path
     from litefs_django.db.backends.sqlite3.database_file import Role
     from litefs_django.db.backends.sqlite3.writing.write_locks import open_lock
@@ -85,7 +84,8 @@ class Command(LiteFSCommand):
         refuse_litefs_on_windows()
         if not timeout >= 0:
             raise CommandError(f"--timeout {timeout:g}: give 0 or more seconds.")
-        self._stdout, self._stderr = options.get("stdout"), options.get("stderr")
+        self._stdout = options.get("stdout")
+        self._stderr = options.get("stderr")
         aliases = _ordered_aliases()
         if not aliases:
             raise CommandError(f"No database in DATABASES has the ENGINE {conf.ENGINE!r}.")
@@ -128,7 +128,9 @@ class Command(LiteFSCommand):
 
     def _migrate_or_wait(self, alias: str, deadline: float, timeout: float, *, may_promote: bool) -> None:
         """Raise CommandError if this node lacks migrations at `deadline` (time.monotonic()), or if one fails."""
-        last_reason, next_line, next_promotion = "", 0.0, time.monotonic() + _PROMOTION_DELAY
+        last_reason = ""
+        next_line = 0.0
+        next_promotion = time.monotonic() + _PROMOTION_DELAY
         earlier_failures = _failures(alias)
         while reason := self._try_to_migrate(cast(DatabaseWrapper, connections[alias])):
             now = time.monotonic()
@@ -137,7 +139,8 @@ class Command(LiteFSCommand):
             if now > self._in_doubt_since + _DOUBT_TIMEOUT and timeout == math.inf and not is_supervised():
                 raise CommandError(f"{reason} See litefs_status, and run this command again on the primary.")
             if reason != last_reason and now >= next_line:
-                last_reason, next_line = reason, now + _LOG_INTERVAL
+                last_reason = reason
+                next_line = now + _LOG_INTERVAL
                 self.log(f"Waiting: {reason}")
             if may_promote and now >= next_promotion:
                 next_promotion = now + (_LOG_INTERVAL if self._try_to_promote(alias) else _PROMOTION_DELAY)
@@ -154,7 +157,10 @@ class Command(LiteFSCommand):
 
     def _try_to_promote(self, alias: str) -> bool:
         """Ask for the primary role if waiting is useless. Return True after an attempt."""
-        settings, primary = conf.read(), nodes.primary()
+        from litefs_django._litefs.health.supervisor_status import ask_status  # slow, and rarely needed
+
+        settings = conf.read()
+        primary = nodes.primary()
         if primary is None or primary.name == settings.cluster.this_name:
             return False
         status = ask_status(peers_from_settings(settings), primary.name, _SYNC_TIMEOUT)
@@ -201,7 +207,8 @@ class Command(LiteFSCommand):
 
     def _migrate(self, database: DatabaseWrapper) -> str:
         """Migrate on the primary. Return why that was interrupted, "" if it was not."""
-        connection, migrate = database.connection, create_command()
+        connection = database.connection
+        migrate = create_command()
         try:
             self._call_migrate(database.alias, migrate)
             delete_failures(database)

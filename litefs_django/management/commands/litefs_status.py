@@ -4,15 +4,14 @@ import json
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict
 from pathlib import Path
-from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
 
 import litefs_django.management.unix_only  # noqa: F401
 from litefs_django._litefs.diagnosis.results import Lease, NodeStatus
 from litefs_django._litefs.diagnosis.status import ClusterStatus, cluster_status
+from litefs_django._litefs.diagnosis.status_json import as_dict
 from litefs_django._litefs.health.backup import BackupReport, formatted_duration
 from litefs_django._litefs.health.causes import join_by_cause
 from litefs_django._litefs.replication import unreplicated
@@ -68,7 +67,7 @@ class Command(LiteFSCommand):
 
     def _show(self, status: ClusterStatus, format: str, watch: bool) -> None:
         if format == "json":
-            text = json.dumps(_as_dict(status))
+            text = json.dumps(as_dict(status))
         else:
             text = self._as_text(status)
             if watch and self.stdout.isatty():
@@ -180,56 +179,3 @@ def _table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
         yield "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
-
-
-def _as_dict(status: ClusterStatus) -> dict[str, Any]:
-    return {
-        "healthy": status.is_healthy,
-        "reasons": [problem.message for problem in status.problems],
-        "problems": [asdict(problem) for problem in status.problems],
-        "nodes": [
-            {
-                "name": node.name,
-                "here": node.name == status.this,
-                "answers": not node.error,
-                "error": node.error or None,
-                "role": node.role,
-                "primary": node.primary,
-                "candidate": node.is_candidate,
-                "cluster_id": node.cluster_id,
-                "lag": node.lag,
-                "positions": {name: str(position) for name, position in node.positions.items()},
-                "free_space": node.free_space,
-                "uptime": node.uptime,
-                "restarts": node.restarts,
-                "version": node.version,
-                "written_at": node.written_at and node.written_at.isoformat(timespec="seconds"),
-                "in_sync": node.is_in_sync,
-                "out_of_sync_since": node.out_of_sync_since and node.out_of_sync_since.isoformat(timespec="seconds"),
-                "distance": node.distance,
-                "reason": node.reason and node.reason.name.lower(),
-            }
-            for node in status.nodes
-        ],
-        "lease": status.lease and asdict(status.lease),
-        "standby": status.standby,
-        "standbys": status.standbys,
-        "hands_over_in": status.hands_over_in,
-        "alone_since": status.alone_since and status.alone_since.isoformat(timespec="seconds"),
-        "unreplicated": [asdict(each) for each in status.unreplicated],
-        "backups": [
-            {
-                "database": backup.database,
-                "node": backup.node,
-                "behind": backup.behind,
-                "tested_at": backup.tested_at and backup.tested_at.isoformat(timespec="seconds"),
-                "error": backup.error or None,
-            }
-            for backup in status.backups
-        ],
-        "spaces": {name: asdict(space) for name, space in status.spaces.items()},
-        "events": [
-            {"time": event.time.isoformat(timespec="milliseconds"), "node": event.node, "message": event.message}
-            for event in status.events
-        ],
-    }

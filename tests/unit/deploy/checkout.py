@@ -32,14 +32,15 @@ _SSH = """#!/bin/bash
 cd "$(dirname "$0")"
 echo "$*" >> calls
 ZONES=$PWD
-IFS= read -r -d "" script
+read -r size  # 050d4e30 and older send a comment, and end the script with a NUL
+if [[ $size = "#"* ]]; then IFS= read -r -d "" script; else LC_ALL=C read -r -N "$size" script; fi
 case $(tail -n 2 <<< "$script") in
     facts*) cat facts ;;
     hold_lock*) echo lock taken; cat > /dev/null ;;
     release_file*environment) cat environment ;;
     release_file*) echo '{"id": "a", "venv": "", "fingerprint": "", "nodes": ["web1"], "packages": [], "workers": [],
         "domain": "site.test", "check_path": "/", "known_warnings": ['"$(cat known 2> /dev/null)"']}' ;;
-    explain_times*) eval "$(sed -n '/^content()/p; /^explain_times()/,/^}/p; /^explain_times /p' <<< "$script")" ;;
+    explain_times*) eval "$(sed -n '/^content()/,/^}/p; /^explain_times()/,/^}/p; /^explain_times /p' <<< "$script")" ;;
     locked*) echo The deploy would begin here. >&2; exit 1 ;;
 esac
 """

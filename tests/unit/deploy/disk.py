@@ -29,7 +29,7 @@ copy_linked_static() { :; }; install_time_zones() { :; }; install_venv() { :; };
 """
 # Inserts $0 between the functions of machine.sh and the call.
 _READ_SCRIPT = r"""
-LC_ALL=C; IFS= read -r -d "" script
+LC_ALL=C; read -r size; read -r -N "$size" script
 [[ $script =~ $'\n'INPUT_SIZE=[0-9]+$'\n'(.*) ]] || exit 1
 call=${BASH_REMATCH[1]}
 eval "${script::-${#call}}"; eval "$0"; eval "cat | $call"

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from litefs_django._litefs.system import unix_socket
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines import machine as module
 from litefs_django.deploy.machines.facts import Facts
@@ -179,3 +180,34 @@ def test_a_name_of_a_zone_that_is_not_installed_yet(site: Path, machine: Machine
     known, unknown = machine.ask("explain_times", "2099-01-01 09:00 Old/Edo", "09:00 Old/Kyoto").splitlines()
     assert "2099-01-01 00:00:00 UTC" in known
     assert unknown.split()[-1] == "invalid"
+
+
+def test_the_node_gives_its_status_only_for_its_own_settings(machine: Machine, site: Path) -> None:
+    """A function stands in for curl. tests/cluster/raft/test_status_socket.py has the real answer."""
+    root = site.parent
+    stubs = 'has_python() { :; }; curl() { cat "$RUN/answer"; }; run() { echo "$4"; }'
+    write(root, {"machine.sh": (root / "machine.sh").read_text() + stubs, "RUN/answer": "the node"})
+    write(site / "releases", {"old/fingerprint": "a", "new/fingerprint": "a", "changed/fingerprint": "b"})
+    (root / "RUN/started").symlink_to(site / "releases/old")
+    assert machine.ask("status", "new") == "litefs_status"
+    unix_socket.listen(root / "RUN/status.socket").close()
+    assert machine.ask("status", "new") == "the node"
+    assert machine.ask("status", "changed") == "litefs_status"
+    write(root, {"CONFIG/next_secret": ""})
+    assert machine.ask("status", "new") == "litefs_status"
+    (root / "CONFIG/next_secret").unlink()
+    (root / "RUN/answer").unlink()
+    assert machine.ask("status", "new") == "litefs_status"
+
+
+def test_the_result_of_the_trial_ends_with_the_lock(machine: Machine, site: Path, lock: ExitStack) -> None:
+    machine.change("switch_migrated", "new", "old", "2")
+    marker = site.parent / "DEPLOY/migrated"
+    assert marker.read_text() == (site / "generation").read_text() == "2\n"
+    lock.close()
+    wait_until(lambda: not marker.exists(), "the marker is removed")
+
+
+def test_a_call_reads_its_script_in_large_parts(machine: Machine) -> None:
+    counts = machine.ask("eval", "grep syscr /proc/$$/io # é")
+    assert int(counts.split()[1]) < 2000

@@ -216,3 +216,17 @@ def test_balancers_keep_a_machine_whose_requests_wait(
     clock.return_value += seconds
     reporter.report_server()
     assert layout.PAUSED.exists() == is_paused
+
+
+@pytest.mark.parametrize(("marker", "has_server", "starts"), [("2", True, 0), ("1", True, 1), ("2", False, 1)])
+def test_a_migrated_replica_skips_litefs_migrate(
+    marker: str, has_server: bool, starts: int, reporter: Reporter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    layout.GENERATION.write_text("2")
+    layout.MIGRATED.write_text(marker)
+    runner = server.ServerRunner(Mock(newest=1), reporter, Mock(), Mock())
+    popen = Mock(return_value=Mock(returncode=0))
+    monkeypatch.setattr("subprocess.Popen", popen)
+    monkeypatch.setattr(runner, "has_server", lambda: has_server)
+    assert runner._migrate()
+    assert popen.call_count == starts

@@ -16,8 +16,9 @@ from django.test import override_settings
 
 from litefs_django._litefs.diagnosis.results import Lease, NodeStatus
 from litefs_django._litefs.diagnosis.status import ClusterStatus
+from litefs_django._litefs.diagnosis.status_json import as_dict
 from litefs_django._litefs.health.backup import BackupReport
-from litefs_django.management.commands.litefs_status import _as_dict, _backup_row, _lease_rows, _standby_row
+from litefs_django.management.commands.litefs_status import _backup_row, _lease_rows, _standby_row
 from tests.support.machine import free_ports
 
 LEASE = Lease(
@@ -73,7 +74,7 @@ def test_votes_row_only_without_votes(votes: bool) -> None:
 
 def test_witness_that_does_not_answer() -> None:
     witness = NodeStatus(name="web3", role="witness", error="This node is not connected to web3.")
-    (node,) = _as_dict(ClusterStatus(this="web1", nodes=(witness,), problems=()))["nodes"]
+    (node,) = as_dict(ClusterStatus(this="web1", nodes=(witness,), problems=()))["nodes"]
     assert (node["role"], node["answers"]) == ("witness", False)
 
 
@@ -89,7 +90,7 @@ def test_standby(standby: str | None, alone_since: datetime | None, expected: li
     status = ClusterStatus(this="web1", nodes=(), problems=(), standby=standby, alone_since=alone_since)
     status = replace(status, standbys=(standby,) if standby else ())
     assert list(_standby_row(status)) == expected
-    printed = _as_dict(status)
+    printed = as_dict(status)
     assert printed["standby"] == standby
     assert printed["alone_since"] == (alone_since and "2026-12-24T08:00:00+00:00")
 
@@ -100,7 +101,7 @@ def test_backup(tested_at: datetime | None, expected: str) -> None:
         database="db.sqlite3", node="web1", behind=0.84, tested_at=tested_at, untested_for=18001.0, error="Reason."
     )
     assert _backup_row(backup) == ("BACKUP", f"db.sqlite3: 0.8 s behind, {expected}")
-    (row,) = _as_dict(ClusterStatus(this="web1", nodes=(), problems=(), backups=(backup,)))["backups"]
+    (row,) = as_dict(ClusterStatus(this="web1", nodes=(), problems=(), backups=(backup,)))["backups"]
     assert row == {
         "database": "db.sqlite3",
         "node": "web1",

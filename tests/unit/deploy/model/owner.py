@@ -16,6 +16,7 @@ from typing import IO, Any
 
 import pytest
 
+from litefs_django.deploy.commands import dispatch
 from litefs_django.deploy.commands.arguments import choose_action
 from litefs_django.deploy.commands.deployment import Deployment
 from litefs_django.deploy.common.configuration import DeploySettings
@@ -120,7 +121,7 @@ class Owner:
             self._lines.append(str(error))
         except Vanished:
             code = 130
-            self._lines.append(litefs_deploy._describe_interruption(deployment._console))
+            self._lines.append(dispatch._describe_interruption(deployment._console))
         world.unlock()
         world.is_told_to_repeat = code == 130 and "Run the command again" in self._lines[-1]
         return code, "\n".join(self._lines)
@@ -133,9 +134,7 @@ class Owner:
         options = _parse(*values) if word in MIGRATIONS else _parse(word, *values)
         if word == "download":
             options = options | {word: self._directory / str(next(self._count))}
-        return litefs_deploy._dispatch(
-            choose_action(options), deployment, deployment._console, options, self._directory
-        )
+        return dispatch._dispatch(choose_action(options), deployment, deployment._console, options, self._directory)
 
     def _deployment(self) -> Deployment:
         def save(file: _SettingsFile) -> None:

@@ -11,6 +11,7 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from litefs_django._litefs.health.rules import Rule
+from litefs_django.deploy.commands import dispatch
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.management.commands import litefs_deploy
 from tests.unit.deploy.model.owner import Owner
@@ -149,7 +150,8 @@ def test_sigterm_interrupts(monkeypatch: pytest.MonkeyPatch) -> None:
         assert signal.getsignal(signal.SIGTERM) != before
         signal.raise_signal(signal.SIGTERM)
 
-    monkeypatch.setattr(litefs_deploy, "_run", terminate)
+    monkeypatch.setattr(dispatch, "_run", terminate)
+    monkeypatch.setattr(litefs_deploy, "find_manage_py", Path)
     with pytest.raises(CommandError, match="Interrupted") as caught:
         call_command("litefs_deploy")
     assert caught.value.returncode == 143

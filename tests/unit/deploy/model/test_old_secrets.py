@@ -9,6 +9,7 @@ from unittest.mock import Mock, create_autospec
 import pytest
 
 from litefs_django.deploy.commands import getting_secrets
+from litefs_django.deploy.commands.deployment import Deployment
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.errors import Unreachable
 from litefs_django.deploy.machines.machine import Machine
@@ -16,7 +17,6 @@ from litefs_django.deploy.packing.environment_file import as_shell, dns_options,
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.records.files import Config
 from litefs_django.deploy.rollout.old_secrets import OldSecrets
-from litefs_django.management.commands import litefs_deploy
 from tests.unit.deploy.model.owner import Owner
 from tests.unit.deploy.model.test_interruptions import prepare
 from tests.unit.deploy.model.world import Vanished, World
@@ -28,7 +28,7 @@ WARNING = "release A123 brings back the earlier value of TOKEN."
 @pytest.fixture
 def owner(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Owner:
     monkeypatch.setattr(DeploySettings, "environment_path", lambda *_: tmp_path / "env")
-    monkeypatch.setattr(litefs_deploy, "find_manage_py", lambda _: tmp_path / "manage.py")
+    monkeypatch.setattr(Deployment, "project", tmp_path)
     return Owner(monkeypatch, tmp_path)
 
 

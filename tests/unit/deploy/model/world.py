@@ -268,7 +268,7 @@ class World:
                 return RESULT + json.dumps({"error": "", "unproved": [], "migrations": []})
             case "run" if "-c" in words:
                 return RESULT + json.dumps({"applied": self.applied, "has_backup": True, "time_zone": "Asia/Tokyo"})
-            case "run":
+            case "status":
                 return json.dumps(self.status(name))
         constants = {"has_certificates": "yes", "systemctl": "active", "free_space": "9" * 12}
         constants |= {"installed_at": "1800000000", "pass_second": str(self.position)}  # each write takes a second
@@ -326,6 +326,10 @@ class World:
             case "switch" | "switch_and_publish" | "switch_and_end_hold":
                 self.switch(disk, *arguments, publishes=function == "switch_and_publish")
                 disk.is_held &= function != "switch_and_end_hold"
+            case "switch_migrated":
+                if not set(MIGRATIONS[code_of(arguments[0])]) <= set(self.applied):
+                    self.wrongs.add("a server starts without its migrations")
+                self.change(name, ("switch_and_end_hold", *arguments), data)
             case "follow":
                 disk.follows = (*arguments, disk.intent)
             case "change_data":

@@ -1,0 +1,48 @@
+"""Answers with the JSON of litefs_status, so that a deploy need not load the site for it (`status` in machine.sh)."""
+
+from __future__ import annotations
+
+import json
+import logging
+import socket
+import threading
+from functools import partial
+from pathlib import Path
+
+from litefs_django._litefs.diagnosis.status import cluster_status
+from litefs_django._litefs.diagnosis.status_json import as_dict
+from litefs_django._litefs.start import health_settings
+from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django._litefs.system import unix_socket
+from litefs_django._litefs.system.threads import run_in_thread
+
+logger = logging.getLogger(__name__)
+
+_TIMEOUT = 5.0  # seconds
+
+
+def serve_status(path: Path, config: SupervisorConfig) -> None:
+    """Answer in threads, until the process ends. Each answer asks all nodes."""
+    listener = unix_socket.listen(path)
+    threading.Thread(target=_accept, args=(listener, config), name="status", daemon=True).start()
+
+
+def _accept(listener: socket.socket, config: SupervisorConfig) -> None:
+    with listener:  # after an error, clients must not wait for it
+        while True:
+            connection, _ = listener.accept()
+            run_in_thread(partial(_answer, connection, config))
+
+
+def _answer(connection: socket.socket, config: SupervisorConfig) -> None:
+    """Answer any HTTP request. Without an answer, the client runs litefs_status."""
+    with connection, connection.makefile("rb") as request:
+        try:
+            connection.settimeout(_TIMEOUT)
+            while request.readline().strip():
+                pass
+            status = cluster_status(health_settings.read(config.run_path), config.peers)
+            body = json.dumps(as_dict(status)).encode()
+            connection.sendall(b"HTTP/1.0 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
+        except Exception as error:
+            logger.warning("could not report the status: %r", error)
