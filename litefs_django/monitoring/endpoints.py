@@ -16,6 +16,7 @@ from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.diagnosis.results import NodeStatus
 from litefs_django._litefs.install.extras import pip_command
 from litefs_django._litefs.system.node_file import NodeFile
+from litefs_django.monitoring.quick_readiness import find_readiness
 
 # Health checks and their query parameters.
 _CHECKS = {"primary": (), "replica": ("lag",), "readiness": ("lag",), "serving": ("lag",), "liveness": ()}
@@ -57,8 +58,7 @@ def _respond(request: HttpRequest, name: str) -> HttpResponse:
         response = _read_metrics(request)
     else:
         try:
-            check = _check_serving if name == "serving" else partial(_check_health, name)
-            response = check(_read_lag(request, _CHECKS[name]))
+            response = _run_check(request, name)
             # A replica's 503 is no error. Django would log it, and mail it to ADMINS.
             response._has_been_logged = True  # type: ignore[attr-defined]
         except InvalidParameter as error:
@@ -79,10 +79,22 @@ def _read_metrics(request: HttpRequest) -> HttpResponse:
     return HttpResponse(node_metrics.render(settings), content_type=node_metrics.CONTENT_TYPE)
 
 
-def _check_serving(max_lag: float | None) -> HttpResponse:
-    """Return the status of "readiness" for the public, without names or reasons."""
-    status = _check_health("readiness", max_lag).status_code
-    return JsonResponse({"serving": status == 200}, status=status)
+def _run_check(request: HttpRequest, name: str) -> HttpResponse:
+    """Raise InvalidParameter."""
+    max_lag = _read_lag(request, _CHECKS[name])
+    if name == "serving":  # "readiness" for the public, without names or reasons
+        is_ready = _is_ready(max_lag)
+        return JsonResponse({"serving": is_ready}, status=200 if is_ready else 503)
+    if name == "readiness" and request.META.get("HTTP_PREFER") == "return=minimal":  # RFC 7240
+        return HttpResponse(status=200 if _is_ready(max_lag) else 503, headers={"Content-Length": "0"})
+    return _check_health(name, max_lag)
+
+
+def _is_ready(max_lag: float | None) -> bool:
+    is_ready = find_readiness(conf.get_settings()) if max_lag is None else None
+    if is_ready is None:
+        return _check_health("readiness", max_lag).status_code == 200
+    return is_ready
 
 
 def _check_health(check: str, max_lag: float | None) -> HttpResponse:
@@ -95,7 +107,8 @@ def _check_health(check: str, max_lag: float | None) -> HttpResponse:
     else:
         found = node.status()
         assert found is not None, "Django skips LiteFSMiddleware if LiteFS is disabled"
-        status, reason = found, found.error or _problem(check, found, max_lag)
+        status = found
+        reason = found.error or _problem(check, found, max_lag)
         if node_file.is_stopping():
             reason = "This node is stopping."
         elif not reason and not status.is_primary and node_file.is_stalled():
@@ -125,9 +138,11 @@ def _read_lag(request: HttpRequest, allowed: tuple[str, ...]) -> float | None:
         if name not in allowed:
             choices = f"Allowed: {', '.join(allowed)}." if allowed else "This URL has none."
             raise InvalidParameter(f"Unknown parameter {name[:50]!r}. {choices}")
-    if (text := request.GET.get("lag")) is None:
+    text = request.GET.get("lag")
+    if text is None:
         return None
-    if (match := _LAG.fullmatch(text)) is None:
+    match = _LAG.fullmatch(text)
+    if match is None:
         units = ", ".join(_SECONDS)
         raise InvalidParameter(f"lag={text[:50]!r} is not a number with a unit ({units}), like 500ms or 2s.")
     return float(match[1]) * _SECONDS[match[2]]

@@ -7,6 +7,7 @@ from http.server import BaseHTTPRequestHandler
 
 import pytest
 
+from litefs_django.monitoring.quick_readiness import find_readiness
 from tests.support.cluster import Cluster
 from tests.support.fixtures import LONG_LEASE, MakeCluster
 from tests.support.local_server import LocalServer
@@ -79,6 +80,19 @@ def test_the_public_check_names_no_node(site: Cluster) -> None:
     site.wait_for(lambda: site.replica.fetch("GET", late).json == {"serving": False}, "the replica lags")
 
 
+def test_readiness_without_a_body(site: Cluster) -> None:
+    def ask() -> tuple[int, str]:
+        reply = replica.fetch("GET", "/litefs/readiness", headers=[("Prefer", "return=minimal")])
+        return reply.status, reply.text
+
+    replica = site.replica
+    assert [find_readiness(node.settings) for node in site.nodes] == [True] * 3, "None would need the whole check"
+    assert ask() == (200, "")
+    with replica.paused("litefs"):
+        site.wait_for(lambda: ask() == (503, ""), "the check notices that LiteFS hangs")
+    site.wait_for(lambda: ask() == (200, ""), "it is ready again")
+
+
 def test_other_urls_are_the_projects(site: Cluster) -> None:
     assert "reason" not in site.primary.fetch("GET", "/litefs/other").text
 
@@ -89,6 +103,7 @@ def test_liveness(start_cluster: MakeCluster) -> None:
     assert node.fetch("GET", "/litefs/liveness").status == 200
     with node.paused("supervisor"):
         node.wait_for(lambda: node.fetch("GET", "/litefs/liveness").status == 503, "litefs_run counts as not running")
+        assert node.fetch("GET", "/litefs/serving").status == 503
     node.wait_for(lambda: node.fetch("GET", "/litefs/liveness").status == 200, "it is running again")
 
 
