@@ -46,10 +46,10 @@ class SignalQueue:
 
     def wait(self, timeout: float) -> list[int]:
         """Wait for a signal, `wake` or `timeout` seconds. Return the signals received."""
-        select.select([self._reader], [], [], timeout)
-        with suppress(BlockingIOError):
-            return [number for number in os.read(self._reader, 4096) if number != _WAKE]
-        return []
+        readable, _, _ = select.select([self._reader], [], [], timeout)
+        if not readable:
+            return []
+        return [number for number in os.read(self._reader, 4096) if number != _WAKE]
 
 
 def _ignore(number: int, frame: FrameType | None) -> None:

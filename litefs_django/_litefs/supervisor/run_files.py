@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import stat
+import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -17,6 +18,8 @@ from litefs_django._litefs.health.rules import Problem, Rule
 logger = logging.getLogger(__name__)
 
 _MAX_SIZE = 1 << 20  # bytes; the node's own files are smaller
+# How long a changed directory is searched. A second change in the same tick of the clock keeps its time.
+_SEARCH_TIME = 2.0  # seconds
 
 
 class RunFiles:
@@ -40,9 +43,14 @@ class RunFiles:
                 elif stat.S_ISREG(found.st_mode) and found.st_size < _MAX_SIZE and path not in self._in_use:
                     self._copies[path] = found, path.read_bytes()
         self._copies.pop(run_path / status_file.NAME, None)  # the backup process writes it again
+        self._directories = {str(path.parent) for path in self._copies if path != run_path} | {str(run_path)}
+        self._versions: list[tuple[int, int] | None] = []
+        self._changed_at = 0.0
+        self._is_settled = False
 
     def add_in_use(self, path: Path, create: Callable[[], None]) -> None:
-        self._in_use[path], self._inodes[path] = create, _inode(path)
+        self._in_use[path] = create
+        self._inodes[path] = _inode(path)
 
     def restore(self) -> None:
         """Create what is missing; the next call retries after an error. Raise SupervisorError if RUN_PATH is unsafe."""
@@ -58,10 +66,23 @@ class RunFiles:
 
     def problems(self) -> list[Problem]:
         """Return the error of `restore` with its fix, for the status."""
+        error = self._error
         hint = "Create RUN_PATH for the user of litefs_run, or free some space there."
-        return [Rule.NODE_FAULT.problem(error, fix=hint)] if (error := self._error) else []
+        return [Rule.NODE_FAULT.problem(error, fix=hint)] if error else []
 
     def _restore(self) -> None:
+        """Removing or replacing a file changes its directory, so most calls need not look at the files."""
+        versions = [_version(directory) for directory in self._directories]
+        now = time.monotonic()
+        if versions != self._versions:
+            self._versions = versions
+            self._changed_at = now
+            self._is_settled = False
+        if not self._is_settled:
+            self._create_missing()
+            self._is_settled = now > self._changed_at + _SEARCH_TIME
+
+    def _create_missing(self) -> None:
         for path, (found, content) in self._copies.items():
             if not os.path.lexists(path):
                 self._check_owner()
@@ -79,6 +100,14 @@ class RunFiles:
         """Refuse a directory that another user has created in place of the removed one: LiteFS would run its files."""
         if problem := owner_problem(self._run_path):
             raise SupervisorError(f'LITEFS["RUN_PATH"] {self._run_path} {problem}.')
+
+
+def _version(directory: str) -> tuple[int, int] | None:
+    try:
+        status = os.stat(directory)
+    except FileNotFoundError:
+        return None
+    return status.st_ino, status.st_ctime_ns
 
 
 def _inode(path: Path) -> int | None:

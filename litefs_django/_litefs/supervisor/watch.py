@@ -59,7 +59,8 @@ class Probe(Watch, Generic[T]):
     def __init__(
         self, name: str, ask: Callable[[], T], on_result: Callable[[], None] = lambda: None, interval: float = 1.0
     ) -> None:
-        self.name, self.interval = name, interval
+        self.name = name
+        self.interval = interval
         self._ask = ask
         self._on_result = on_result
         self._current: tuple[object, list[T]] = None, []
@@ -74,7 +75,10 @@ class Probe(Watch, Generic[T]):
     def check(self) -> None:
         occasion, results = self._current
         self._loop.interval = self.interval if occasion else _IDLE_INTERVAL
-        if occasion and (found := [self._ask()]) != results:
+        if not occasion:
+            return
+        found = [self._ask()]
+        if found != results:
             results[:] = found
             self._on_result()
 
@@ -87,7 +91,7 @@ def thread_problems() -> list[Problem]:
 def restart_dead_watches() -> None:
     """Call this regularly, in the thread that stops the watches. A dead watch would look like a healthy node."""
     for watch, loop in _running.copy().items():
-        if loop.join(0):
+        if not loop.is_alive():
             with suppress(RuntimeError):  # out of threads: the next call tries again
                 watch.start()
                 logger.error("thread %s has died, restarted it", watch.name)

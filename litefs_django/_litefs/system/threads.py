@@ -37,7 +37,9 @@ class Loop:
         self.interval = interval
         self._step = step
         self._is_stopped = False
-        self._wake = threading.Event()
+        # Released to end a pause. Waiting for an Event would cost more than many a step.
+        self._pause = threading.Lock()
+        self._pause.acquire()
         self._thread = threading.Thread(target=self._run, name=f"litefs-{name}", daemon=True)
 
     def start(self) -> Self:
@@ -47,12 +49,16 @@ class Loop:
 
     def wake(self) -> None:
         """End the current pause, or the next one."""
-        self._wake.set()
+        with suppress(RuntimeError):  # it was woken already
+            self._pause.release()
 
     def stop(self) -> None:
         """Begin no further step. Returns at once, so a step can call it."""
         self._is_stopped = True
         self.wake()
+
+    def is_alive(self) -> bool:
+        return self._thread.is_alive()
 
     def join(self, timeout: float | None = None) -> bool:
         """Wait until the thread has ended. Return False after `timeout` seconds."""
@@ -61,8 +67,7 @@ class Loop:
 
     def _run(self) -> None:
         while True:
-            if self._wake.wait(max(self.interval, _MIN_RETRY if self in _failing else 0.0)):
-                self._wake.clear()
+            self._pause.acquire(timeout=max(self.interval, _MIN_RETRY if self in _failing else 0.0))
             if self._is_stopped:
                 _failing.pop(self, None)
                 return
@@ -75,7 +80,8 @@ class Loop:
 
     def _record(self, error: BaseException) -> None:
         since, previous = _failing.get(self, (time.monotonic(), ""))
-        _failing[self] = since, (text := f"{type(error).__name__}: {error}")
+        text = f"{type(error).__name__}: {error}"
+        _failing[self] = (since, text)
         if text != previous:
             with suppress(Exception):  # a handler of the project, or a traceback without file descriptors
                 is_bug = not isinstance(error, OSError)

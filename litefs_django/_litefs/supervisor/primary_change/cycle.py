@@ -33,10 +33,13 @@ class Cycle(Watch):
         self.waits: dict[str, float] = {}  # seconds until each better node may get the role
         self.chosen_at: float | None = None
         self.migrated_at: float | None = None  # nodes that have run since then lack this one's migrations
-        self._config, self._litefs, self._health = survey.config, survey.litefs, survey.health
+        self._config = survey.config
+        self._litefs = survey.litefs
+        self._health = survey.health
         self._survey = survey
         self._switchovers = switchovers
-        self._preference, self._pause = Preference(), HandoverPause()
+        self._preference = Preference()
+        self._pause = HandoverPause()
         self._successor = Probe("successor-probe", self._health.has_successor, self.wake).start()
         self._databases = Probe("database-probe", self._health.check_databases, self.wake).start()
         self._cluster = Probe("cluster-probe", self._ask_cluster, self.wake, _SURVEY_INTERVAL).start()
@@ -65,8 +68,12 @@ class Cycle(Watch):
         return (not self._switchover or self._switchover.done()) and time.monotonic() > self._next_switchover + seconds
 
     def _read_facts(self) -> Situation:
-        config, health, report, now = self._config, self._health, self._litefs.mount_report, time.monotonic()
-        own, primary = self._survey.own_defects(), config.name if report.is_primary else report.primary
+        config = self._config
+        health = self._health
+        report = self._litefs.mount_report
+        now = time.monotonic()
+        own = self._survey.own_defects()
+        primary = config.name if report.is_primary else report.primary
         if report.has_primary and primary:
             self._preference.observe_primary(primary, now)
             if not report.is_primary and report.time > (self.chosen_at or math.inf):
@@ -75,8 +82,10 @@ class Cycle(Watch):
             self._pause.observe_defect(now)
         is_possible = report.is_primary and config.is_elected and config.others and not self._switchovers.is_stopping
         # A change of this state discards the other nodes' answers.
-        state = own, self._survey.suspected, self.chosen_at, self.migrated_at
-        cluster = self._cluster.result(is_possible and self._has_rested() and state) or Situation(own=own)
+        state = None
+        if is_possible and self._has_rested():
+            state = (own, self._survey.suspected, self.chosen_at, self.migrated_at)
+        cluster = self._cluster.result(state) or Situation(own=own)
         self.waits = self._preference.waits(cluster.better, now)
         health.disk.check()
         write_fault = next(filter(None, (watch.fault for watch in health.writes)), "")
@@ -106,7 +115,9 @@ class Cycle(Watch):
 
     def _ask_cluster(self) -> Situation:
         """Ask the other nodes if there may be a reason to hand over. Blocks."""
-        config, lease, better = self._config, self._switchovers.lease_status(), {}
+        config = self._config
+        lease = self._switchovers.lease_status()
+        better = {}
         if lease and self.chosen_at is None:
             layout = lease.layout
             for name in sorted(lease.successors, key=lambda name: (-layout.priority(name), layout.write_time(name))):
@@ -121,7 +132,8 @@ class Cycle(Watch):
         return Situation(own=own, others=others, better={} if has_defect and self.migrated_at else fit)
 
     def _hand_over(self, decision: HandOver) -> None:
-        previous, groups = self._preference.previous, decision.successors
+        previous = self._preference.previous
+        groups = decision.successors
         if time.monotonic() < self._preference.changed_at + HandoverPause.CALM:  # it may have the same defect
             groups = [part for names in groups for part in ([name for name in names if name != previous], names)]
         try:

@@ -6,6 +6,7 @@ import time
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 
+from litefs_django._litefs.config.directories import is_full
 from litefs_django._litefs.health.supervisor_status import SupervisorStatus, ask_status
 from litefs_django._litefs.peers.peers import Peers
 from litefs_django._litefs.supervisor.primary_change import decision
@@ -28,15 +29,18 @@ class Survey:
 
     def own_defects(self) -> Defect:
         """Return the defects that this node can see by itself. An excused server is only not ready. Does not block."""
-        health, server, failing = self.health, self.health.server, self.health.failing_servers
-        status = SupervisorStatus(
-            node=self.config.name,
-            serves=True,
-            damaged=self.litefs.repair.is_damaged,
-            free_space=health.disk.probe.free_space,
-            failing_servers={} if server and server.is_excused else failing,
-        )
-        return why_not_primary(status, is_ready=health.app.is_serving and not (server and server.failing_since))
+        health = self.health
+        server = health.server
+        found = Defect.NONE
+        if not health.app.is_serving or (server and server.failing_since):
+            found |= Defect.NOT_READY
+        if server and server.fault and not server.is_excused:
+            found |= Defect.SERVER_FAILS
+        if is_full(health.disk.probe.free_space):
+            found |= Defect.DISK_FULL
+        if self.litefs.repair.is_damaged:
+            found |= Defect.DAMAGED
+        return found
 
     def _clocks(self) -> dict[str, float]:
         clocks = {name: clock for name, probe in self.health.servers.items() if (clock := probe.clock) is not None}
@@ -45,7 +49,8 @@ class Survey:
     @property
     def suspected(self) -> Defect:
         """Possible defects of this node that only the other nodes can confirm."""
-        clocks, server = self._clocks().values(), self.health.server
+        clocks = self._clocks().values()
+        server = self.health.server
         found = Defect.SERVER_FAILS if server and server.may_be_unreachable else Defect.NONE
         return found | Defect.WRONG_CLOCK if _differ(clocks) else found
 
@@ -56,8 +61,10 @@ class Survey:
 
         A node that has run since before `started_after`, in time.monotonic(), counts as not ready.
         """
-        config, servers = self.config, self.health.servers
-        relays, clocks = Peers({**config.urls, **config.witnesses}, config.identity), {}
+        config = self.config
+        servers = self.health.servers
+        relays = Peers({**config.urls, **config.witnesses}, config.identity)
+        clocks = {}
 
         def ask_supervisor(name: str) -> SupervisorStatus:
             if not config.has_relay:
@@ -73,8 +80,10 @@ class Survey:
         statuses = call_for_each(names, ask_supervisor, timeout)
         if _differ((self._clocks() | clocks).values()):  # a witness decides between two nodes with data
             call_for_each(config.witnesses, ask_supervisor, timeout)
-        ready, now = readiness.result(), time.monotonic()
-        wrong, found = decision.wrong_clocks(self._clocks() | clocks), {}
+        ready = readiness.result()
+        now = time.monotonic()
+        wrong = decision.wrong_clocks(self._clocks() | clocks)
+        found = {}
         for name in names:
             status = statuses.get(name, SupervisorStatus(node=name))
             is_outdated = started_after is not None and now - (status.uptime or 0.0) < started_after

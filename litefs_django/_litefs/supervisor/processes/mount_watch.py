@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import math
+import os
 import signal
 import time
 from collections.abc import Callable, Sequence
@@ -23,7 +24,7 @@ T = TypeVar("T")
 _SILENCE = 2.0  # seconds; a primary sends a message every second
 _INTERVAL = 0.2  # seconds
 _INTERVAL_UNTIL_MOUNTED = 0.01
-_FILES_INTERVAL = 1.0  # while the role and the primary stay the same
+_FILES_INTERVAL = 1.0  # on a replica, while the primary stays the same
 _NEW_MESSAGE = 0.5  # seconds by which the time of the last message must change; reading it is not exact
 _SIGNALS = signal.valid_signals()
 
@@ -83,6 +84,8 @@ class MountWatch(Watch):
         self.blocked_since: float | None = None
         self._mount = LiteFSMount(mount_path)
         self._database = next(iter(databases), None)
+        self._database_path = str(mount_path / self._database) if self._database else ""
+        self._device: int | None = None
         self._on_change = on_change
         self._is_replaced = is_replaced
         self._files_read_at = 0.0
@@ -96,7 +99,8 @@ class MountWatch(Watch):
     def check(self) -> None:
         self.blocked_since = time.monotonic()
         try:
-            previous, self.report = self.report, self._read()
+            previous = self.report
+            self.report = self._read()
         finally:
             self.blocked_since = None
         self._loop.interval = _INTERVAL if self.report.is_up else _INTERVAL_UNTIL_MOUNTED
@@ -104,15 +108,33 @@ class MountWatch(Watch):
             self._on_change()
 
     def _read(self) -> MountReport:
-        start, last = time.monotonic(), self.report
-        follows = last.has_primary and last.primary and not self._is_replaced(last.primary)
-        is_settled = last.is_synced and not last.primary if last.is_primary else follows
-        if self._database and is_settled and start < self._files_read_at + _FILES_INTERVAL:
-            with suppress(OSError):  # one cheap call shows the role
-                if bool((self._mount.mount_path / self._database).stat().st_mode & WRITABLE) == last.is_primary:
-                    return replace(last, time=start)
+        start = time.monotonic()
+        last = self.report
+        if self._is_settled(last, start) and self._has_role(is_primary=last.is_primary):
+            if last.is_primary:
+                self._heard_at = start
+            return replace(last, time=start, heard_at=self._heard_at)
         self._files_read_at = start
         return read_mount(lambda: self._read_files(start))
+
+    def _is_settled(self, last: MountReport, now: float) -> bool:
+        """Return True if LiteFS's special files need not be read while the role stays. A primary's never change."""
+        if last.is_primary:
+            return last.is_synced and not last.primary
+        if not last.has_primary or not last.primary or self._is_replaced(last.primary):
+            return False
+        return now < self._files_read_at + _FILES_INTERVAL
+
+    def _has_role(self, *, is_primary: bool) -> bool:
+        """Check the role with one cheap call. Return False if it is unknown."""
+        try:
+            status = os.stat(self._database_path)
+        except OSError:
+            return False
+        if status.st_dev != self._device:  # after an unmount, SQLite can create a plain file
+            self._device = status.st_dev
+            return False
+        return bool(status.st_mode & WRITABLE) == is_primary
 
     def _read_files(self, start: float) -> MountReport:
         # MOUNT_PATH was empty before LiteFS started, so a readable `.lag` proves that LiteFS is mounted.
@@ -125,7 +147,8 @@ class MountWatch(Watch):
             else:
                 is_primary = self._mount.is_primary(self._database)
         except (MountError, ValueError) as error:
-            if isinstance(cause := error.__cause__, OSError) and cause.errno in (errno.EMFILE, errno.ENFILE):
+            cause = error.__cause__
+            if isinstance(cause, OSError) and cause.errno in (errno.EMFILE, errno.ENFILE):
                 raise cause from None  # this process is out of descriptors; LiteFS may be fine
             return MountReport()
         if lag is not None and abs(start - lag - self._sent_at) > _NEW_MESSAGE:

@@ -11,8 +11,8 @@ from http.client import HTTPException
 
 from litefs_django._litefs import overload, unfinished_requests
 from litefs_django._litefs.errors import SupervisorError
-from litefs_django._litefs.peers.applications import health_check
 from litefs_django._litefs.peers.control import ask_node
+from litefs_django._litefs.peers.repeated_checks import RepeatedChecks
 from litefs_django._litefs.supervisor.processes.application import ApplicationProcess
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.reports import Reports
@@ -25,8 +25,10 @@ logger = logging.getLogger(__name__)
 # Seconds.
 TIMEOUT = 8.0  # without an answer, after which a server fails
 TIMEOUT_OF_UNFINISHED = 30.0  # for a request that has committed a part of its changes; gunicorn's default timeout
-START_TIME, RELOAD_TIME = 30.0, 60.0  # for a server to load the project
-_INTERVAL, _SHORT_INTERVAL = 4.0, 1.0
+START_TIME = 30.0  # for a server to load the project
+RELOAD_TIME = 60.0
+_INTERVAL = 4.0
+_SHORT_INTERVAL = 1.0
 _PROMPT = 2.0  # only a faster response tells the time
 _COMPLAINT_TIME = TIMEOUT + 2 * _PROMPT  # until the next one, at most
 
@@ -41,7 +43,8 @@ class ServerProbe(Watch):
         self.fault = ""  # after TIMEOUT, like "has not answered for 9 s (timed out)"
         self.clock: float | None = None  # the server's Unix time minus time.monotonic()
         self._config = config
-        self._node, self._url = node, config.applications[node]
+        self._node = node
+        self._checks = RepeatedChecks(config.applications[node], config.https_identity, checks_port=True)
         self._litefs = litefs
         self._error: Exception | None = None
 
@@ -49,15 +52,16 @@ class ServerProbe(Watch):
         """Return the status of a health check; None if the server does not answer. Thread-safe."""
         began = time.monotonic()
         try:
-            with health_check(self._url, check, timeout, self._config.https_identity) as response:
-                status, headers = response.status, response.headers
-                response.read(1024)  # otherwise, Caddy logs an error
+            status, headers, _ = self._checks.ask(check, timeout)
             if status >= 500 and (status, headers.get_content_type()) != (503, "application/json"):
                 raise HTTPException(f"status {status}")  # from a proxy, or from a project that cannot be loaded
         except (OSError, HTTPException) as error:
-            self._error, self.clock = error, None
+            self._error = error
+            self.clock = None
             return None
-        self.failing_since, self.fault, self._error = None, "", None
+        self.failing_since = None
+        self.fault = ""
+        self._error = None
         if time.monotonic() < began + _PROMPT:
             with suppress(ValueError):  # uWSGI sends no Date, but Django sets Expires to the current time
                 date = parsedate_to_datetime(headers["Date"] or headers["Expires"] or "")
@@ -74,7 +78,8 @@ class ServerProbe(Watch):
 
     def check(self) -> None:
         began = time.monotonic()
-        if status := self.ask("liveness", TIMEOUT):
+        status = self.ask("liveness", TIMEOUT)
+        if status:
             self._on_answer(status)
         else:
             self.failing_since = since = self.failing_since or began
@@ -108,7 +113,8 @@ class OwnServerProbe(ServerProbe):
 
     def add_complaint(self) -> None:
         """Note that another node has reached this supervisor, but not the server."""
-        (first, last), now = self._complaints, time.monotonic()
+        first, last = self._complaints
+        now = time.monotonic()
         self._complaints = first if now < last + _COMPLAINT_TIME else now, now
 
     @property
@@ -129,13 +135,18 @@ class OwnServerProbe(ServerProbe):
                 "settings than litefs_run, and maybe another database. Look for DJANGO_SETTINGS_MODULE in the "
                 "server's configuration."
             )
-        self._answered_at, self._loop.interval = time.monotonic(), _SHORT_INTERVAL
+        self._answered_at = time.monotonic()
+        self._loop.interval = _SHORT_INTERVAL
 
     def _on_silence(self, seconds: float) -> None:
-        config, server, now = self._config, self._app.application, time.monotonic()
+        config = self._config
+        server = self._app.application
+        now = time.monotonic()
         if isinstance(self._error, TimeoutError) and overload.has_made_progress(config.run_path, TIMEOUT):
             # The server is only busy. Another primary would get the same load.
-            self.failing_since, self.fault, self._complaints = None, "", (0.0, 0.0)
+            self.failing_since = None
+            self.fault = ""
+            self._complaints = (0.0, 0.0)
             return
         if self._reports.is_server_held or is_migrating(config.run_path, config.databases):
             self._held_at = now

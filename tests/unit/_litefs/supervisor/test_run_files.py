@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import itertools
 import shutil
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from litefs_django._litefs.errors import SupervisorError
+from litefs_django._litefs.supervisor import run_files
 from litefs_django._litefs.supervisor.run_files import RunFiles
 from litefs_django._litefs.synchronous.received_file import NAME, ReceivedFile, ReceivedFileWriter
+from tests.support.machine import wait_until
 
 
 @pytest.fixture
@@ -17,6 +21,27 @@ def run_path(tmp_path: Path) -> Path:
     (path := tmp_path / "parent" / "run").mkdir(parents=True)
     (path / "litefs.yml").write_text("own")
     return path
+
+
+@pytest.mark.parametrize("name", ["litefs.yml", "bin/program"])
+def test_only_changed_directories_are_searched(run_path: Path, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def has_clock_ticked() -> bool:
+        run_path.parent.touch()
+        return run_path.parent.stat().st_ctime_ns > (run_path / "bin").stat().st_ctime_ns
+
+    (run_path / "bin").mkdir()
+    (run_path / "bin/program").write_text("own")
+    files = RunFiles(run_path, {})
+    search = Mock(wraps=files._create_missing)
+    monkeypatch.setattr(files, "_create_missing", search)
+    monkeypatch.setattr(run_files, "time", Mock(monotonic=itertools.count().__next__))
+    for _ in range(20):
+        files.restore()
+    assert search.call_count == 4
+    wait_until(has_clock_ticked, "a change gets a later time")
+    (run_path / name).unlink()
+    files.restore()
+    assert (run_path / name).read_text() == "own"
 
 
 def test_an_error_is_reported_until_it_ends(run_path: Path) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
-from unittest.mock import MagicMock, Mock
+from unittest.mock import Mock
 
 import pytest
 
@@ -69,14 +69,6 @@ def test_errors_are_no_answer(server: Server, status: int) -> None:
     assert not server.probe.fault
     assert not server.probe.is_ready(60)
     assert server.probe.clock == pytest.approx(time.time() - server.now, abs=60)
-
-
-def test_the_body_is_read(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Caddy logs an error for each response that its client abandons."""
-    monkeypatch.setattr(servers, "health_check", check := MagicMock())
-    check().__enter__.return_value = response = Mock(status=200, headers={"Date": "", "Expires": ""})
-    assert server.probe.is_ready(60)
-    response.read.assert_called_once()
 
 
 @pytest.mark.parametrize(("first_status", "seconds"), [(502, 30), (200, 8)])
@@ -149,7 +141,7 @@ def test_a_server_that_completes_requests_is_only_busy(
 ) -> None:
     (tmp_path / overload.DIRECTORY).mkdir()
     overload.record_progress(tmp_path)
-    monkeypatch.setattr(servers, "health_check", Mock(side_effect=error))
+    monkeypatch.setattr(server.probe._checks, "ask", Mock(side_effect=error))
     server.app.application.start_time = server.now
     assert server.seconds_until_handover() == seconds
     os.utime(tmp_path / overload.DIRECTORY / "progress", (0, 0))

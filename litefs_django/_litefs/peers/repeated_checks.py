@@ -1,0 +1,80 @@
+"""Regular requests to a node's URL, without a TLS handshake for each: it costs more than the request."""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections import deque
+from contextlib import ExitStack
+from http.client import HTTPConnection, HTTPException, HTTPMessage
+from typing import NamedTuple
+
+from litefs_django._litefs.peers.applications import new_connection
+from litefs_django._litefs.peers.identity import Identity
+from litefs_django._litefs.system import host_names
+
+# A deployed Caddy sends this header. Elsewhere, an open connection may always lead to the same worker.
+MAY_KEEP = "Litefs-Django-May-Keep"
+
+_LIFETIME = 60.0  # seconds of a connection, because a node's name can get another address
+_MAX_CONTENT = 1 << 20  # bytes
+
+
+class Answer(NamedTuple):
+    status: int
+    headers: HTTPMessage
+    content: bytes
+
+
+class RepeatedChecks:
+    """Thread-safe. With `checks_port`, a request also fails if the node accepts no new connection."""
+
+    def __init__(self, url: str, identity: Identity | None, *, checks_port: bool = False) -> None:
+        self._url = url
+        self._identity = identity
+        self._checks_port = checks_port
+        self._idle: deque[tuple[HTTPConnection, float]] = deque()  # each with its expiry
+
+    def ask(self, check: str, timeout: float) -> Answer:
+        """Request /litefs/CHECK. Raise OSError or HTTPException."""
+        return self._ask_on_idle(check, timeout) or self._ask_on_new(check, timeout)
+
+    def _ask_on_idle(self, check: str, timeout: float) -> Answer | None:
+        try:
+            connection, expires = self._idle.popleft()
+        except IndexError:
+            return None
+        try:
+            connection.sock.settimeout(timeout)
+            if self._checks_port:
+                _check_port(connection.host, connection.port, timeout)
+            return self._request(connection, expires, check)
+        except (OSError, HTTPException) as error:
+            connection.close()
+            if isinstance(error, TimeoutError):
+                raise
+            return None  # Caddy closes its connections at a reload
+
+    def _ask_on_new(self, check: str, timeout: float) -> Answer:
+        connection = new_connection(self._url, self._identity)
+        connection.timeout = timeout
+        return self._request(connection, time.monotonic() + _LIFETIME, check)
+
+    def _request(self, connection: HTTPConnection, expires: float, check: str) -> Answer:
+        with ExitStack() as stack:
+            stack.callback(connection.close)
+            connection.request("GET", f"/litefs/{check}")
+            with connection.getresponse() as response:
+                content = response.read(_MAX_CONTENT)
+                is_reusable = response.isclosed() and not response.will_close
+            if is_reusable and MAY_KEEP in response.headers and time.monotonic() < expires:
+                stack.pop_all()
+                self._idle.append((connection, expires))
+        return Answer(response.status, response.headers, content)
+
+
+def _check_port(host: str, port: int, timeout: float) -> None:
+    """Raise OSError. A new firewall rule, or a proxy without descriptors, spares the open connections."""
+    with host_names.create_connection((host, port), timeout) as connection:
+        connection.shutdown(socket.SHUT_WR)
+        connection.recv(1)  # the proxy has accepted it, and closed it
