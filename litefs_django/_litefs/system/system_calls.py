@@ -6,27 +6,37 @@ import ctypes
 import errno
 import os
 import signal
+from functools import cache
 from pathlib import Path
 
 _MFD_CLOEXEC = 1
 _AT_FDCWD = -100
 _RENAME_EXCHANGE = 2
-_MNT_FORCE, _MNT_DETACH, _UMOUNT_NOFOLLOW = 1, 2, 8
+_MNT_FORCE = 1
+_MNT_DETACH = 2
+_UMOUNT_NOFOLLOW = 8
+_IN_CHANGES = 0xFC8  # IN_CLOSE_WRITE, IN_MOVE, IN_CREATE, IN_DELETE, IN_DELETE_SELF and IN_MOVE_SELF
 # These numbers are the same on all architectures.
 _PIDFD_SEND_SIGNAL = 424
 _PIDFD_OPEN = 434
-_CLOSE_RANGE, _CLOSE_RANGE_UNSHARE = 436, 2
+_CLOSE_RANGE = 436
+_CLOSE_RANGE_UNSHARE = 2
+
+
+@cache
+def _load_libc() -> ctypes.CDLL:
+    return ctypes.CDLL(None, use_errno=True)
 
 
 def create_memory_file(name: str) -> int:
     """Return the descriptor of a new file in memory. Raise OSError."""
-    libc = ctypes.CDLL(None, use_errno=True)
+    libc = _load_libc()
     return _checked(libc.memfd_create(name.encode(), _MFD_CLOEXEC))
 
 
 def exchange_files(one: Path, other: Path) -> None:
     """Swap two files atomically. Raise OSError, also if the file system or the C library cannot do that."""
-    libc = ctypes.CDLL(None, use_errno=True)
+    libc = _load_libc()
     if not hasattr(libc, "renameat2"):
         raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
     _checked(libc.renameat2(_AT_FDCWD, os.fsencode(one), _AT_FDCWD, os.fsencode(other), _RENAME_EXCHANGE))
@@ -34,8 +44,18 @@ def exchange_files(one: Path, other: Path) -> None:
 
 def unmount_by_force(path: Path) -> None:
     """Do what `umount --force --lazy` does. Raise OSError."""
-    libc = ctypes.CDLL(None, use_errno=True)
+    libc = _load_libc()
     _checked(libc.umount2(os.fsencode(path), _MNT_FORCE | _MNT_DETACH | _UMOUNT_NOFOLLOW))
+
+
+def open_inotify() -> int:
+    """Return a descriptor that becomes readable when a watched directory changes. Raise OSError."""
+    return _checked(_load_libc().inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC))
+
+
+def watch_directory(inotify: int, path: Path) -> None:
+    """Report files that are created, written, renamed or removed there. May be repeated. Raise OSError."""
+    _checked(_load_libc().inotify_add_watch(inotify, os.fsencode(path), _IN_CHANGES))
 
 
 def open_process(pid: int) -> int:
@@ -54,7 +74,7 @@ def unshare_descriptors() -> None:
 
 
 def _system_call(number: int, *arguments: int) -> int:
-    libc = ctypes.CDLL(None, use_errno=True)
+    libc = _load_libc()
     return _checked(libc.syscall(*(ctypes.c_long(value) for value in (number, *arguments))))
 
 

@@ -5,12 +5,11 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Collection
-from contextlib import suppress
 from http.client import HTTPException
 
 from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django._litefs.health.supervisor_status import SupervisorStatus, ask_own_status
-from litefs_django._litefs.peers.applications import health_check
+from litefs_django._litefs.peers.repeated_checks import RepeatedChecks
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.system.paths import exists
 from litefs_django._litefs.system.threads import call_for_each
@@ -36,6 +35,7 @@ def is_in_charge(status: SupervisorStatus, data_nodes: Collection[str]) -> bool:
 class DnsLink:
     def __init__(self, config: SupervisorConfig) -> None:
         self._config = config
+        self._machines: dict[str, RepeatedChecks] = {}
         self._seen_at = time.monotonic()
 
     def update(self) -> list[Problem]:
@@ -55,7 +55,8 @@ class DnsLink:
     def _brief(self) -> None:
         config = self._config
         states = call_for_each(config.others, self._ask, _TIMEOUT)
-        expires, status = time.monotonic() + _BRIEFING_LIFETIME, ask_own_status(config.run_path, 3 * _TIMEOUT)
+        expires = time.monotonic() + _BRIEFING_LIFETIME
+        status = ask_own_status(config.run_path, 3 * _TIMEOUT)
         Briefing(
             expires=expires,
             may_change=is_in_charge(status, [config.name, *config.others]),
@@ -63,7 +64,9 @@ class DnsLink:
         ).write_to(layout.DNS_BRIEFING)
 
     def _ask(self, name: str) -> State | None:
-        url, identity = self._config.applications[name], self._config.https_identity
-        with suppress(OSError, HTTPException), health_check(url, "dns", _TIMEOUT, identity) as response:
-            return State.parse(response.read())
-        return None
+        if name not in self._machines:
+            self._machines[name] = RepeatedChecks(self._config.applications[name], self._config.https_identity)
+        try:
+            return State.parse(self._machines[name].ask("dns", _TIMEOUT).content)
+        except (OSError, HTTPException):
+            return None

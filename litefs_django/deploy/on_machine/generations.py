@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import threading
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from http.client import HTTPException
 from pathlib import Path
 
 from litefs_django._litefs.errors import SupervisorError
-from litefs_django._litefs.peers.applications import health_check
 from litefs_django._litefs.peers.control import ask
+from litefs_django._litefs.peers.repeated_checks import RepeatedChecks
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
-from litefs_django._litefs.system.threads import call_for_each
+from litefs_django._litefs.system.threads import Loop, call_for_each
 from litefs_django.deploy import layout
 
-_PEER_TIMEOUT = 1.0  # seconds
+_INTERVAL = 1.0  # seconds
+_TIMEOUT = 1.0
 
 
 def read_text(path: Path) -> str:
@@ -29,28 +33,50 @@ def read_number(path: Path) -> int:
 class Peers:
     """Asks the other machines for the newest generation. `is_known` is False until an answer can be trusted."""
 
-    def __init__(self, config: SupervisorConfig) -> None:
-        self._config = config
+    def __init__(self, config: SupervisorConfig, on_change: Callable[[], None]) -> None:
         self.newest = read_number(layout.NEWEST_GENERATION)
-        self.is_known = not self._config.others
+        self.is_known = not config.others
+        self._config = config
+        self._on_change = on_change
+        self._machines = {
+            name: RepeatedChecks(config.applications[name], config.https_identity) for name in config.others
+        }
+        self._lock = threading.Lock()
+        self._first_contact = Loop("first-contact", self.ask_all, _INTERVAL)
 
-    def update(self) -> None:
-        answers = call_for_each(self._config.others, self._ask, 2 * _PEER_TIMEOUT).values()
-        found = [generation for generation in answers if generation is not None]
-        self.newest = max([self.newest, *found])
-        self.is_known = self.is_known or bool(found) or self._is_primary()
+    def start(self) -> None:
+        """Each machine gets its own thread, so a dead one delays no other answer."""
+        self._first_contact.start().wake()
+        for name in self._machines:
+            Loop(f"generation-{name}", partial(self.follow, name), _INTERVAL).start()
 
-    def _ask(self, name: str) -> int | None:
-        url, identity = self._config.applications[name], self._config.https_identity
-        with (
-            suppress(OSError, HTTPException, ValueError),
-            health_check(url, "generation", _PEER_TIMEOUT, identity) as response,
-        ):
-            return 0 if response.status == 404 else int(response.read())
-        return None
+    def ask_all(self) -> None:
+        """The quickest answer is not enough for a start: that machine may have missed a deploy, too."""
+        answers = call_for_each(self._machines, self._ask, 2 * _TIMEOUT)
+        if self.is_known or any(answers.values()) or self._is_primary():
+            self.is_known = True
+            self._first_contact.stop()
+            self._on_change()
+
+    def follow(self, name: str) -> None:
+        if self.is_known:
+            self._ask(name)
+
+    def _ask(self, name: str) -> bool:
+        """Update `newest`. Return False without an answer."""
+        try:
+            answer = self._machines[name].ask("generation", _TIMEOUT)
+            generation = 0 if answer.status == 404 else int(answer.content)
+        except (OSError, HTTPException, ValueError):
+            return False
+        with self._lock:
+            if generation > self.newest:
+                self.newest = generation
+                self._on_change()
+        return True
 
     def _is_primary(self) -> bool:
         """A node that was away during a deploy is not in sync, so it is not elected."""
         with suppress(SupervisorError):
-            return bool(ask(self._config.run_path, "status", timeout=_PEER_TIMEOUT)["role"] == "primary")
+            return bool(ask(self._config.run_path, "status", timeout=_TIMEOUT)["role"] == "primary")
         return False

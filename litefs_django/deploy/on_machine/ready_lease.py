@@ -1,20 +1,29 @@
-"""Lets Caddy send visitors straight to this machine's server while that is ready (../DESIGN.md, "The short way")."""
+"""Checks the readiness of this machine's server, for the Caddys of all machines (../DESIGN.md, "The short way")."""
 
 from __future__ import annotations
 
+import math
+import os
+import select
+import socket
 import threading
 import time
 from collections.abc import Callable
-from contextlib import closing
-from http.client import HTTPConnection, HTTPException
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from litefs_django._litefs.system import unix_socket
 from litefs_django._litefs.system.threads import Loop, run_in_thread
 
-_INTERVAL = 0.5  # seconds between the starts of two checks
+# Seconds.
+_INTERVAL = 0.5  # between the starts of two checks
+_PROMPT = 0.1  # a slower check continues in its own thread
+_SILENCE = 2.0  # without an answer, after which the next check ends the lease
 _TIMEOUT = 10.0
-_FILES = 3  # for this second and the next ones, so the lease ends 2 to 3 s after the last answer
+
+_FILES = 3  # for this second and the next ones, so the lease also ends without this process
+_REQUEST = b"GET /litefs/readiness HTTP/1.1\r\nHost: localhost\r\nPrefer: return=minimal\r\nConnection: close\r\n\r\n"
 
 
 class ReadyLease:
@@ -24,37 +33,77 @@ class ReadyLease:
         self._directory = directory
         self._server = server
         self._has_server = has_server
-        self._lock = threading.Lock()
+        self._answered_at = -math.inf
+        self._seconds: range | None = None  # that have a file
+        self._lock = threading.RLock()
+        self._loop = Loop("ready-lease", self.check, _INTERVAL)
 
     def start(self) -> Loop:
-        return Loop("ready-lease", self.begin_check, _INTERVAL).start()
-
-    def begin_check(self) -> None:
-        """Checks overlap, so a slow one does not delay the next."""
-        if self._has_server():
-            run_in_thread(self.check)
-        else:
-            self._set(is_ready=False)
+        return self._loop.start()
 
     def check(self) -> None:
-        """A check without an answer changes nothing."""
+        """Checks overlap, so a slow one does not delay the next. A check without an answer changes nothing."""
+        began = time.monotonic()
+        has_server = self._has_server()
+        with self._lock:
+            if not has_server or began > self._answered_at + _SILENCE:
+                self._set(is_ready=False)
+        connection = self._send() if has_server else None
+        if connection is not None:
+            if _ends_promptly(connection):
+                self._receive(connection)
+            else:
+                run_in_thread(partial(self._receive, connection))
+        self._loop.interval = max(_PROMPT, began + _INTERVAL - time.monotonic())
+
+    def _send(self) -> socket.socket | None:
         try:
-            with closing(HTTPConnection("localhost")) as connection:
-                connection.sock = unix_socket.connect(self._server, _TIMEOUT)
-                connection.request("GET", "/litefs/readiness", headers={"Connection": "close"})
-                with connection.getresponse() as response:
-                    response.read()
-        except (OSError, HTTPException):
-            return
-        self._set(is_ready=response.status == 200 and self._has_server())
+            connection = unix_socket.connect(self._server, _TIMEOUT)
+        except OSError:
+            return None
+        with suppress(OSError):  # then there is no answer either
+            connection.sendall(_REQUEST)
+        return connection
+
+    def _receive(self, connection: socket.socket) -> None:
+        with connection:
+            response = _read(connection)
+            if not response:
+                return
+            is_ready = response.startswith((b"HTTP/1.1 200 ", b"HTTP/1.0 200 "))
+            with self._lock:
+                self._answered_at = time.monotonic()
+                self._set(is_ready=is_ready and self._has_server())
+            while _read(connection):
+                pass  # a server may log a response that it cannot finish
 
     def _set(self, *, is_ready: bool) -> None:
-        with self._lock:
-            self._directory.mkdir(exist_ok=True)
-            self._directory.chmod(0o755)  # for Caddy
-            now, present = int(time.time()), set(self._directory.iterdir())
-            wanted = {self._directory / str(now + ahead) for ahead in range(_FILES) if is_ready}
-            for path in wanted - present:
-                path.touch()
-            for path in present - wanted:
-                path.unlink()
+        now = int(time.time())
+        seconds = range(now, now + _FILES if is_ready else now)
+        if seconds == self._seconds:
+            return
+        self._seconds = None  # unknown after an error
+        with suppress(FileExistsError):
+            os.mkdir(self._directory)
+        os.chmod(self._directory, 0o755)  # for Caddy
+        present = set(os.listdir(self._directory))
+        wanted = set(map(str, seconds))
+        for name in wanted - present:
+            os.close(os.open(f"{self._directory}/{name}", os.O_CREAT, 0o644))
+        for name in present - wanted:
+            os.unlink(f"{self._directory}/{name}")
+        self._seconds = seconds
+
+
+def _ends_promptly(connection: socket.socket) -> bool:
+    """Wait for the end of the response, without waking up for each of its parts."""
+    poll = select.poll()
+    poll.register(connection, select.POLLRDHUP)
+    return bool(poll.poll(1000 * _PROMPT))
+
+
+def _read(connection: socket.socket) -> bytes:
+    try:
+        return connection.recv(4096)
+    except OSError:
+        return b""

@@ -19,8 +19,8 @@ from litefs_django._litefs.supervisor.os_signals import FORWARDED
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.system.atomic_file import write_atomically
 from litefs_django._litefs.system.paths import exists
-from litefs_django._litefs.system.threads import Loop
 from litefs_django.deploy import layout
+from litefs_django.deploy.on_machine.changes import Changes
 from litefs_django.deploy.on_machine.generations import Peers, read_number, read_text
 from litefs_django.deploy.on_machine.ready_lease import ReadyLease
 from litefs_django.deploy.on_machine.reporter import Reporter
@@ -30,9 +30,7 @@ from litefs_django.deploy.on_machine.waiting_room import WaitingRoom
 
 logger = logging.getLogger(__name__)
 
-_INTERVAL = 0.05  # seconds between two looks at the files
-_PEER_INTERVAL = 1.0
-_START_TIMEOUT = 120.0
+_START_TIMEOUT = 120.0  # seconds
 _RETRY_DELAY = 30.0
 _BACKLOG = 4096
 _SOCKET = 3  # from litefs-site.socket
@@ -61,7 +59,10 @@ def _listen(path: Path) -> socket.socket:
 
 
 class ServerRunner:
-    def __init__(self, peers: Peers, reporter: Reporter, room: WaitingRoom, second_socket: socket.socket) -> None:
+    def __init__(
+        self, peers: Peers, reporter: Reporter, room: WaitingRoom, second_socket: socket.socket, changes: Changes
+    ) -> None:
+        self._changes = changes
         self._reporter = reporter
         self._room = room
         self._second_socket = second_socket
@@ -76,7 +77,8 @@ class ServerRunner:
 
     def has_server(self) -> bool:
         """Thread-safe."""
-        return (server := self._server) is not None and server.returncode is None
+        server = self._server
+        return server is not None and server.returncode is None
 
     def on_signal(self, number: int, frame: object) -> None:
         if number == signal.SIGTERM:
@@ -112,10 +114,14 @@ class ServerRunner:
                 self._wait_until(lambda: False)
 
     def _read_order(self) -> Order:
+        is_known = self._peers.is_known  # first, because `newest` is complete only then
         # A deploy changes the link first, and holds requests until it has changed the generations of all machines.
-        newest, is_held = self._peers.newest, exists(layout.HOLD_REQUESTS) or exists(layout.UNSWITCHED)
-        generation, release = read_number(layout.GENERATION), layout.CURRENT.resolve()
-        is_outdated, reader = newest > generation, read_text(layout.HOLD_READER)
+        newest = self._peers.newest
+        is_held = exists(layout.HOLD_REQUESTS) or exists(layout.UNSWITCHED)
+        generation = read_number(layout.GENERATION)
+        release = layout.CURRENT.resolve()
+        is_outdated = newest > generation
+        reader = read_text(layout.HOLD_READER)
         if self._is_stopping:
             return Order("stopped", release, generation)
         if is_held:
@@ -127,7 +133,7 @@ class ServerRunner:
             return Order("stopped", release, generation)
         if is_outdated:
             return Order("outdated", release, generation)
-        return Order("serving" if generation and self._peers.is_known else "waiting", release, generation, reader)
+        return Order("serving" if generation and is_known else "waiting", release, generation, reader)
 
     def _serve(self) -> None:
         # Only this start is planned. A later one follows a failure, which lasts until a server runs.
@@ -179,21 +185,24 @@ class ServerRunner:
         process = self._start_gunicorn(self._order.release, self._second_socket, "4<&0", {"LISTEN_FDS": "2"})
         if process is not None:
             self._end(self._server)
-            self._server, self._release = process, self._order.release
+            self._server = process
+            self._release = self._order.release
         return process is not None
 
     def _replace_reader(self) -> None:
         """Start the reader of the order, with the last server's release. Return when the one before it has ended."""
         source = self._order.reader
         if source != self._reader_source and self._release is not None:
-            variables = {"LISTEN_FDS": "1", "LITEFS_COPY_PATH": str(layout.READER_COPY) * (source == "copy")}
+            variables = {"LISTEN_FDS": "1", "LITEFS_COPY_PATH": str(layout.READER_COPY) if source == "copy" else ""}
             if source == "mount":  # writes wait for its last requests, and a stream never ends
                 variables["GUNICORN_CMD_ARGS"] = "--graceful-timeout=5"
-            with _listen(path := layout.RUN / f"{source}.socket") as listener:
+            path = layout.RUN / f"{source}.socket"
+            with _listen(path) as listener:
                 process = self._start_gunicorn(self._release, listener, "3<&0", variables, layout.READER_SETTINGS)
             self._room.reader = path if process else None
             self._end(self._reader)
-            self._reader, self._reader_source = process, source
+            self._reader = process
+            self._reader_source = source
         if source == "copy":
             self._wait_until(lambda: not self._ending)
         write_atomically(layout.READER_STATUS, f"{source} {'serving' if self._reader else 'failed'}")
@@ -202,7 +211,8 @@ class ServerRunner:
         layout.READER_STATUS.unlink(missing_ok=True)
         self._room.reader = None
         self._end(self._reader)
-        self._reader, self._reader_source = None, ""
+        self._reader = None
+        self._reader_source = ""
 
     def _start_gunicorn(
         self,
@@ -230,7 +240,7 @@ class ServerRunner:
         return process if is_ready else None
 
     def _end(self, process: subprocess.Popen[bytes] | None) -> None:
-        if process is not None:
+        if process is not None and process.poll() is None:
             process.terminate()
             self._ending.append(process)
 
@@ -238,13 +248,14 @@ class ServerRunner:
         """Raise _OrderChanged."""
         deadline = time.monotonic() + timeout
         while not condition() and time.monotonic() < deadline:
-            time.sleep(_INTERVAL)
+            self._changes.wait(deadline - time.monotonic())
             self._ending = [process for process in self._ending if process.poll() is None]
             if self._read_order() != self._order:
                 raise _OrderChanged
 
     def _write_state(self, state: str) -> None:
-        release, generation = self._order.release.name, self._order.generation
+        release = self._order.release.name
+        generation = self._order.generation
         hint = " (this machine has missed a deploy: see `litefs_deploy status`)" if state == "outdated" else ""
         logger.info("release %s: %s%s", release, state, hint)
         write_atomically(layout.SERVER_STATUS, f"{state} {release} {generation}\n")
@@ -253,12 +264,15 @@ class ServerRunner:
 def main() -> None:
     logging.basicConfig(level=logging.INFO, format="server | %(message)s")
     config = SupervisorConfig.read(Path(sys.argv[1], "node.json"))
-    reporter = Reporter(config, peers := Peers(config))
+    changes = Changes(layout.CURRENT, layout.HOLD_REQUESTS, layout.RUN / "ready")
+    changes.include_signals()
+    peers = Peers(config, changes.wake)
+    reporter = Reporter(config, peers)
     room = WaitingRoom(socket.socket(fileno=_SOCKET), layout.SERVER_SOCKET)
-    runner = ServerRunner(peers, reporter, room, _listen(layout.SERVER_SOCKET))
+    runner = ServerRunner(peers, reporter, room, _listen(layout.SERVER_SOCKET), changes)
     for number in (signal.SIGTERM, *FORWARDED):
         signal.signal(number, runner.on_signal)
-    Loop("generation", peers.update, _PEER_INTERVAL).start().wake()
+    peers.start()
     ReadyLease(layout.READY_SECONDS, layout.SERVER_SOCKET, runner.has_server).start()
     reporter.start()
     serve_status(layout.STATUS_SOCKET, config)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import json
+import math
 import secrets
 import signal
 import subprocess
@@ -18,10 +19,10 @@ from litefs_django._litefs.system.node_file import RUN_ID_VARIABLE
 from litefs_django._litefs.system.paths import exists
 from litefs_django.deploy import layout
 from litefs_django.deploy.as_root.worker_check import FIX, HISTORY, Exit, judge
+from litefs_django.deploy.on_machine.changes import Changes
 from litefs_django.deploy.on_machine.variables import without_site_variables
 
-_INTERVAL = 0.1  # seconds
-_RESTART_DELAY = 2.0
+_RESTART_DELAY = 2.0  # seconds
 _STOP_TIMEOUT = 30.0  # at a deploy; at a change of the primary, litefs_run has its own
 
 
@@ -57,7 +58,7 @@ def served_release() -> Path | None:
     return None
 
 
-def run_workers(release: Path, stop: threading.Event) -> None:
+def run_workers(release: Path, stop: threading.Event, changes: Changes) -> None:
     """Keep the workers running until `stop` is set or the release changes. Return when they have ended."""
     commands = json.loads((release / "release.json").read_text("utf-8"))["workers"]
     processes: dict[int, subprocess.Popen[bytes]] = {}
@@ -67,14 +68,16 @@ def run_workers(release: Path, stop: threading.Event) -> None:
     environment = without_site_variables() | {RUN_ID_VARIABLE: secrets.token_hex(8)}
     while not stop.is_set() and served_release() == release:
         for number, command in enumerate(commands):
-            if number in processes and (code := processes[number].poll()) is not None:
+            code = processes[number].poll() if number in processes else None
+            if code is not None:
                 exits.record(" ".join(command), code)
                 del processes[number]
                 next_start[number] = time.monotonic() + _RESTART_DELAY
             if number not in processes and time.monotonic() >= next_start[number]:
                 # They inherit the lock with which litefs_run keeps them from running on two nodes.
                 processes[number] = subprocess.Popen([release / "run", *command], close_fds=False, env=environment)
-        time.sleep(_INTERVAL)
+        starts = [start for number, start in next_start.items() if number not in processes]
+        changes.wait(min(starts, default=math.inf) - time.monotonic())
     layout.EXITING_WORKERS.unlink(missing_ok=True)
     deadline = time.monotonic() + _STOP_TIMEOUT
     for process in processes.values():
@@ -89,12 +92,16 @@ def run_workers(release: Path, stop: threading.Event) -> None:
 def main() -> None:
     stop = threading.Event()
     signal.signal(signal.SIGTERM, lambda number, frame: stop.set())
+    changes = Changes(layout.SERVER_STATUS, layout.HOLD_WORKERS)
+    changes.include_signals()
     while not stop.is_set():
-        if (release := served_release()) is not None:
-            with layout.WORKERS_LOCK.open("a") as lock:
-                fcntl.flock(lock, fcntl.LOCK_SH)
-                run_workers(release, stop)
-        time.sleep(_INTERVAL)
+        release = served_release()
+        if release is None:
+            changes.wait()
+            continue
+        with layout.WORKERS_LOCK.open("a") as lock:
+            fcntl.flock(lock, fcntl.LOCK_SH)
+            run_workers(release, stop, changes)
 
 
 if __name__ == "__main__":

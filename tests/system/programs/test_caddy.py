@@ -40,10 +40,8 @@ IS_IMMUTABLE = {
 
 
 class Server(BaseHTTPRequestHandler):
-    readiness = 200
-
     def do_GET(self) -> None:
-        self.send_response(self.readiness if self.path == "/litefs/readiness" else 200)
+        self.send_response(200)
         self.end_headers()
         names = ["X-Forwarded-For", "Proxied", "X-Forwarded-Proto"] if self.path.endswith("client") else ["Host"]
         if self.path.startswith("/LITEFS"):
@@ -123,7 +121,7 @@ def program(request: pytest.FixtureRequest) -> str:
     return str(conda_package("caddy=2.11") / "caddy") if request.param == "2.11" else "caddy"
 
 
-@pytest.fixture(params=["alone", "short way", "ready", "migrating"])
+@pytest.fixture(params=["alone", "short way", "long way"])
 def get(request: pytest.FixtureRequest, program: str, tmp_path: Path) -> Iterator[Get]:
     """Returns the status, Cache-Control and the body."""
 
@@ -141,15 +139,15 @@ def get(request: pytest.FixtureRequest, program: str, tmp_path: Path) -> Iterato
                 return response.status, response.getheader("Cache-Control", ""), response.read().decode()
         return 0, "", ""
 
-    log, readiness = tmp_path / "log", 503 if request.param == "migrating" else 200
-    with LocalServer(type("Server", (Server,), {"readiness": readiness})) as server:
+    log = tmp_path / "log"
+    with LocalServer(Server) as server:
         port, plain_port, *_ = write_files(tmp_path, server.url, has_peers=request.param != "alone")
         if request.param == "short way":
             grant_lease(tmp_path)
         with running(program, tmp_path) as process:
             wait_until(lambda: process.poll() or get("/")[0] == 200, "Caddy answers", context=log.read_text)
             assert process.poll() is None, log.read_text()
-            if request.param in ("ready", "migrating"):  # the other node is down, and each check logs that
+            if request.param == "long way":  # the other node is down, and each check logs that
                 wait_until(lambda: log.read_text().count("connection refused") > 2, "Caddy has checked the nodes")
             yield get
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 import io
 import os
 import queue
+import resource
 import shutil
 import signal
 import socket
 import ssl
 import subprocess
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
@@ -20,7 +22,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from litefs_django._litefs.peers import applications
+from litefs_django._litefs.peers import applications, repeated_checks
 from litefs_django._litefs.peers.certificates import issue_for_https
 from litefs_django.forwarding import http_client
 from litefs_django.forwarding.body import Body
@@ -76,6 +78,7 @@ class Machine:
         self.public, self.plain, self.own, other = write_files(directory, server.url, has_peers=True)
         certificate = directory / "litefs-node.pem"
         peer = f"https://:{other} {{\ntls {certificate} {certificate}\nrespond peer\n}}\n"
+        self.other = other
         self.replace("import public", f"{peer}import public")
 
     def replace(self, old: str, new: str) -> None:
@@ -83,10 +86,14 @@ class Machine:
         assert old in text
         (self.directory / "Caddyfile").write_text(text.replace(old, new))
 
+    def be_own_peer(self) -> None:
+        """Let the long way lead to a real port for nodes. The lease counts only there."""
+        path = self.directory / "public.Caddyfile"
+        path.write_text(path.read_text().replace(f":{self.other}", f":{self.own}").replace("/seconds", "/none"))
+
     def start(self) -> subprocess.Popen[bytes]:
         process, log = self.stack.enter_context(running(self.program, self.directory)), self.directory / "log"
         wait_until(lambda: "serving initial configuration" in log.read_text(), "Caddy runs", context=log.read_text)
-        wait_until(lambda: self.page() == b"own", "Caddy has checked the server")
         return process
 
     def connect(self) -> ssl.SSLSocket:
@@ -129,12 +136,56 @@ def machine(program: str, tmp_path: Path) -> Iterator[Machine]:
 def test_lease_keeps_visitors_on_the_machine(machine: Machine) -> None:
     paths = ("/", "/static/css/a.css")
     machine.start()
-    machine.readiness = 503
     wait_until(lambda: machine.page() == b"peer", "Caddy passes visitors on")
     grant_lease(machine.directory)
     assert [machine.page(path) for path in paths] == [b"own", b"current/static/css/a.css"]
     shutil.rmtree(machine.directory / "seconds")
     assert [machine.page(path) for path in paths] == [b"peer", b"peer"]
+
+
+def test_other_machines_get_the_last_result(machine: Machine) -> None:
+    def ask(headers: dict[str, str]) -> int:
+        with closing(applications.new_connection(f"https://localhost:{machine.own}", IDENTITY)) as connection:
+            connection.timeout = 30
+            connection.request("GET", "/litefs/readiness", headers=headers)
+            with connection.getresponse() as response:
+                return response.status
+
+    seconds = machine.directory / "seconds"
+    seconds.mkdir()
+    (seconds / str(int(time.time()) - 1)).touch()  # of a prober that has died
+    machine.be_own_peer()
+    machine.start()
+    wait_until(lambda: '"status_code":503' in (machine.directory / "log").read_text(), "Caddy's own check fails")
+    for second in range(int(time.time()), int(time.time()) + 600):
+        (seconds / str(second)).touch()
+    assert ask({"Litefs-Django-Last-Result": "1"}) == 200
+    assert machine.checks == 0
+    machine.readiness = 418
+    assert ask({}) == 418
+    shutil.rmtree(seconds)
+    assert ask({"Litefs-Django-Last-Result": "1"}) == 418
+
+
+def test_repeated_checks_share_a_connection(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    connect = Mock(wraps=applications.new_connection)
+    monkeypatch.setattr(repeated_checks, "new_connection", connect)
+    checks = repeated_checks.RepeatedChecks(f"https://localhost:{machine.own}", IDENTITY, checks_port=True)
+    caddy = machine.start()
+    assert [checks.ask(name, 30).status for name in ("liveness", "generation", "liveness")] == [200, 404, 200]
+    assert connect.call_count == 1
+
+    caddy.kill()
+    caddy.wait()
+    caddy = machine.start()
+    assert checks.ask("liveness", 30).content == b"own"
+    assert checks.ask("generation", 30).status == 404
+    assert connect.call_count == 2
+
+    # Caddy would still answer on the open connection.
+    resource.prlimit(caddy.pid, resource.RLIMIT_NOFILE, (0, 0))
+    with pytest.raises(TimeoutError):
+        checks.ask("generation", 0.2)
 
 
 @pytest.mark.parametrize("state", ["short way", "ready", "migrating"])
@@ -144,8 +195,11 @@ def test_responses(machine: Machine, state: str) -> None:
     if state == "migrating":
         machine.readiness = 503
         machine.replace("respond peer", "respond 503")
+    if state == "ready":
+        machine.be_own_peer()
     machine.start()
-    if state != "short way":
+    wait_until(lambda: machine.page() == b"own", "Caddy has checked the peer")
+    if state == "ready":
         wait_until(lambda: machine.checks > 1, "Caddy has the result of a check")
     for _ in range(3):
         with machine.request(body=b"busy") as response:

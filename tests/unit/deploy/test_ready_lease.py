@@ -24,7 +24,7 @@ class Server:
         self.lease = ready_lease.ReadyLease(self.seconds, directory / "socket", lambda: self.exists)
 
     def next_check(self) -> socket.socket:
-        self.lease.begin_check()
+        self.lease.check()
         connection = self.listener.accept()[0]
         assert connection.recv(1000).startswith(b"GET /litefs/readiness ")
         return connection
@@ -41,7 +41,8 @@ class Server:
 @pytest.fixture
 def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
     server = Server(tmp_path)
-    monkeypatch.setattr(ready_lease, "time", Mock(time=lambda: server.now))
+    monkeypatch.setattr(ready_lease, "time", Mock(time=lambda: server.now, monotonic=lambda: server.now))
+    monkeypatch.setattr(ready_lease, "_PROMPT", 0)
     with server.listener:
         yield server
 
@@ -61,10 +62,17 @@ def test_failed_check_neither_ends_nor_renews_the_lease(server: Server) -> None:
     assert server.leased() == [100, 101, 102]
 
 
+def test_lease_ends_after_two_seconds_without_an_answer(server: Server) -> None:
+    server.answer(200, 100, 101, 102)
+    server.now = 102.6
+    with server.next_check():
+        assert server.leased() == []
+
+
 def test_lease_ends_at_once_if_the_server_is_not_ready_or_has_ended(server: Server) -> None:
     server.answer(200, 100, 101, 102)
     server.answer(503)
     server.answer(200, 100, 101, 102)
     server.exists = False
-    server.lease.begin_check()
+    server.lease.check()
     assert server.leased() == []

@@ -86,7 +86,7 @@ def test_unfinished(reporter: Reporter, reports: Reports, fields: dict[str, obje
 def test_only_a_planned_start_is_a_hold(reporter: Reporter, reports: Reports, monkeypatch: pytest.MonkeyPatch) -> None:
     """Mocks stand in for the processes: the migrations fail once, and then the server dies once."""
     layout.GENERATION.write_text("1")
-    runner, seen = server.ServerRunner(Mock(newest=1), reporter, Mock(), Mock()), []
+    runner, seen = server.ServerRunner(Mock(newest=1), reporter, Mock(), Mock(), Mock()), []
 
     def migrate() -> bool:
         reporter.report_server()

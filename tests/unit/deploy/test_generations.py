@@ -1,0 +1,32 @@
+from __future__ import annotations
+
+from http.server import BaseHTTPRequestHandler
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from litefs_django.deploy import layout
+from litefs_django.deploy.on_machine import generations
+from tests.support.local_server import LocalServer
+
+
+def test_only_news_wake_the_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    answers = [b"no number", b"0", b"0", b"2", b"1"]
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n" + answers.pop(0))
+
+    monkeypatch.setattr(layout, "NEWEST_GENERATION", tmp_path / "newest")
+    monkeypatch.setattr(generations, "_TIMEOUT", 30)
+    seen: list[tuple[bool, int]] = []
+    with LocalServer(Handler) as server:
+        config = Mock(others=["b"], applications={"b": server.url}, run_path=tmp_path)
+        peers: generations.Peers = generations.Peers(config, lambda: seen.append((peers.is_known, peers.newest)))
+        peers.ask_all()
+        assert not seen
+        peers.ask_all()
+        for _ in range(3):
+            peers.follow("b")
+    assert seen == [(True, 0), (True, 2)]
