@@ -55,8 +55,7 @@ def run() -> list[Row]:
     with ExitStack() as stack, redirect_stdout(sys.stderr):
         sites = {NOW: Site(stack), LAST: Site(stack, LAST)}
         sites[LAST].start_plain_site()
-        rows = [*measure_requests(sites), *measure_idle(sites), *measure_deploys(sites)]
-    return rows
+        return [*measure_requests(sites), *measure_idle(sites), *measure_deploys(sites)]
 
 
 def table(figures: list[Row]) -> list[list[str]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import compileall
 import re
 import tempfile
 import time
@@ -12,6 +13,7 @@ from typing import NamedTuple
 
 from tests.benchmarks.deployed_cpu import cpu_ms
 from tests.released import unpack
+from tests.support.machine import ROOT
 from tests.system.deploy.machines import FOR_A_SITE, Machines, debian_mirror, fill_with_wheels, image, run
 from tests.system.deploy.project import DOMAIN, Project, request, start_pebble
 
@@ -128,8 +130,9 @@ class Site:
     def __init__(self, stack: ExitStack, release: str = "") -> None:
         self.project = _new_project(stack)
         self.machines = self.project.machines
-        if release:
-            self.project.variables = {"PYTHONPATH": str(unpack(release, self.machines.directory / "released"))}
+        code = unpack(release, self.machines.directory / "released") if release else ROOT
+        compileall.compile_dir(code / "litefs_django", quiet=1)  # as pip does
+        self.project.variables = {"PYTHONPATH": str(code)} if release else {}
         self.first_deploy = self.deploy(DOMAIN, *(f"root@10.0.0.{number}" for number in (1, 2, 3)), "--no-copy-data")
         for _ in range(20):
             assert request(self.machines, 1, text="a")[0] == 200
