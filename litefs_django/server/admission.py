@@ -21,6 +21,8 @@ _MANY = 16  # active requests that count as a queue; under ASGI, many more start
 _IDLE_LOAD = 0.1  # of a processor, divided by the places; a request that uses less waits for something
 _PERIOD = 1.0  # seconds for one measurement of a request's load
 _PAUSE = 0.002  # seconds between two additional starts, in which the main thread accepts connections
+_SAMPLE = 0.02  # seconds between two looks at the kernel's queue
+_CHEAP = 0.005  # seconds of CPU time, below which only the requests of a crowd are timed
 _PROCESSORS = os.cpu_count() or 1
 
 
@@ -39,6 +41,7 @@ class Gate:
         self._max_waiting = max_waiting
         self._max_transfers = max_transfers
         self._is_behind = is_behind
+        self._next_sample = 0.0
         self._is_refusing = False
         self._last_deadline = inf
 
@@ -94,6 +97,7 @@ class Gate:
             queue = self._queues[ticket.view]
             if not queue.waiting and queue.active < _MANY and ticket.arrived > queue.last_refusal + _CALM:
                 queue.since = ticket.arrived
+                ticket.is_timed = not 0 < queue.cost < _CHEAP
             queue.add(ticket)
             if _is_long(queue) and not self._places_by_path[ticket.path]:
                 queue.renew(ticket.path)
@@ -108,7 +112,8 @@ class Gate:
         with self._lock:
             self.last_response = time.monotonic()
             queue = self._queues[ticket.view]
-            queue.cost += (ticket.cpu_time() - queue.cost) / 4
+            if ticket.is_timed:
+                queue.cost += (ticket.cpu_time() - queue.cost) / 4
             if queue.active > _MANY + 1:
                 queue.last_crowded = self.last_response
             if ticket.began > queue.last_crowded:
@@ -180,15 +185,24 @@ class Gate:
         if not self._turns:
             return False
         # Outside the lock, because a system call gives up the GIL.
-        is_behind = self._is_refusing or (bool(self._active) and self._is_behind())
+        is_behind = self._is_refusing or self._look_behind()
         with self._lock:
             ticket = self._find_next(is_behind=is_behind)
-            if ticket is not None:
-                self._admit(ticket)
+            if ticket is None:
+                return False
+            self._admit(ticket)
             has_more = self._find_next(is_behind=is_behind) is not None
-        if ticket is not None:
-            ticket.decide(True)
+        ticket.decide(True)
         return has_more
+
+    def _look_behind(self) -> bool:
+        """Return True if connections wait in the kernel. Without a queue here, a sample now and then is enough."""
+        now = time.monotonic()
+        if not self._active or (self._waiting == 1 and now < self._next_sample):
+            return False
+        is_behind = self._is_behind()
+        self._next_sample = now if is_behind else now + _SAMPLE
+        return is_behind
 
     def _find_next(self, *, is_behind: bool) -> Ticket | None:
         for queue in self._turns:

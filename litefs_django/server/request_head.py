@@ -28,11 +28,16 @@ class Head(NamedTuple):
 
 
 def peek(connection: socket.socket) -> Head | None:
-    """Return the head if a whole, plain request has arrived. It stays in the socket, and gunicorn validates it."""
+    """Return the head if a whole, plain request has arrived. It stays in the socket, and gunicorn validates it.
+
+    Raise EOFError if the client has closed the connection instead.
+    """
     try:
         data = connection.recv(MAX_PEEK, socket.MSG_PEEK | socket.MSG_DONTWAIT)
     except OSError:  # nothing has arrived, or gunicorn will find the connection broken
         return None
+    if not data:
+        raise EOFError
     head, empty_line, body = data.partition(b"\r\n\r\n")
     first_line, *lines = head.decode("latin-1").split("\r\n")
     match = _REQUEST_LINE.fullmatch(first_line)

@@ -30,6 +30,14 @@ class Socket(socket.socket):
         self.accepted_at = time.monotonic()
         self._is_ahead = False
 
+    def setblocking(self, flag: bool, /) -> None:
+        self.settimeout(None if flag else 0.0)
+
+    def settimeout(self, value: float | None, /) -> None:
+        """gunicorn sets the same mode several times, and each system call gives up the GIL."""
+        if value != self.gettimeout():
+            super().settimeout(value)
+
     def send_first_byte(self) -> None:
         self.send(_FIRST_BYTE)
         self._is_ahead = True

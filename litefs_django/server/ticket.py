@@ -25,6 +25,7 @@ class Ticket:
     - `waited_before`: the seconds that a forwarded request has waited on the first node
     - `held_until`: the later deadline of a request that has waited for the start of this process
     - `began`: 0 until the request may run
+    - `is_timed`: True if its CPU time counts for the cost of its view
     - `is_upgrade`: True if the site may take over the connection, as for a WebSocket under WSGI
     - `is_download`: True once the response is larger than the socket's buffer
     - `has_left`: returns True if the visitor has disconnected
@@ -37,6 +38,7 @@ class Ticket:
     arrived: float = 0.0
     began: float = 0.0
     has_place: bool = False
+    is_timed: bool = True
     is_upgrade: bool = False
     is_download: bool = False
     decide: Callable[[bool], object] = _ignore
@@ -48,11 +50,13 @@ class Ticket:
     _measured_cpu_time: float | None = None
 
     def run_in_this_thread(self) -> None:
-        self._clock_at_start = time.thread_time()
+        # Reading this clock makes Linux reschedule the thread, which has the GIL.
+        if self.is_timed:
+            self._clock_at_start = time.thread_time()
         self._clock = time.pthread_getcpuclockid(threading.get_ident())
 
     def cpu_time(self) -> float:
-        """Return the seconds that the request has computed, or 0 if it has no thread."""
+        """Return the seconds that its thread has computed, or 0. If it `is_timed`, they count from its start."""
         if self._clock is None:
             return 0.0
         try:

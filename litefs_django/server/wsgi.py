@@ -5,6 +5,7 @@ from __future__ import annotations
 import resource
 import select
 import socket
+import struct
 import time
 from collections.abc import Callable
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
@@ -20,7 +21,7 @@ from gunicorn.workers import gthread
 
 from litefs_django.forwarding.error_pages import OVERLOADED, Abort, ErrorPage
 from litefs_django.forwarding.log import warn_rarely
-from litefs_django.server.guard import Guard, Refusal, record_wait
+from litefs_django.server.guard import DOWNLOAD_TIMEOUT, Guard, Refusal, record_wait
 from litefs_django.server.request_head import MAX_PEEK, Head, peek
 from litefs_django.server.reuse import Reuse, Socket, is_offered
 from litefs_django.server.thread_pool import ThreadPool
@@ -28,6 +29,7 @@ from litefs_django.server.ticket import Ticket
 from litefs_django.server.wsgi_application import Application
 
 _SOCKET_BUFFER = 8 << 10  # bytes that a socket takes without waiting
+_SIGN_OF_LIFE = 0.05  # seconds between two
 _FIRST_BYTES = 0.1  # seconds; a proxy sends its request right after it has connected, or keeps the connection for later
 
 
@@ -35,6 +37,7 @@ class Worker(gthread.ThreadWorker):
     """`--threads` is the number of requests that compute at once."""
 
     wsgi: Callable[..., Any]
+    _next_sign_of_life = 0.0
 
     def load_wsgi(self) -> None:
         super().load_wsgi()
@@ -60,12 +63,23 @@ class Worker(gthread.ThreadWorker):
         return bool(self.alive and self.nr_conns < self.worker_connections)
 
     def handle(self, connection: Any) -> Any:
+        # Before 24, a new connection already has its parser.
+        if connection.parser is None or gunicorn.version_info < (24,):
+            timeout = struct.pack("ll", int(DOWNLOAD_TIMEOUT), 0)
+            connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, timeout)
         keeps_connection = super().handle(connection)
         if keeps_connection is False:
+            _discard_unread(connection.sock)
             # Otherwise gunicorn's main thread waits for the proxy to close, and so for a slow visitor.
-            with suppress(OSError):
-                connection.sock.shutdown(socket.SHUT_RD)
+            raise ConnectionAbortedError
         return keeps_connection
+
+    def notify(self) -> None:
+        """gunicorn would touch its file several times for each request."""
+        now = time.monotonic()
+        if now >= self._next_sign_of_life:
+            self._next_sign_of_life = now + _SIGN_OF_LIFE
+            super().notify()
 
     def accept(self, *args: Any) -> None:
         """Accept many connections at once, with few system calls: each one gives up the GIL.
@@ -93,6 +107,12 @@ class Worker(gthread.ThreadWorker):
         if is_offered(request.headers) and isinstance(connection.sock, Socket):  # TLS replaces the socket
             return self._reuse.answer(connection.sock, request.headers, respond)
         return respond()
+
+
+def _discard_unread(connection: socket.socket) -> None:
+    """Closing a connection with unread data would reset it, and could destroy the response."""
+    with suppress(OSError):  # there is none, or the visitor has left
+        socket.socket.recv(connection, 2 * MAX_PEEK, socket.MSG_DONTWAIT)  # below TLS
 
 
 @cache
@@ -137,7 +157,11 @@ class _Scheduler(Executor):
 
     def _enqueue(self, job: _Job) -> bool:
         """Return False if the request needs a thread first."""
-        head = peek(job.socket)
+        try:
+            head = peek(job.socket)
+        except EOFError:
+            job.close()
+            return True
         if head is None:
             return False
         job.skip_waiting()
@@ -209,9 +233,12 @@ class _Job:
         lines = [f"HTTP/1.1 {refusal.status} {refusal.reason}", f"Date: {http_date()}", "Connection: close"]
         lines += [f"{name}: {value}" for name, value in refusal.headers]
         content = b"" if head.method == "HEAD" else refusal.content
+        _discard_unread(self.socket)
         with suppress(OSError):  # the visitor has left
-            self.socket.recv(MAX_PEEK, socket.MSG_DONTWAIT)  # unread data would reset the connection
             self.socket.send("\r\n".join([*lines, "", ""]).encode("latin-1") + content, socket.MSG_DONTWAIT)
+        self.close()
+
+    def close(self) -> None:
         self.result.set_exception(ConnectionAbortedError())  # gunicorn then closes the connection
 
     def run(self) -> None:

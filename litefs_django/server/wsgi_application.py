@@ -72,7 +72,11 @@ class Application:
         if _has_body(environ):
             upload = self._guard.new_upload(ticket)
             stack.callback(upload.file.close)
+            connection = environ["gunicorn.socket"]
+            if decided is None:  # otherwise the whole body has arrived
+                connection.settimeout(UPLOAD_TIMEOUT)
             _receive(environ, upload)
+            connection.settimeout(None)
         if decided is None:
             decision = SimpleQueue[bool]()
             self._guard.gate.enqueue(ticket, decision.put)
@@ -100,14 +104,11 @@ def _has_body(environ: Environ) -> bool:
 def _receive(environ: Environ, upload: Upload) -> None:
     """Replace the request's stream by the whole body."""
     length = int(environ.get("CONTENT_LENGTH") or 0)
-    connection = environ["gunicorn.socket"]
     upload.expect(length)
-    connection.settimeout(UPLOAD_TIMEOUT)
     while data := _read(environ["wsgi.input"]):
         upload.write(data)
     if upload.size < length:
         raise Abort(error_pages.INCOMPLETE)
-    connection.settimeout(None)
     upload.file.seek(0)
     if start := environ.get(_START):
         environ[_START] = upload.postpone(start)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import socket
-import struct
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor, wait
@@ -15,7 +13,7 @@ from django.db import connections
 
 from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.server.admission import Gate
-from litefs_django.server.guard import DOWNLOAD_TIMEOUT, is_event_stream
+from litefs_django.server.guard import is_event_stream
 from litefs_django.server.spool import BLOCK, Backlog
 from litefs_django.server.ticket import Ticket
 
@@ -45,8 +43,6 @@ class Response:
         self._error: BaseException | None = None  # of closing `_result` early
 
     def begin(self, site: Callable[..., Any], environ: dict[str, Any]) -> None:
-        timeout = struct.pack("ll", int(DOWNLOAD_TIMEOUT), 0)
-        environ["gunicorn.socket"].setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, timeout)
         environ["wsgi.file_wrapper"] = _File
         self._in_thread(self._call, site, environ)
 
