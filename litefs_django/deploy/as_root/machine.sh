@@ -107,49 +107,64 @@ receive_input() {
 
 # Questions
 
+# file_fact NAME FILE
+file_fact() { printf %s= "$1"; content "$2"; echo; }
+
 facts() {
-    local path
+    local version
     (. /etc/os-release; echo "os=${ID:-} ${VERSION_ID:-}"; echo "os_family=${ID:-} ${ID_LIKE:-}")
     echo "architecture=$(uname -m)"
     echo "cores=$(getconf _NPROCESSORS_ONLN)"
     [ ! -d /run/systemd/system ] || echo "systemd=yes"
     [ ! -c /dev/fuse ] || echo "fuse=yes"
-    [ ! -x /usr/bin/python3 ] || echo "python=$(/usr/bin/python3 --version | cut -d ' ' -f 2)"
+    if [ -x /usr/bin/python3 ] && version=$(/usr/bin/python3 --version); then echo "python=${version#* }"; fi
     echo "addresses=$(hostname -I 2> /dev/null)"
-    echo "listeners=$(ss -Hltnp 2> /dev/null | sed -nE 's/^(\S+\s+){3}\S*:([0-9]+)\s[^"]*("([^" ]*)[^"]*")?.*/\2:\4/p' | xargs -d '\n')"
+    echo "listeners=$(ss -Hltnp 2> /dev/null | LC_ALL=C sed -nE 's/^(\S+\s+){3}\S*:([0-9]+)\s[^"]*("([^" ]*)[^"]*")?.*/\2:\4/p' | tr '\n' ' ')"
     [ ! -e "$STATE/litefs" ] || echo "data=yes"
-    content "$CONFIG/secrets" | sed 's/^export //'
+    [ ! -e "$CONFIG/secrets" ] || sed 's/^export //' "$CONFIG/secrets"
     [[ ! -e $CONFIG/dns.json && ! -e $DNS ]] || echo "dns=yes"
-    echo "domains=$(content "$CONFIG/domains")"
-    echo "hosts=$(content "$CONFIG/hosts" | xargs)"
-    echo "retired=$(content "$CONFIG/retired")"
+    [ ! -e /etc/caddy/litefs-authority.pem ] || echo "certificates=yes"
+    file_fact domains "$CONFIG/domains"
+    echo "hosts=$(content "$CONFIG/hosts" | tr '\n' ' ')"
+    file_fact retired "$CONFIG/retired"
     [ ! -e "$DEPLOY/token" ] || echo "is_locked=yes"
     echo "litefs=$(cd "$SITE" 2> /dev/null && echo litefs-*/litefs)"
-    echo "stored=$(cd "$SITE/releases" 2> /dev/null && echo */installed | sed 's|/installed||g')"
-    echo "releases=$(for path in "$SITE"/releases/*; do [ ! -e "$path/installed" ] || ! has_python "$path/venv" || basename "$path"; done | xargs)"
-    echo "next_secret=$(content "$CONFIG/next_secret")"
-    echo "boot=$(content /proc/sys/kernel/random/boot_id)"
-    echo "current=$(link_name "$SITE/current")"
-    [ ! -e "$SITE/current/files.json" ] || echo "keeps_files=yes"
-    echo "format=$(format_of "$SITE/current")"
-    echo "started_format=$(format_of "$RUN/started")"
-    echo "previous=$(link_name "$SITE/previous")"
-    echo "last_served=$(content "$SITE/unswitched")"
-    echo "generation=$(content "$SITE/generation")"
-    echo "intent=$(content "$SITE/intent.json")"
-    path=$SITE/releases/$(link_name "$RUN/started")
-    echo "fingerprint=$(! has_python "$path/venv" || content "$path/fingerprint")"
-    [ ! -e "$path/lease_ttl" ] || [ ! -e "$SITE/current/lease_ttl" ] || cmp -s "$path/lease_ttl" "$SITE/current/lease_ttl" ||
-        echo "other_lease=yes"
+    file_fact next_secret "$CONFIG/next_secret"
+    file_fact boot /proc/sys/kernel/random/boot_id
+    release_facts
+    file_fact last_served "$SITE/unswitched"
+    file_fact generation "$SITE/generation"
+    file_fact intent "$SITE/intent.json"
     echo "service=$(systemctl is-active litefs-site 2> /dev/null)"
     echo "server=$(from_site "$RUN/server")"
 }
 
-format_of() {
-    local release
-    release=$SITE/releases/$(link_name "$1")
-    ! has_python "$release/venv" || content "$release/format"
+release_facts() {
+    local path current started stored=() usable=()
+    current=$(link_name "$SITE/current")
+    started=$(link_name "$RUN/started")
+    for path in "$SITE"/releases/*; do
+        [ ! -e "$path/installed" ] || stored+=("${path##*/}")
+        has_python "$path/venv" || continue
+        [ ! -e "$path/installed" ] || usable+=("${path##*/}")
+        [ "${path##*/}" != "$current" ] || file_fact format "$path/format"
+        if [ "${path##*/}" = "$started" ]; then
+            file_fact started_format "$path/format"
+            file_fact fingerprint "$path/fingerprint"
+        fi
+    done
+    echo "stored=${stored[*]}"
+    echo "releases=${usable[*]}"
+    echo "current=$current"
+    echo "previous=$(link_name "$SITE/previous")"
+    [ ! -e "$SITE/current/files.json" ] || echo "keeps_files=yes"
+    path=$SITE/releases/$started
+    [ ! -e "$path/lease_ttl" ] || [ ! -e "$SITE/current/lease_ttl" ] || cmp -s "$path/lease_ttl" "$SITE/current/lease_ttl" ||
+        echo "other_lease=yes"
 }
+
+# then_facts FUNCTION ...: prints the facts after a change, which saves a connection.
+then_facts() { "$@" >&2; facts; }
 
 free_space() { df --output=avail --block-size=1 "$STATE" | tail -n 1; }
 size_of() { { du --total --bytes "$@" 2> /dev/null || true; } | tail -n 1 | cut -f 1; }
@@ -279,10 +294,10 @@ status_of() {
 # claim DOMAINS HOSTS RETIRED < SECRETS
 claim() {
     id litefs-site &> /dev/null || useradd --system --user-group --home-dir "$STATE" --shell /usr/sbin/nologin litefs-site
-    write "$CONFIG/domains" <<< "$1"
+    update - "$CONFIG/domains" <<< "$1"
     update <(echo "$3") "$CONFIG/retired"
     write_secrets
-    write "$CONFIG/hosts" <<< "$2"
+    update - "$CONFIG/hosts" <<< "$2"
     install -d -m 700 -o litefs-site -g litefs-site "$STATE"
     mkdir -p "$SITE"/{releases,venvs,published/litefs}
     [ ! -e "$SITE/current" ] || "$SITE/current/add-hosts"
@@ -318,10 +333,12 @@ copy_linked_static() { as_site find "$@" -lname "$SITE/venvs/*" -xtype f -exec s
 
 # Requirements can have passwords, which also reach the virtual environments. Earlier versions let all users read both.
 protect_requirements() {
-    local path
+    local path paths=()
     for path in "$SITE/venvs" "$SITE"/releases/*/{requirements.txt,install,build}; do
-        [ ! -e "$path" ] || { chgrp litefs-site "$path"; chmod o= "$path"; }
+        [ ! -e "$path" ] || paths+=("$path")
     done
+    chgrp litefs-site "${paths[@]}"
+    chmod o= "${paths[@]}"
 }
 
 # install_litefs VERSION < PROGRAM. A program that has arrived only in part does not run.
@@ -332,9 +349,10 @@ install_litefs() {
     sync "$SITE/litefs-$1"
 }
 
-# install_release ID VENV < ARCHIVE
+# install_release ID VENV [PACKAGE...] < ARCHIVE
 install_release() {
     local release=$SITE/releases/$1 venv files
+    (($# == 2)) || install_packages "${@:3}" < /dev/null
     venv=$SITE/venvs/$2-$(basename "$(readlink -f /usr/bin/python3)")
     install_time_zones
     if [ -e "$release/installed" ] && ! has_python "$release/venv"; then
@@ -357,7 +375,7 @@ install_release() {
     chmod 755 "$release"
     ln -s "$venv" "$release/venv"
     install_venv "$release" "$venv"
-    site_files link "$1"
+    link_directories "$1"
     [ ! -e "$release/$(node_name)/Caddyfile" ] || quietly "$release/run" "$release/build"
     copy_linked_static "$release/static"
     # Python does not sync a .pyc file that it writes later, and fails to import a truncated one.
@@ -386,7 +404,6 @@ install_venv() {
     touch "$2.installed"
 }
 
-has_certificates() { [ ! -e /etc/caddy/litefs-authority.pem ] || echo yes; }
 install_certificates() {
     write /etc/caddy/litefs-node.pem -m 640 -g caddy <<< "$1"
     write /etc/caddy/litefs-authority.pem <<< "$2"
@@ -465,8 +482,10 @@ update() {
     [ "$text" = "$(content "$2")" ] || { [ $# = 2 ] || touch "$CONFIG/$3"; write "$2" "${@:4}" <<< "$text"; }
 }
 
+needs_reload() { [ -e "$CONFIG/caddy_changed" ] || ! systemctl --quiet is-active caddy; }
+
 reload_caddy() {
-    if [ -e "$CONFIG/caddy_changed" ] || ! systemctl --quiet is-active caddy; then
+    if needs_reload; then
         systemctl --quiet enable caddy
         systemctl reset-failed caddy 2> /dev/null || true # fails if the unit is not loaded
         # The package's own configuration has no socket through which it could be replaced.
@@ -496,7 +515,8 @@ delaying_visitors() {
 # Certificates for visitors (DESIGN.md)
 
 # configure_public ID [DOMAIN WITHOUT A CERTIFICATE...]: opens the site to visitors. Caddy then orders certificates,
-# which the other machines must be ready for. Prints "postponed" if there have been too many orders.
+# which the other machines must be ready for. Prints "postponed" if there have been too many orders, and "unchanged"
+# if Caddy has all certificates and needs no reload.
 configure_public() {
     update "$SITE/releases/$1/$(node_name)/public.Caddyfile" /etc/caddy/public.Caddyfile caddy_changed
     install_order_timer
@@ -507,6 +527,10 @@ configure_public() {
         else
             echo postponed
         fi
+    elif ! needs_reload; then
+        forget_account_urls
+        echo unchanged
+        return
     fi
     reload_caddy
 }
@@ -842,6 +866,7 @@ with_site_files() {
 }
 
 site_files() { setpriv --reuid=litefs-site --regid=litefs-site --init-groups /usr/bin/python3 -ISc "$SITE_FILES" "$SITE" "$STATE" "$@"; }
+link_directories() { grep -qsF '"directories": []' "$SITE/releases/$1/release.json" || site_files link "$1"; }
 # or_warn TEXT COMMAND ...: a failure does not end the deploy. `set -e` has no effect in the command.
 or_warn() { local error; { error=$("${@:2}" 2>&1 >&3) || echo "problem=$1 ${error##*$'\n'}"; } 3>&1; }
 print_survey() { local found; found=$(site_files survey "$("$SITE/current/run" pwd)") && echo "survey=$found"; }
@@ -857,7 +882,7 @@ remove_release() {
 clean() {
     local path used
     rm -f "$SITE/next"
-    or_warn 'Some files have not arrived in "DIRECTORIES".' site_files link "$(link_name "$SITE/current")"
+    or_warn 'Some files have not arrived in "DIRECTORIES".' link_directories "$(link_name "$SITE/current")"
     used=" $(link_name "$SITE/current") $(link_name "$SITE/previous") $(link_name "$RUN/started") "
     for path in "$SITE"/releases/*; do
         # A server that is still stopping, or a long command, works in its release's directory.

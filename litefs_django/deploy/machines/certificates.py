@@ -29,7 +29,8 @@ def order_error(machine: Machine, domain: str) -> str:
             problem = entry.get("problem")  # the Caddy of Debian 12 has only "error"
             text = f"{problem['type']} - {problem['detail']}" if problem else entry["error"]
             if entry["logger"] in ("tls.obtain", "tls.renew"):  # ends an order, and may omit why its challenge failed
-                last, challenge = challenge or text, ""
+                last = challenge or text
+                challenge = ""
             else:
                 last = challenge = text
     return " ".join(last.split())
@@ -43,6 +44,7 @@ class _Opening:
         self._missing: dict[Machine, list[str]] = {}
         self._copied: set[tuple[Machine, str]] = set()
         self._postponed: set[Machine] = set()
+        self._unchanged: set[Machine] = set()
 
     def run(self) -> None:
         cluster = self._cluster
@@ -52,7 +54,8 @@ class _Opening:
             cluster.each(self._configure, group, may_die=True)
         wait_for(self._catch_up, _RETRY_TIME, pause=1.0)
         # Each of Caddy's attempts can create an account.
-        cluster.each(lambda machine: machine.change("forget_account_urls"), cluster.data_nodes, may_die=True)
+        changed = [machine for machine in cluster.data_nodes if machine not in self._unchanged]
+        cluster.each(lambda machine: machine.change("forget_account_urls"), changed, may_die=True)
         if reasons := cluster.each(self._explain, self._lacking(), may_die=True):
             raise DeployError(
                 "\n".join(reasons.values()) + "\n\nThe release runs, but HTTPS fails without a certificate. The "
@@ -70,7 +73,11 @@ class _Opening:
 
     def _configure(self, machine: Machine) -> None:
         self._copy_to(machine)
-        if machine.change("configure_public", self._release, *self._missing[machine]) == "postponed":
+        outcome = machine.change("configure_public", self._release, *self._missing[machine])
+        if outcome == "unchanged":
+            self._unchanged.add(machine)
+            return
+        if outcome == "postponed":
             self._postponed.add(machine)
         wait_for(lambda: self._has_all(machine), _CHALLENGE_TIME, pause=0.1)
 

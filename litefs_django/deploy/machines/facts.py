@@ -40,6 +40,7 @@ class Facts:
     retired: Sequence[str] = ()  # NAME,ADDRESS,GENERATION of each machine that was removed or replaced
     has_data: bool = False
     has_dns: bool = False
+    has_certificates: bool = False  # for the connections between the machines
     is_locked: bool = False
 
     litefs: str = ""  # the paths of the installed programs

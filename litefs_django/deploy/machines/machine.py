@@ -123,7 +123,12 @@ class Machine:
         stack.callback(Loop("deploy-lock", lambda: _send(process, b"\n"), _HEARTBEAT).start().stop)
 
     def read_facts(self) -> None:
-        text = self.ask("facts")
+        self._store_facts(self.ask("facts"))
+
+    def change_and_read_facts(self, function: str, *arguments: str, data: bytes = b"") -> None:
+        self._store_facts(self.change("then_facts", function, *arguments, data=data))
+
+    def _store_facts(self, text: str) -> None:
         facts = Facts.parse(text)
         if not facts.os:
             raise DeployError(f"{self} does not run commands. Check its login scripts. It has printed: {text}")

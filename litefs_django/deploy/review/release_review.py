@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -37,7 +37,8 @@ class ReleaseReview:
         self._temporary = temporary
         self._copy = temporary / "site"
         self._import_paths = import_paths(project.directory, project.root)
-        (module := temporary / "settings").write_text(text, "utf-8")
+        module = temporary / "settings"
+        module.write_text(text, "utf-8")
         name = (project.directory / layout.SETTINGS_FILE).relative_to(project.root).as_posix()
         self.files = dict(sorted((project.files.shipped | {name: module}).items()))
         self.site: Site | None = None
@@ -46,7 +47,10 @@ class ReleaseReview:
         self.warnings: list[str] = []
 
     def run(self, refusals: Refusals, requirements: Requirements | None, *, has_several_processes: bool) -> None:
-        project, found, visited = self._project, {}, Visited()
+        project = self._project
+        found: dict[str, Any] = {}
+        lacking: list[str] = []
+        visited = Visited()
         env_file = project.deploy.env_file
         with refusals.collecting():
             self._check_directories()
@@ -63,6 +67,8 @@ class ReleaseReview:
             visit = run_in_thread(lambda: visit_release(project, loader, shipped, self._temporary))
             try:
                 found = self._describe(loader, shipped, has_several_processes)
+                if requirements is not None:  # here, because the visit takes longer
+                    lacking = requirements.lacking(found["modules"])
             finally:
                 visited = visit.result()
         if found and not found["errors"]:  # otherwise, the visit has failed for the same reason
@@ -73,7 +79,7 @@ class ReleaseReview:
             refusals.add(f"{error}\n\tThe check ran with {project.file} and {env_file}.")
         self._check_files(found, visited)
         if requirements is not None:
-            self._check_requirements(requirements, found.get("modules", ()), refusals)
+            self._check_requirements(requirements, lacking, refusals)
         silenced = project.loaded.values.get("SILENCED_SYSTEM_CHECKS", ())
         self.findings = [each for each in self.findings if each.id not in silenced]
 
@@ -94,10 +100,10 @@ class ReleaseReview:
         self.findings += file_checks.check_foreign_storages(project, found.get("foreign_storages", {}))
         self.findings += file_checks.check_assets(project, found.get("uncollected_files", ()), visited.missing)
 
-    def _check_requirements(self, requirements: Requirements, modules: Iterable[str], refusals: Refusals) -> None:
+    def _check_requirements(self, requirements: Requirements, lacking: list[str], refusals: Refusals) -> None:
         if self.site is not None:
             refusals.add(*requirements.conflicts(self.site.extras, is_asgi=self.site.is_asgi))
-        if lacking := requirements.lacking(modules):
+        if lacking:
             message = "The site uses packages that the machines would not get."
             hint = f"Add them to the dependencies for production ({requirements.source or 'requirements.txt'}):"
             self.findings.append(Finding("E125", message, hint, lacking))
@@ -130,7 +136,8 @@ class ReleaseReview:
         return loader.having(self._environment)
 
     def _describe(self, loader: Loader, shipped: LoadedSettings, has_several_processes: bool) -> dict[str, Any]:
-        project, deploy = self._project, self._project.deploy
+        project = self._project
+        deploy = project.deploy
         try:
             if shipped.error:
                 raise as_loading_error(shipped.error)

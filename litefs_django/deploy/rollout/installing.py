@@ -36,7 +36,8 @@ def cluster_secrets(cluster: Cluster) -> dict[str, str]:
 
 def claim_machines(cluster: Cluster, variables: dict[str, str], removed: Collection[str] = ()) -> None:
     """Give each machine its name, the cluster's secrets, the addresses of the others, and those that are retired."""
-    known, generation = known_addresses(cluster), cluster.newest.facts.generation if cluster.newest else 0
+    known = known_addresses(cluster)
+    generation = cluster.newest.facts.generation if cluster.newest else 0
     addresses = known | {machine.name: machine.address for machine in cluster.machines}
     replaced = [it.name for it in cluster.machines if not it.facts.node and known.get(it.name) != it.address]
     leaving = {f"{name},{known[name]},{generation}" for name in (*removed, *replaced) if name in known}
@@ -71,7 +72,8 @@ def install_stored(
 
 def fetch_stored(cluster: Cluster, id: str, directory: Path, nodes: Collection[str] | None) -> tuple[Release, Path]:
     """With `nodes`, return a copy without the retired ones. The archive exists only if a machine may need it."""
-    source, archive = find_stored(cluster, id), directory / f"{id}.tar.gz"
+    source = find_stored(cluster, id)
+    archive = directory / f"{id}.tar.gz"
     release = source.read_release(id)
     if nodes is not None and not can_run(cluster, id, nodes):
         raise DeployError(f'Release {id} has other nodes ({", ".join(release.nodes)}) than LITEFS_DEPLOY["MACHINES"].')
@@ -79,7 +81,8 @@ def fetch_stored(cluster: Cluster, id: str, directory: Path, nodes: Collection[s
     if removed or any(id not in machine.facts.releases for machine in cluster.machines):
         archive.write_bytes(source.call("release_file", id, "archive.tar.gz"))
     if removed:
-        release = copy_without_machines(archive, archive := directory / f"{id}-reduced.tar.gz", sorted(removed))
+        reduced = directory / f"{id}-reduced.tar.gz"
+        return copy_without_machines(archive, reduced, sorted(removed)), reduced
     return release, archive
 
 
@@ -111,15 +114,14 @@ def _install_litefs(cluster: Cluster, console: Console) -> None:
 
 
 def _install_release(machine: Machine, release: Release, archive: Path) -> None:
-    machine.change("install_packages", *_PACKAGES, *(() if machine.is_witness else _FOR_DATA_NODES), *release.packages)
-    machine.change_files("install_release", release.id, release.venv, data=archive)
+    packages = (*_PACKAGES, *(() if machine.is_witness else _FOR_DATA_NODES), *release.packages)
+    machine.change_files("install_release", release.id, release.venv, *packages, data=archive)
 
 
 def _check_configuration(machine: Machine, release: Release) -> None:
-    if not machine.is_witness and not machine.ask("has_certificates"):
+    if not machine.is_witness and not machine.facts.has_certificates:
         machine.change("install_certificates", *machine.task(release.id, "certificates"))
-    machine.change("check_configuration", release.id, data=CADDY_REPAIR.read_bytes())
-    machine.read_facts()
+    machine.change_and_read_facts("check_configuration", release.id, data=CADDY_REPAIR.read_bytes())
 
 
 def clean(cluster: Cluster, console: Console, release: Release) -> list[str]:

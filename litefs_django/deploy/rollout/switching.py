@@ -106,8 +106,7 @@ class Switch:
             self._await(self._running)
 
     def _switch(self, machine: Machine, function: str = "switch_and_end_hold") -> None:
-        machine.change(function, self._release.id, self._intent.previous, str(self._intent.generation))
-        machine.read_facts()
+        machine.change_and_read_facts(function, self._release.id, self._intent.previous, str(self._intent.generation))
 
     def complete(self, machines: Sequence[Machine]) -> None:
         """Start those of these machines that are not running, and restart the nodes that need it."""

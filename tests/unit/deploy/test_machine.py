@@ -211,3 +211,19 @@ def test_the_result_of_the_trial_ends_with_the_lock(machine: Machine, site: Path
 def test_a_call_reads_its_script_in_large_parts(machine: Machine) -> None:
     counts = machine.ask("eval", "grep syscr /proc/$$/io # é")
     assert int(counts.split()[1]) < 2000
+
+
+def test_the_facts_after_a_change(machine: Machine, site: Path) -> None:
+    for id in ("new", "old", "broken", "half"):
+        write(site / "releases" / id, {"installed": "", "format": "9", "fingerprint": id, "venv/bin/python": ""})
+        (site / "releases" / id / "venv/bin/python").chmod(0o644 if id == "broken" else 0o755)
+    (site / "releases/half/installed").unlink()
+    (site.parent / "RUN").mkdir()
+    (site.parent / "RUN/started").symlink_to(site / "releases/old")
+    machine.change_and_read_facts("switch", "broken", "new", "2")
+    found = machine.facts
+    assert (found.stored, found.releases) == (["broken", "new", "old"], ["new", "old"])
+    assert (found.current, found.previous, found.generation) == ("broken", "new", 2)
+    assert (found.format, found.started_format, found.fingerprint) == (0, 9, "old")
+    with pytest.raises(DeployError):
+        machine.change_and_read_facts("eval", "false; true")

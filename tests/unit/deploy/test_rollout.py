@@ -115,6 +115,16 @@ def test_the_account_of_a_late_certificate_is_looked_up_again(monkeypatch: pytes
     assert [call.args[0] for call in machine.mock_calls[-2:]] == ["without_certificate", "forget_account_urls"]
 
 
+def test_an_unchanged_caddy_needs_two_calls() -> None:
+    cluster = Cluster(DeploySettings(domains=["site.test"], machines={"web1": "root@a.test"}), Mock())
+    machine = Mock(is_witness=False)
+    machine.ask.return_value = ""
+    machine.change.return_value = "unchanged"
+    cluster.machines = [machine]
+    certificates.open_to_visitors(cluster, "id", ["site.test"])
+    assert [call.args[0] for call in machine.mock_calls] == ["without_certificate", "configure_public"]
+
+
 @pytest.mark.slow
 def test_rollback_keeps_the_uploads(checkout: Checkout) -> None:
     checkout.deploy(*FIRST)

@@ -24,7 +24,7 @@ DOMAIN = "site.test"
 MIGRATIONS = {"Z": [], "A": [], "B": ["credit"], "C": ["credit"], "N": [], "F": ["credit"], "G": ["credit", "python"]}
 # Changes that have no effect on a node.
 _UNNOTICED = {"check_configuration", "claim", "clean", "configure", "configure_public", "forget_account_urls"}
-_UNNOTICED |= {"hold_workers", "install_packages", "install_release", "start_reader", "store_intent"}
+_UNNOTICED |= {"hold_workers", "install_release", "start_reader", "store_intent"}
 _ARCHIVES: dict[str, bytes] = {}
 
 
@@ -231,6 +231,9 @@ class World:
         return self.fault == "the computer vanishes" and 0 <= self.fault_at < len(self.log)
 
     def call(self, name: str, function: str, words: tuple[str, ...], data: bytes | Path) -> str | bytes:
+        if function == "locked" and words[1] == "then_facts":
+            self.call(name, function, (words[0], *words[2:]), data)
+            return self.call(name, "facts", (), b"")
         if function == "locked" and not self.has_vanished:
             words = words[3:] if words[1] == "with_site_files" else words[1:]
             self.point(name, words[-1] if words[0] == "run" and words[-1].startswith("--task") else words[0])
@@ -270,7 +273,7 @@ class World:
                 return RESULT + json.dumps({"applied": self.applied, "has_backup": True, "time_zone": "Asia/Tokyo"})
             case "status":
                 return json.dumps(self.status(name))
-        constants = {"has_certificates": "yes", "systemctl": "active", "free_space": "9" * 12}
+        constants = {"systemctl": "active", "free_space": "9" * 12}
         constants |= {"installed_at": "1800000000", "pass_second": str(self.position)}  # each write takes a second
         has_caddyfile = any(word.endswith("/Caddyfile") and "/web" in word for word in words)
         constants["content"] = "a Caddyfile" if has_caddyfile else ""
@@ -286,6 +289,7 @@ class World:
             **{"litefs": f"litefs-{binary.VERSION}/", "stored": releases, "releases": releases, "boot": disk.boot},
             **{"current": disk.current, "previous": disk.previous, "last_served": disk.unswitched},
             **{"generation": disk.generation, "intent": disk.intent, "format": 7, "started_format": 7},
+            "certificates": "yes",
             "is_locked": "yes" * disk.is_locked,
             "fingerprint": disk.started and manifest(disk.started)["fingerprint"],
             "service": "active" if disk.started else "inactive",
