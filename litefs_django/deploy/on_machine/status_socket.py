@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import logging
 import socket
-import threading
 from functools import partial
 from pathlib import Path
 
@@ -14,24 +13,23 @@ from litefs_django._litefs.diagnosis.status_json import as_dict
 from litefs_django._litefs.start import health_settings
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.system import unix_socket
-from litefs_django._litefs.system.threads import run_in_thread
+from litefs_django._litefs.system.threads import Loop, run_in_thread
 
 logger = logging.getLogger(__name__)
 
 _TIMEOUT = 5.0  # seconds
+_PAUSE = 0.05  # after each connection or error; otherwise, the thread sleeps in accept()
 
 
 def serve_status(path: Path, config: SupervisorConfig) -> None:
     """Answer in threads, until the process ends. Each answer asks all nodes."""
     listener = unix_socket.listen(path)
-    threading.Thread(target=_accept, args=(listener, config), name="status", daemon=True).start()
 
+    def accept() -> None:
+        connection, _ = listener.accept()
+        run_in_thread(partial(_answer, connection, config))
 
-def _accept(listener: socket.socket, config: SupervisorConfig) -> None:
-    with listener:  # after an error, clients must not wait for it
-        while True:
-            connection, _ = listener.accept()
-            run_in_thread(partial(_answer, connection, config))
+    Loop("status", accept, _PAUSE).start()
 
 
 def _answer(connection: socket.socket, config: SupervisorConfig) -> None:

@@ -20,7 +20,7 @@ def test_the_release_is_compared_with_the_applied_migrations(checkout: Checkout)
     migrate = "from django.core.management import call_command\ncall_command('migrate', verbosity=0)"
     state = checkout.printed_on_machine(f"{migrate}\nexec({dry_run._STATE!r}, {{}})")
     status = {"nodes": [{"name": "web1", "role": "primary", "answers": True}], "lease": {"voters": {"web1": True}}}
-    answers = f"case $script in *MigrationRecorder*) cat state ;; *'run a python'*) echo '{json.dumps(status)}' ;; esac"
+    answers = f"case $script in *MigrationRecorder*) cat state ;; *'status a'?) echo '{json.dumps(status)}' ;; esac"
     checkout.add({"../machine/ssh": answers, "../machine/state": state, "../machine/facts": "service=active"})
     checkout.add({"shop/migrations/__init__.py": "", "shop/migrations/0001_item.py": MIGRATION})
     assert "Migrations: shop.0001_item.\n  Writes: continue, unless" in checkout.deploy("--dry-run").stdout

@@ -224,7 +224,7 @@ def test_a_migrated_replica_skips_litefs_migrate(
 ) -> None:
     layout.GENERATION.write_text("2")
     layout.MIGRATED.write_text(marker)
-    runner = server.ServerRunner(Mock(newest=1), reporter, Mock(), Mock())
+    runner = server.ServerRunner(Mock(newest=1), reporter, Mock(), Mock(), Mock())
     popen = Mock(return_value=Mock(returncode=0))
     monkeypatch.setattr("subprocess.Popen", popen)
     monkeypatch.setattr(runner, "has_server", lambda: has_server)
