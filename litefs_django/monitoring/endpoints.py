@@ -8,8 +8,8 @@ from collections.abc import Callable
 from functools import partial
 
 from django.http import HttpRequest, HttpResponse, JsonResponse
-from django.utils.cache import add_never_cache_headers
 from django.utils.crypto import constant_time_compare
+from django.utils.http import http_date
 
 from litefs_django import conf, node
 from litefs_django._litefs.config.settings import LiteFSSettings
@@ -63,7 +63,9 @@ def _respond(request: HttpRequest, name: str) -> HttpResponse:
             response._has_been_logged = True  # type: ignore[attr-defined]
         except InvalidParameter as error:
             response = JsonResponse({"reason": str(error)}, status=400)
-    add_never_cache_headers(response)
+    # The result of add_never_cache_headers(), without its parsing.
+    response["Expires"] = http_date()
+    response["Cache-Control"] = "max-age=0, no-cache, no-store, must-revalidate, private"
     return response
 
 
@@ -134,6 +136,8 @@ def _problem(check: str, status: NodeStatus, max_lag: float | None) -> str:
 
 def _read_lag(request: HttpRequest, allowed: tuple[str, ...]) -> float | None:
     """Return the parameter `lag` in seconds, or None without one. Raise InvalidParameter."""
+    if not request.META.get("QUERY_STRING"):
+        return None
     for name in request.GET:
         if name not in allowed:
             choices = f"Allowed: {', '.join(allowed)}." if allowed else "This URL has none."

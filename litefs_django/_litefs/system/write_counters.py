@@ -54,8 +54,12 @@ def reset(path: Path) -> None:
 
 def read(path: Path) -> WriteCounts:
     """Return the content. Raise OSError."""
-    with path.open("rb", buffering=0) as file:
-        return WriteCounts(*_WORDS.unpack(file.read(_WORDS.size).ljust(_WORDS.size, b"\0")))
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        content = os.read(descriptor, _WORDS.size)
+    finally:
+        os.close(descriptor)
+    return WriteCounts(*_WORDS.unpack(content.ljust(_WORDS.size, b"\0")))
 
 
 class WriteCounters:

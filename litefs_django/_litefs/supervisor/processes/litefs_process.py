@@ -20,7 +20,7 @@ from litefs_django._litefs.supervisor.processes.mount_watch import MountReport, 
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.system import system_calls, unix_socket
 from litefs_django._litefs.system.mount_table import abort, is_mounted, unmount_command
-from litefs_django._litefs.system.node_file import NodeFileWriter
+from litefs_django._litefs.system.node_file import HEARTBEAT, NodeFileWriter, boottime_ns
 from litefs_django._litefs.system.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
@@ -187,7 +187,8 @@ class LiteFSProcess:
         self._was_killed = False  # `kill` may have been called without a process
         self._node_file.set_role(is_primary=False)
         environment = {"PATH": self._config.search_path}
-        command, descriptors = self.repair.take_command(), []
+        command = self.repair.take_command()
+        descriptors = []
         try:
             for file in self._config.data_path.glob("dbs/*/ltx/*.tmp"):
                 file.unlink()  # LiteFS was killed while it wrote a transaction, and never deletes it
@@ -220,8 +221,15 @@ class LiteFSProcess:
             self._pidfd = system_calls.open_process(litefs.pid)
         config = self._config
         self._mount_watch = MountWatch(
-            config.mount_path, config.databases, self._wake, self._node_file.is_replaced
+            config.mount_path, config.databases, self._wake, self._node_file.is_replaced, self._is_lease_elsewhere
         ).start()
+
+    def _is_lease_elsewhere(self) -> bool:
+        """Return True if a running lease process has given LiteFS no lease, and knows that another node has it."""
+        node_file = self._node_file
+        if node_file.lease_heartbeat_age > HEARTBEAT or node_file.deadline > boottime_ns():
+            return False
+        return node_file.is_replaced(self._config.name)
 
     def _check_line(self, line: bytes) -> None:
         """React to a line that LiteFS has logged. Called in the thread of the output."""
@@ -258,9 +266,11 @@ class LiteFSProcess:
         self._node_file.mark_mount_down()
         if self.lease is not None:
             self.lease.release_lease()
-        litefs, self._litefs = self._litefs, None
+        litefs = self._litefs
+        self._litefs = None
         self._next_abort = 0.0
-        pidfd, self._pidfd = self._pidfd, -1
+        pidfd = self._pidfd
+        self._pidfd = -1
         if pidfd >= 0:
             os.close(pidfd)
         self._is_up = False

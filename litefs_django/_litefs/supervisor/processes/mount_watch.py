@@ -67,7 +67,8 @@ class MountWatch(Watch):
     """Observes the mount of one LiteFS process.
 
     `report` is the latest state. `blocked_since` is time.monotonic() at the start of the current read, if there is one.
-    `is_replaced` returns True if a node is known to have lost the lease.
+    `is_replaced` returns True if a node is known to have lost the lease. `is_lease_elsewhere` returns True if this node
+    cannot have become the primary.
     """
 
     name = "observer"
@@ -79,6 +80,7 @@ class MountWatch(Watch):
         databases: Sequence[str],
         on_change: Callable[[], None],
         is_replaced: Callable[[str], bool] = lambda name: False,
+        is_lease_elsewhere: Callable[[], bool] = lambda: False,
     ) -> None:
         self.report = MountReport()
         self.blocked_since: float | None = None
@@ -88,6 +90,8 @@ class MountWatch(Watch):
         self._device: int | None = None
         self._on_change = on_change
         self._is_replaced = is_replaced
+        self._is_lease_elsewhere = is_lease_elsewhere
+        self._skipped_reads = 0
         self._files_read_at = 0.0
         self._sent_at = self._heard_at = -math.inf
 
@@ -97,7 +101,12 @@ class MountWatch(Watch):
         return report.is_up and not report.is_primary
 
     def check(self) -> None:
-        self.blocked_since = time.monotonic()
+        now = time.monotonic()
+        if self._is_still_replica(now):
+            self._skipped_reads += 1
+            return
+        self.blocked_since = now - self._skipped_reads * _INTERVAL  # those reads might have blocked, too
+        self._skipped_reads = 0
         try:
             previous = self.report
             self.report = self._read()
@@ -106,6 +115,18 @@ class MountWatch(Watch):
         self._loop.interval = _INTERVAL if self.report.is_up else _INTERVAL_UNTIL_MOUNTED
         if self.report != previous:
             self._on_change()
+
+    def _is_still_replica(self, now: float) -> bool:
+        """Return True if that is known without a request to LiteFS. Linux caches the attributes of the mount's root."""
+        if self.report.is_primary or not self._is_settled(self.report, now) or not self._is_lease_elsewhere():
+            return False
+        self.blocked_since = now  # the cache expires once a minute
+        try:
+            return os.stat(self._mount.mount_path).st_dev == self._device
+        except OSError:
+            return False
+        finally:
+            self.blocked_since = None
 
     def _read(self) -> MountReport:
         start = time.monotonic()
