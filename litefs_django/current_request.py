@@ -54,6 +54,8 @@ class RequestState:
         self.unknown: CommitOutcomeUnknown | None = None
         # Aliases of databases on LiteFS with a commit.
         self.written: set[str] = set()
+        # By alias, the backend's last `confirmation.Commit`, once the standby has it.
+        self.commits: dict[str, Any] = {}
         # True if anything was committed to any database, or may have been.
         self.has_written = False
         # By alias, the backend's `standby_wait.UnconfirmedReads` since the last commit of this request.
@@ -72,6 +74,7 @@ class RequestState:
 
     def record_commit(self, alias: str) -> None:
         self.written.add(alias)
+        self.commits.pop(alias, None)
         self.record_write()
 
     def record_write(self) -> None:

@@ -137,7 +137,7 @@ class _Flow:
             self._remember_view(state, began)
             if response is not None:
                 long_views.watch(self.request, response, began)
-                yield from self.cookie.update(response, state.written)
+                yield from self.cookie.update(response, state.written, state.commits)
                 return response
             self._log_reason(state)
             self._check_can_restart(state)
@@ -271,7 +271,7 @@ def _wait_for_standby(request: HttpRequest, response: HttpResponseBase, state: R
         for reads in list(state.reads.values()):
             pauses = standby_wait.pauses(reads.database_file)
             while reads.must_wait and not (yield ReadMount(reads.are_received)):
-                yield Sleep(next(pauses))
+                yield Sleep(next(pauses), reads.sleep)
     except BaseException as error:
         close_resources(response)
         if not isinstance(error, standby_wait.NotOnStandby):

@@ -156,7 +156,7 @@ def _execute(step: Step, get_response: Callable[[HttpRequest], Any]) -> Any:
             return function()
         case ReadBody(original):
             return original.body()
-        case Sleep(seconds):
-            return time.sleep(seconds)
+        case Sleep(seconds, in_thread):
+            return (in_thread or time.sleep)(seconds)
         case Forward(outgoing):
             return http_client.send(outgoing)

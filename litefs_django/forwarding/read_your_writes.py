@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+from typing import Any
 
 from django.conf import settings as django_settings
 from django.core import signing
@@ -83,14 +84,16 @@ class PositionCookie:
             if not (yield from self._is_behind()):
                 return True
 
-    def update(self, response: HttpResponseBase, written: Collection[str]) -> Steps[None]:
+    def update(self, response: HttpResponseBase, written: Collection[str], commits: Mapping[str, Any]) -> Steps[None]:
         """Set the cookie and the header if they are stale, or if the request wrote to the aliases in `written`."""
         if not written and not self._is_stale:
             return
         positions = {}
         deadline = time.monotonic() + self._settings.read_your_writes_timeout
         for alias, txid in {**self._positions, **dict.fromkeys(written, 0)}.items():
-            current = yield from self._current_txid(alias)
+            current = (yield ReadMount(commits[alias].find_newest_txid)) if alias in commits else None
+            if current is None:
+                current = yield from self._current_txid(alias)
             while current == 0 and alias in written and time.monotonic() < deadline:
                 # LiteFS has stopped since the write.
                 yield Sleep(node.PAUSE)

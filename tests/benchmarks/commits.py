@@ -9,7 +9,7 @@ that LiteFS itself sets.
 
 - LITEFS_BENCH_SECONDS, LITEFS_BENCH_ROUNDS: the length and the number of each side's turns
 - LITEFS_BENCH_LOADS: a part of the loads, for example "1x1 2x32 gunicorn"
-- LITEFS_BENCH_RELEASE: adds the backend of that release of tests/released, on the same three nodes
+- LITEFS_BENCH_RELEASE: adds that release of tests/released, on three nodes of its own version
 """
 
 from __future__ import annotations
@@ -41,7 +41,11 @@ ROUNDS = int(os.environ.get("LITEFS_BENCH_ROUNDS", "3"))
 LOADS = os.environ.get("LITEFS_BENCH_LOADS", "1x1 2x8 2x32 gunicorn uvicorn").split()
 CLIENTS = 32
 
-OURS, UNGROUPED, ALONE, POSTGRESQL, PLAIN = "three nodes", "without groups", "one node", "PostgreSQL", "plain file"
+OURS = "three nodes"
+UNGROUPED = "without groups"
+ALONE = "one node"
+POSTGRESQL = "PostgreSQL"
+PLAIN = "plain file"
 FIXED = "LiteFS alone"
 SITE = "tests.benchmarks.commits_site"
 
@@ -56,7 +60,8 @@ class Side:
         middleware = [] if "ENGINE" in database else ["litefs_django.middleware.LiteFSMiddleware"]
         litefs = node.litefs | {"ENABLED": "ENGINE" not in database}
         node.django = {"ALLOWED_HOSTS": ["127.0.0.1"], "ROOT_URLCONF": SITE, "MIDDLEWARE": middleware, "LITEFS": litefs}
-        self._code, path = code, {"PYTHONPATH": f"{code}:{ROOT}"}
+        self._code = code
+        path = {"PYTHONPATH": f"{code}:{ROOT}"}
         self._environment = node.variables(**database) | path
         if "postgresql" in database.get("ENGINE", ""):
             # Without a pool, each request would open a connection.
@@ -70,9 +75,8 @@ class Side:
         self._port = 0
 
     def prepare(self) -> None:
-        subprocess.run(
-            [sys.executable, "-m", "django", "migrate", "--run-syncdb", "-v0"], env=self._environment, check=True
-        )
+        command = [sys.executable, "-m", "django", "migrate", "--run-syncdb", "-v0"]
+        subprocess.run(command, cwd=self._code, env=self._environment, check=True)
         self.ask("prepare")
 
     def ask(self, order: object, processes: int = 1) -> list[Any]:
@@ -104,9 +108,8 @@ class Side:
         client = threading.local()
 
         def post() -> None:
-            client.connection = getattr(client, "connection", None) or http.client.HTTPConnection(
-                "127.0.0.1", self._port
-            )
+            if not hasattr(client, "connection"):
+                client.connection = http.client.HTTPConnection("127.0.0.1", self._port)
             try:
                 client.connection.request("POST", f"/{work}/")
                 with client.connection.getresponse() as response:
@@ -134,7 +137,8 @@ def run() -> list[dict[str, Any]]:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="litefs-bench-")))
         if (server := stack.enter_context(postgresql(standbys=2))) is None:
             raise SystemExit("PostgreSQL is missing. Install Debian's package postgresql.")
-        primary, alone = (start_cluster(stack, count).primary for count in (3, 1))
+        primary = start_cluster(stack, 3).primary
+        alone = start_cluster(stack, 1).primary
         fixed = start_cluster(stack, 3, election="static").primary
         file = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(directory / "plain.sqlite3")}
         file_options = {"init_command": "PRAGMA journal_mode = WAL", "transaction_mode": "IMMEDIATE", "timeout": 20}
@@ -148,16 +152,21 @@ def run() -> list[dict[str, Any]]:
         }
         if RELEASE:
             released = unpack(RELEASE, directory / "released")
-            sides[RELEASE] = Side(stack, primary, released)
-            sides[f"{RELEASE} {UNGROUPED}"] = Side(stack, primary, released, OPTIONS={"group_commit": False})
+            old_primary = start_cluster(stack, 3, code=released).primary
+            sides[RELEASE] = Side(stack, old_primary, released)
+            sides[f"{RELEASE} {UNGROUPED}"] = Side(stack, old_primary, released, OPTIONS={"group_commit": False})
+            sides[RELEASE].prepare()
         for name in (OURS, ALONE, FIXED, POSTGRESQL, PLAIN):
             sides[name].prepare()
         return [row for load in LOADS for row in _measure(sides, load)]
 
 
-def start_cluster(stack: ExitStack, count: int, **options: Any) -> Cluster:
+def start_cluster(stack: ExitStack, count: int, code: Path | None = None, **options: Any) -> Cluster:
     cluster = stack.enter_context(new_cluster(count, tables=False, **options))
     add_urls(cluster)
+    if code is not None:
+        for node in cluster.nodes:
+            node.install(code)
     cluster.start()
     return cluster
 
@@ -165,8 +174,9 @@ def start_cluster(stack: ExitStack, count: int, **options: Any) -> Cluster:
 def _measure(sides: dict[str, Side], load: str) -> Iterator[dict[str, Any]]:
     sides = {name: side for name, side in sides.items() if name != ALONE or load == "1x1"}
     with ExitStack() as stack:
-        for side in sides.values() if "x" not in load else ():
-            stack.enter_context(side.serving(load))
+        if "x" not in load:
+            for side in sides.values():
+                stack.enter_context(side.serving(load))
         for work in ("create", "atomic"):
             rounds = [{name: side.write(work, load) for name, side in sides.items()} for _ in range(ROUNDS)]
             for name in sides:

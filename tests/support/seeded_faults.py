@@ -80,6 +80,7 @@ FAULTS = [
         "while False and not",
         "unconfirmed_reads",
     ),
+    Fault("a guessed TXID needs no proof", "if _matches.get(file.path) == match:", "if True:", "guessed_txids"),
     Fault(
         "read-your-writes compares the wrong way",
         "current is not None and current < txid",

@@ -112,25 +112,46 @@ def find_last_txid(data_path: Path, database: str, earlier: int) -> int | None:
     It takes some microseconds. Reading LiteFS's file NAME-pos takes over a millisecond. A missing file proves nothing:
     LiteFS deletes its files by their times, and the clock may have been set back.
     """
-    directory = f"{data_path}/dbs/{database}/ltx"
+    txid = follow_files(data_path, database, earlier)
+    return txid if txid is not None and is_end_of_wal(data_path, database, txid) else None
+
+
+def follow_files(data_path: Path, database: str, earlier: int) -> int | None:
+    """Return the first TXID from `earlier` on whose successor has no file; None if it is far away."""
     for txid in range(earlier, earlier + _MAX_STEPS):
-        if not os.access(f"{directory}/{file_name(txid + 1)}", os.F_OK):
-            return txid if is_end_of_wal(data_path, database, txid) else None
+        if not has_file(data_path, database, txid + 1):
+            return txid
     return None
+
+
+def has_file(data_path: Path, database: str, txid: int) -> bool:
+    return os.access(_file_path(data_path, database, txid), os.F_OK)
+
+
+def _file_path(data_path: Path, database: str, txid: int) -> str:
+    return f"{data_path}/dbs/{database}/ltx/{file_name(txid)}"
+
+
+def read_wal_end(data_path: Path, database: str, txid: int) -> tuple[bytes, int] | None:
+    """Return the salt of the primary's WAL, and its number of frames after this transaction; None if unknown."""
+    try:
+        with open(_file_path(data_path, database, txid), "rb", buffering=0) as file:
+            _, _, page_size, *_, offset, size, salt, _ = HEADER.unpack(file.read(HEADER.size))
+    except (OSError, struct.error):
+        return None
+    return (salt, wal.count_frames(offset + size, page_size)) if size > 0 else None
 
 
 def is_end_of_wal(data_path: Path, database: str, txid: int) -> bool:
     """Return True if this transaction is the last commit in the primary's WAL; False if not, or if that is unknown."""
-    directory = f"{data_path}/dbs/{database}"
+    end = read_wal_end(data_path, database, txid)
+    if end is None:
+        return False
+    salt, frames = end
     try:
-        with (
-            open(f"{directory}/ltx/{file_name(txid)}", "rb", buffering=0) as file,
-            open(f"{directory}/wal", "rb", buffering=0) as log,
-        ):
-            _, _, page_size, *_, offset, size, salt, _ = HEADER.unpack(file.read(HEADER.size))
-            frames = wal.count_frames(offset + size, page_size)
+        with open(f"{data_path}/dbs/{database}/wal", "rb", buffering=0) as log:
             # Read the salt last: SQLite may begin to overwrite the WAL during this check.
-            return size > 0 and not wal.has_commit_after(log.fileno(), frames) and wal.read_salt(log.fileno()) == salt
+            return not wal.has_commit_after(log.fileno(), frames) and wal.read_salt(log.fileno()) == salt
     except (OSError, struct.error):
         return False
 

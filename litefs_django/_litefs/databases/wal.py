@@ -41,12 +41,12 @@ def read_salt(wal: int) -> bytes | None:
     return _HEADER.unpack(header)[2] if len(header) == _HEADER.size else None
 
 
-def has_frame_after(wal: int, frames: int) -> bool:
-    """Return False if the log surely ends after this number of frames. Takes two microseconds."""
-    header = read_header(wal)
+def has_frame_after(wal: int, frames: int, header: bytes = b"") -> bool:
+    """Return False if the log surely ends after this number of frames. Pass its `header` if you have just read it."""
+    header = header or read_header(wal)
     if len(header) < _HEADER.size:
         return False
-    _, page_size, salt, _ = _HEADER.unpack(header)
+    _, page_size, salt, _ = _HEADER.unpack_from(header)
     return bool(os.pread(wal, 8, _HEADER.size + frames * (_FRAME.size + page_size) + 8) == salt)
 
 
@@ -85,7 +85,8 @@ def find_page(wal: int, number: int, end: int) -> bytes:
 
 def commit_sizes(wal: int) -> Iterator[int]:
     """Yield the number of frames in each transaction of a log that has never been overwritten."""
-    header, first = read_header(wal), 0
+    header = read_header(wal)
+    first = 0
     if len(header) == _HEADER.size:
         page_size = _HEADER.unpack(header)[1]
         for frame in range(count_frames(os.fstat(wal).st_size, page_size)):

@@ -85,16 +85,16 @@ class FileLock:
         while True:
             if not self._file.is_open:
                 self._file = _open(self.path)
+            queue = self._file.find_queue()
+            is_taken = queue.take_now(self._file)
+            if not is_taken and not self._file.is_removed():
+                self.has_waited = True
+                is_taken = timeout > 0 and queue.wait(self._file, timeout, should_give_up)
+                if not is_taken:
+                    return False
             # A lock on a removed file does not exclude processes that open a new one.
-            status = os.fstat(self._file.descriptor)
-            if status.st_nlink:
-                queue = _queue(status)
-                if not queue.take_now(self._file):
-                    self.has_waited = True
-                    if timeout <= 0 or not queue.wait(self._file, timeout, should_give_up):
-                        return False
-                if os.fstat(self._file.descriptor).st_nlink:
-                    return True
+            if is_taken and not self._file.is_removed():
+                return True
             self._file.close()
 
     def release(self) -> None:
@@ -112,7 +112,8 @@ class FileLock:
         """Call `work` with the lock unless it is taken, then close the file. Return True if `work` has run."""
 
         def run() -> bool:
-            if is_taken := self.acquire(0):
+            is_taken = self.acquire(0)
+            if is_taken:
                 work()
             return is_taken
 
@@ -125,6 +126,7 @@ class _File:
     def __init__(self, descriptor: int) -> None:
         self.descriptor = descriptor
         self._process = os.getpid()
+        self._queue: _Queue | None = None
         _files.add(self)
 
     @property
@@ -135,8 +137,17 @@ class _File:
         """
         return self.descriptor >= 0 and self._process == os.getpid()
 
+    def is_removed(self) -> bool:
+        return not os.fstat(self.descriptor).st_nlink
+
+    def find_queue(self) -> _Queue:
+        if self._queue is None:
+            self._queue = _queue(os.fstat(self.descriptor))
+        return self._queue
+
     def close(self) -> None:
-        descriptor, self.descriptor = self.descriptor, -1
+        descriptor = self.descriptor
+        self.descriptor = -1
         if descriptor >= 0:
             os.close(descriptor)
 
@@ -252,7 +263,8 @@ def has_green_threads() -> bool:
 
 def _call_blocking(function: Callable[..., None], *args: int) -> None:
     """Call `function`. With gevent or eventlet, use a real thread, so that the lock's holder can still run."""
-    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
+    gevent = sys.modules.get("gevent.monkey")
+    eventlet = sys.modules.get("eventlet.patcher")
     if gevent is not None and gevent.is_module_patched("threading"):
         import_module("gevent").get_hub().threadpool.apply(function, args)
     elif eventlet is not None and eventlet.is_monkey_patched("thread"):

@@ -74,7 +74,8 @@ def test_a_commit_of_another_program_during_the_check(
     node: Node, connection: DatabaseWrapper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The WAL index counts it after the backend has read the TXID."""
-    statements, count_commits = ["CREATE TABLE other (x)", ""], WalIndex.count_commits
+    statements = ["CREATE TABLE other (x)"]
+    count_commits = WalIndex.count_commits
 
     def write_and_count(index: WalIndex) -> int | None:
         with closing(sqlite3.connect(node.database())) as other:

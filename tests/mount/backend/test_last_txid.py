@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import sqlite3
+from contextlib import closing
+from unittest.mock import Mock
+
 import pytest
 
+from litefs_django._litefs.databases import transaction_files
 from litefs_django._litefs.databases.transaction_files import find_last_txid, ltx_files
+from litefs_django.db.backends.sqlite3.writing import txids, wal_index
 from tests.support.cluster import Cluster
 from tests.support.connections import DjangoConnections
 from tests.support.library import raw
@@ -38,3 +44,37 @@ def test_frames_that_were_rolled_back_are_no_commit(node: Node, django_connectio
     assert (node.data / "dbs" / DATABASE / "wal").stat().st_size > 500_000
     assert find_last_txid(node.data, DATABASE, txid) == txid
     assert not connection.connection.transaction.wal_index.lacks_commit()
+
+
+def test_a_commit_reads_one_transaction_file(
+    node: Node, django_connection: DjangoConnections, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nor does a second connection read the process's mappings again."""
+    raw(django_connection(node)).executescript("CREATE TABLE t (x); INSERT INTO t VALUES (1)")
+    second = raw(django_connection(node))
+    read_file = Mock(wraps=transaction_files.read_wal_end)
+    read_mappings = Mock(wraps=wal_index._extend_to_mapping)
+    monkeypatch.setattr(transaction_files, "read_wal_end", read_file)
+    monkeypatch.setattr(wal_index, "_extend_to_mapping", read_mappings)
+    second.executescript("INSERT INTO t VALUES (1);" * 3)
+    assert read_file.call_count == 3
+    assert read_mappings.call_count == 0
+
+
+@pytest.mark.parametrize("between", ["", "PRAGMA wal_checkpoint(PASSIVE)", "PRAGMA wal_checkpoint(TRUNCATE)"])
+def test_a_wrong_guess_is_not_the_txid(
+    pair: Cluster, django_connection: DjangoConnections, monkeypatch: pytest.MonkeyPatch, between: str
+) -> None:
+    node = pair.primary
+    connection = django_connection(node)
+    raw(connection).executescript("PRAGMA wal_checkpoint(TRUNCATE); CREATE TABLE t (x)")
+    file = connection.database_file
+    first = file.last_txid()
+    with closing(sqlite3.connect(node.database())) as other:
+        other.executescript(f"{between}; {'INSERT INTO t VALUES (1);' * 2}")
+    pair.wait_equal()
+    (node.data / "dbs" / DATABASE / "ltx" / transaction_files.file_name(first + 1)).unlink()
+    state = connection.connection.transaction.wal_index.read_state()
+    for guess in range(first - 1, first + 4):
+        monkeypatch.setattr(txids, "guess_txid", Mock(return_value=guess))
+        assert txids.find_last(file, state) == first + 2

@@ -173,13 +173,14 @@ class GuardedConnection(sqlite3.Connection):
 
     def record_read(self) -> None:
         """Let the response to the current request wait until the standby has what the request reads."""
-        request, file = current_request.get(), self.database_file
+        request = current_request.get()
+        file = self.database_file
         if request is None or file.alias in request.reads:
             return
         # A request that was meant to write reads from a replica only if this node has just lost the primary role.
         may_answer_saved = request.is_write or (request.has_written and self.is_writable)
         if may_answer_saved:
-            request.reads[file.alias] = UnconfirmedReads(file, self.role.received_file)
+            request.reads[file.alias] = UnconfirmedReads(file, self.role.received_file, self.transaction.wal_index)
 
     def django_cursor(self) -> DjangoCursor:
         try:
@@ -230,7 +231,8 @@ class GuardedConnection(sqlite3.Connection):
         return False
 
     def close(self) -> None:
-        if self.find_queue is not None and not (queue := self.find_queue()).writers:
+        queue = None if self.find_queue is None else self.find_queue()
+        if queue is not None and not queue.writers:
             queue.close_connection()  # the site may remove the file next
         # Python crashes if another thread runs a statement now.
         run_locked(self.reads.statement_lock, run_with_cleanup, self.close_with_cursors, lambda: None)
@@ -247,7 +249,8 @@ class GuardedConnection(sqlite3.Connection):
     def close_with_cursors(self) -> None:
         # SQLite keeps its transaction and its locks until the last cursor is gone, and a traceback can keep one.
         for each in self.reads.cursors.copy():
-            if (cursor := each()) is not None:
+            cursor = each()
+            if cursor is not None:
                 cursor.close()
         self._close()
 
@@ -317,7 +320,8 @@ class GuardedConnection(sqlite3.Connection):
 
     def _copy_extended(self, target: sqlite3.Connection, **kwargs: Any) -> None:
         """Copy this database without making the target smaller: LiteFS stops replicating a database that shrinks."""
-        copy, pages = super().backup, page_count(target)
+        copy = super().backup
+        pages = page_count(target)
         if page_count(self, kwargs.get("name", "main")) >= pages:
             copy(target, **kwargs)
             return

@@ -25,11 +25,20 @@ _TOTAL_CHANGES: Any = sqlite3.Connection.total_changes
 _SET_COUNTERS = """
     ATTACH ':memory:' AS litefs_counters;
     CREATE TABLE litefs_counters.t (x);
-    INSERT INTO litefs_counters.t (rowid) VALUES ({0});
-    WITH RECURSIVE n(i) AS (SELECT {0} UNION ALL SELECT i FROM n LIMIT {1})
-        REPLACE INTO litefs_counters.t (rowid) SELECT i FROM n;
+    INSERT INTO litefs_counters.t (rowid) VALUES ({rowid});
+    {set_changes};
     DETACH litefs_counters
 """
+_SET_CHANGES = """
+    WITH RECURSIVE n(i) AS (SELECT {rowid} UNION ALL SELECT i FROM n LIMIT {changes})
+        REPLACE INTO litefs_counters.t (rowid) SELECT i FROM n
+"""
+_SET_USUAL_CHANGES = {0: "DELETE FROM litefs_counters.t WHERE 0", 1: ""}  # these take less time
+
+
+def _script_for_counters(rowid: int, changes: int) -> str:
+    set_changes = _SET_USUAL_CHANGES.get(changes, _SET_CHANGES).format(rowid=rowid, changes=changes)
+    return _SET_COUNTERS.format(rowid=rowid, set_changes=set_changes)
 
 
 class Setup:
@@ -41,14 +50,16 @@ class Setup:
     """
 
     def __init__(self, connection: sqlite3.Connection) -> None:
-        self.is_complete = self.is_custom = False
+        self.is_complete = False
+        self.is_custom = False
         self.pragmas: list[str] = []
         self._connection = connection
         self._reversals: list[str] | None = None  # of the receivers' PRAGMAs; None before `end_options`
 
     def end_options(self) -> None:
         """Record that Django has added its functions, and has run OPTIONS["init_command"]."""
-        self.is_complete, self._reversals = True, []
+        self._reversals = []
+        self.is_complete = True
 
     def note_statement(self, kind: StatementKind | None, sql: str) -> None:
         """Call this before a statement."""
@@ -92,20 +103,24 @@ class Counters:
 
     def add(self, rowid: int | None, changes: int, total_changes: int) -> int:
         """Count a statement that has run on another connection. Return last_insert_rowid()."""
-        self.pending = (self.pending or self._read())[0] if rowid is None else rowid, changes
+        if rowid is None:
+            rowid = int((self.pending or self._read())[0])
+        self.pending = (rowid, changes)
         self.offset += total_changes
         self.are_zero = False
-        return self.pending[0]
+        return rowid
 
     def reset(self) -> None:
         if not self.are_zero:
-            self.pending, self.offset, self.are_zero = (0, 0), self.offset - self.total_changes(), True
+            self.pending = (0, 0)
+            self.offset -= self.total_changes()
+            self.are_zero = True
 
     def apply(self) -> None:
         if self.pending is not None and self.pending != self._read():
             total = self.total_changes()
             try:
-                sqlite3.Cursor(self._connection).executescript(_SET_COUNTERS.format(*self.pending))
+                sqlite3.Cursor(self._connection).executescript(_script_for_counters(*self.pending))
             except sqlite3.Error:  # the next call must be able to attach it again
                 with suppress(sqlite3.Error):
                     sqlite3.Cursor(self._connection).execute("DETACH litefs_counters")

@@ -88,7 +88,7 @@ class DatabaseFile:
     def _is_descriptor(self, descriptor: int, suffix: str, device: int) -> bool:
         try:
             # Only the name, because MOUNT_PATH may contain symbolic links.
-            if Path(os.readlink(f"/proc/self/fd/{descriptor}")).name != self.path.name + suffix:
+            if not os.readlink(f"/proc/self/fd/{descriptor}").endswith(f"/{self.path.name}{suffix}"):
                 return False
             is_readable = not fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_PATH
             return is_readable and os.fstat(descriptor).st_dev == device
@@ -147,8 +147,12 @@ class DatabaseFile:
             if position is None:
                 raise MountError(f"LiteFS no longer serves {self.path}")
             txid = position.txid
-        _last_txids[self.path] = txid
+        self.remember_txid(txid)
         return txid
+
+    def remember_txid(self, txid: int) -> None:
+        """Let the next `last_txid` start its search here."""
+        _last_txids[self.path] = txid
 
     def as_not_primary_error(self, why: str = "") -> NotPrimaryError:
         """Return the error for a write on this node: with `why`, a sentence, if given, and the primary."""
@@ -182,17 +186,20 @@ _located: dict[tuple[str, str | Path], DatabaseFile] = {}  # each request asks f
 
 def locate_database(alias: str, name: str | Path, settings: LiteFSSettings) -> DatabaseFile:
     """Return the database of this NAME. Raise ImproperlyConfigured if LiteFS cannot hold one of that name."""
-    if (file := _located.get((alias, name))) and file.settings is settings:
+    file = _located.get((alias, name))
+    if file is not None and file.settings is settings:
         return file
     path = settings.mount_path / name
-    if path.parent != settings.mount_path or (reason := database_name_problem(path.name)):
-        what = 'is not on LITEFS["MOUNT_PATH"]' if path.parent != settings.mount_path else reason
+    is_on_mount = path.parent == settings.mount_path
+    what = database_name_problem(path.name) if is_on_mount else 'is not on LITEFS["MOUNT_PATH"]'
+    if what:
         raise ImproperlyConfigured(f"NAME of database {alias!r}: {str(name)!r} {what}. Use a plain file name.")
-    _located[alias, name] = file = DatabaseFile(
+    file = DatabaseFile(
         alias=alias,
         path=path,
         settings=settings,
         mount=LiteFSMount(settings.mount_path, settings.run_path),
         node_file=_node_file(settings.run_path),
     )
+    _located[alias, name] = file
     return file

@@ -7,19 +7,21 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple, TypeVar
 
 from litefs_django import current_request, metrics
+from litefs_django._litefs.databases.transaction_files import follow_files, has_file
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.system.interrupts import run_with_cleanup
 from litefs_django.db.backends.sqlite3.database_file import Role
 from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable
 from litefs_django.db.backends.sqlite3.role_tracking import RoleTracker
-from litefs_django.db.backends.sqlite3.writing import standby_wait
+from litefs_django.db.backends.sqlite3.writing import standby_wait, txids
 from litefs_django.db.backends.sqlite3.writing.failures import as_unknown_outcome
 from litefs_django.db.backends.sqlite3.writing.wal_index import WalIndex
 
 T = TypeVar("T")
 
 # Seconds to wait for a missing TXID, and between checks. The counted commit may be dbshell's, and still running.
-_TXID_TIMEOUT, _TXID_PAUSE = 1.0, 0.01
+_TXID_TIMEOUT = 1.0
+_TXID_PAUSE = 0.01
 
 # The request, if any, of each caller whose write is in a commit.
 Requests = Sequence[current_request.RequestState | None]
@@ -48,7 +50,15 @@ class Commit(NamedTuple):
                 raise as_unknown_outcome(file.alias, "the state of the standby is unreadable") from None
             if request := current_request.get():
                 request.reads.pop(file.alias, None)  # the standby has all that was read before this commit
+                request.commits[file.alias] = self
         metrics.observe_duration(metrics.commit_duration, self.began, file.alias)
+
+    def find_newest_txid(self) -> int | None:
+        """Return this TXID, or that of the commits since; None if LiteFS has to be asked. This proves no commit."""
+        file = self.role.database_file
+        if not has_file(file.settings.data_path, file.path.name, self.txid):  # this user may have no access
+            return None
+        return follow_files(file.settings.data_path, file.path.name, self.txid)
 
 
 class _Counts(NamedTuple):
@@ -80,12 +90,18 @@ class Confirmation:
             self._role.writes_file.record_failure(self._role.generation)  # older workers reset the failures
             raise self._role.as_unavailable("has not recorded an earlier commit, and has to restart")
         try:
-            commits = self._wal_index.count_commits()
-            self._before = None if commits is None else _Counts(commits, self._role.database_file.last_txid())
+            self._before = self._count()
         except (MountError, OSError) as error:
             self._role.require_primary()
             raise self._role.as_unavailable(f"did not report its last transaction ({error})") from error
         self._requests = requests
+
+    def _count(self) -> _Counts | None:
+        state = self._wal_index.read_state()
+        commits = self._wal_index.count_commits() if state is None else state.commits
+        if commits is None:
+            return None
+        return _Counts(commits, txids.find_last(self._role.database_file, state))
 
     def cancel(self) -> None:
         """Call this if SQLite has not committed after `prepare`."""
@@ -99,7 +115,8 @@ class Confirmation:
         """
         role = self._role
         role.node_file.wait_until_confirmed()
-        generation, current = role.generation, role.refresh()
+        generation = role.generation  # `refresh` can change it
+        current = role.refresh()
         if current is Role.GONE:
             role.writes_file.record_failure(generation)
         if current is not Role.PRIMARY:
@@ -117,8 +134,9 @@ class Confirmation:
 
     def _find_txid(self) -> int | None:
         """Return the last TXID; None if only SQLite has the commit (../DESIGN.md, "LiteFS ignores a commit")."""
-        role, before = self._role, self._before
-        txid = role.database_file.last_txid()
+        role = self._role
+        before = self._before
+        txid = txids.find_last(role.database_file, self._wal_index.read_state())
         if before is None or txid != before.txid or (self._wal_index.count_commits() or 0) <= before.commits:
             return txid
         # Mark the database first: other requests can read the rows during the wait, and a signal can end the wait.

@@ -6,20 +6,26 @@ import logging
 import math
 import time
 from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
 from litefs_django._litefs.databases.transaction_files import is_end_of_wal
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
 from litefs_django._litefs.system.file_lock import commit_lock_path, has_green_threads
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
+from litefs_django.db.backends.sqlite3.writing import txids
+from litefs_django.db.backends.sqlite3.writing.wal_index import IndexState, WalIndex
 from litefs_django.db.backends.sqlite3.writing.write_locks import open_lock
 
 logger = logging.getLogger("litefs_django.db")
 
 # Seconds between two checks if another node has received a commit. It takes about 2 ms.
-_SHORTEST_PAUSE, _LONGEST_PAUSE = 0.0003, 0.005
+_SHORTEST_PAUSE = 0.0003
+_LONGEST_PAUSE = 0.005
 # Seconds of this wait after which a warning is logged.
 _SLOW_STANDBY = 5.0
+# Seconds for a running commit to get its guessed TXID. After that, a reader asks LiteFS.
+_GUESS_TIMEOUT = 0.05
 
 ROLE_LOST = "this node lost the primary role before another one had received it"
 
@@ -30,7 +36,8 @@ class NotOnStandby(Exception):
 
 def pauses(database_file: DatabaseFile, first: float = _SHORTEST_PAUSE) -> Iterator[float]:
     """Yield the seconds to sleep after each check that has failed."""
-    pause, warn_at = first, time.monotonic() + _SLOW_STANDBY
+    pause = first
+    warn_at = time.monotonic() + _SLOW_STANDBY
     while True:
         if time.monotonic() > warn_at:
             warn_at = math.inf
@@ -48,7 +55,7 @@ def wait(database_file: DatabaseFile, is_received: Callable[[], bool]) -> None:
 
 
 def wait_for_commit(database_file: DatabaseFile, received: ReceivedFile, grant: int, txid: int) -> None:
-    """Return once `is_received` returns True. The lease process wakes this thread, except in earlier versions."""
+    """Return once `is_received` returns True. The lease process wakes this thread, except that of 3248435."""
     for pause in pauses(database_file, first=_SHORTEST_PAUSE if has_green_threads() else _LONGEST_PAUSE):
         if is_received(database_file, received, grant, txid):
             return
@@ -67,16 +74,27 @@ def is_received(database_file: DatabaseFile, received: ReceivedFile, grant: int,
     return False
 
 
+class _Guess(NamedTuple):
+    """The state of the WAL index after the reads, and its probable TXID."""
+
+    state: IndexState
+    txid: int
+    deadline: float
+
+
 class UnconfirmedReads:
     """The transactions that reads on the primary may see, from now until the first call of `are_received`.
 
     SQLite shows a transaction to readers before LiteFS has committed it, and before the standby has received it.
+    `wal_index` is that of a connection that reads. It saves requests to LiteFS.
     """
 
-    def __init__(self, database_file: DatabaseFile, received: ReceivedFile) -> None:
+    def __init__(self, database_file: DatabaseFile, received: ReceivedFile, wal_index: WalIndex | None = None) -> None:
         self.database_file = database_file
         self._received = received
         self._grant = received.grant()
+        self._wal_index = wal_index  # until the first check
+        self._guess: _Guess | None = None
         self._first_txid: int | None = None  # the last transaction at the first check
         self._txid: int | None = None  # the last one that the reads may have seen
 
@@ -98,15 +116,23 @@ class UnconfirmedReads:
                 raise
             return True
 
+    def sleep(self, seconds: float) -> None:
+        """Sleep until the standby receives more, or for `seconds` if the next check does not depend on that."""
+        name = self.database_file.path.name
+        txid = self._txid if self._guess is None else self._guess.txid
+        if txid is None or has_green_threads() or self._received.has_received(name, txid):
+            time.sleep(seconds)
+        else:
+            self._received.sleep(name, txid, _LONGEST_PAUSE)
+
     def _find_txid(self) -> int | None:
         """Return the last TXID that the reads may have seen; None while a commit is running that has none yet."""
         file = self.database_file
+        if self._wal_index is not None:
+            self._guess = self._guess_txid(self._wal_index)
+            self._wal_index = None
         try:
-            txid = file.last_txid()
-            self._first_txid = txid if self._first_txid is None else self._first_txid
-            is_known = txid > self._first_txid or is_end_of_wal(file.settings.data_path, file.path.name, txid)
-            if not is_known and (is_known := not self._is_committing()):
-                txid = file.last_txid()
+            txid = self._search_txid() if self._guess is None else self._prove(self._guess)
         except MountError as error:
             raise NotOnStandby(str(error).rstrip(".")) from error
         if self._received.grant() != self._grant or not file.node_file.has_valid_lease():
@@ -114,7 +140,40 @@ class UnconfirmedReads:
         generation = file.node_file.generation()
         if file.writes_file(generation).has_ignored_commit(generation):
             raise NotOnStandby("LiteFS has not recorded it")
-        return txid if is_known else None
+        return txid
+
+    def _guess_txid(self, wal_index: WalIndex) -> _Guess | None:
+        state = wal_index.read_state()
+        if state is None:
+            return None
+        txid = txids.guess_txid(self.database_file, state)
+        if txid is None or txids.has_successor(self.database_file, txid):
+            return None
+        return _Guess(state, txid, time.monotonic() + _GUESS_TIMEOUT)
+
+    def _prove(self, guess: _Guess) -> int | None:
+        """Return the guessed TXID once its file proves it. Search for the right one if that does not happen."""
+        file = self.database_file
+        name = file.path.name
+        # Before the proof: the file of a transaction exists before the standby receives it.
+        must_exist = self._received.state() is not State.ALONE and self._received.has_received(name, guess.txid)
+        is_overdue = must_exist or time.monotonic() > guess.deadline
+        if txids.has_led_to(file, guess.txid, guess.state):
+            return guess.txid
+        if not is_overdue:
+            return None
+        self._guess = None
+        txids.forget(file)
+        return self._search_txid()
+
+    def _search_txid(self) -> int | None:
+        file = self.database_file
+        txid = file.last_txid()
+        if self._first_txid is None:
+            self._first_txid = txid
+        if txid > self._first_txid or is_end_of_wal(file.settings.data_path, file.path.name, txid):
+            return txid
+        return None if self._is_committing() else file.last_txid()
 
     def _is_committing(self) -> bool:
         return not open_lock(self.database_file, commit_lock_path).run_if_free(lambda: None)

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from litefs_django._litefs.databases import wal
 from litefs_django._litefs.system.file_lock import writer_lock_path
@@ -23,16 +24,33 @@ from litefs_django.db.backends.sqlite3.writing.write_locks import open_lock
 logger = logging.getLogger("litefs_django.db")
 
 _HEADER = struct.Struct("=12I")  # the file has two copies; the last two words are a checksum
-_VERSION, _COMMITS, _PAGES, _CHECKSUM = 0, 2, 5, 10
+_VERSION = 0
+_COMMITS = 2
+_PAGES = 5
+_CHECKSUM = 10
 _SALT = slice(32, 40)  # bytes of the header
 _KNOWN_VERSION = 3007000  # since SQLite 3.7.0
 _FRAMES = struct.Struct("=16xI76xI")  # the frames that are committed, and those that are copied into the database
 _SIZES = struct.Struct("=14xHII")  # page size (1 for 65536), committed frames, pages of the database
+_STATE = struct.Struct("=8xI4xI4x8s8s")  # the fields of IndexState
 _READ_MARK = slice(104, 108)  # the first of four, each with the last frame that its readers see
 _UNUSED_MARK = b"\xff" * 4
-_WRITE_LOCK, _RECOVERY_LOCK = 120, 122  # bytes of the file
+_WRITE_LOCK = 120  # a byte of the file
+_RECOVERY_LOCK = 122
 LOCK = struct.Struct("hhqqi4x")  # struct flock
 _PAUSE = 0.01  # seconds between two checks of a lock
+
+# The log of each database for which `_prepare_log` has last run. All connections of a process share one mapping.
+_prepared_logs: dict[Path, object] = {}
+
+
+class IndexState(NamedTuple):
+    """The last commit that readers can see. `checksum` covers all frames of the WAL up to its end."""
+
+    commits: int
+    frames: int
+    checksum: bytes
+    salt: bytes
 
 
 class WalIndex:
@@ -45,11 +63,14 @@ class WalIndex:
         self._wal: int | None = None
         self._is_closed = False
         self._checked = (0, 0)  # the state in which `try_to_repair` has last run
-        self._prepared: object = None  # identifies the log for which `_prepare_log` has last run
+        self._prepared_at: int | None = None  # the number of commits at which it has prepared an empty log
 
     def close(self) -> None:
         """Call this before SQLite closes the connection."""
-        descriptor, self._wal, self._index, self._is_closed = self._wal, None, None, True
+        self._is_closed = True
+        self._index = None
+        descriptor = self._wal
+        self._wal = None
         if descriptor is not None:
             with suppress(OSError):  # LiteFS has stopped
                 os.close(descriptor)
@@ -59,18 +80,25 @@ class WalIndex:
 
         Wait up to `timeout` seconds for programs that write without that lock. Raise sqlite3.Error or OSError.
         """
-        if (files := self._open()) is None:
+        files = self._open()
+        if files is None:
             return
         index, log = files
         content = _read(index, _READ_MARK.stop)
         frames, copied = _FRAMES.unpack_from(content)
-        if frames and not wal.read_header(log) and self.discard_if_outdated():
+        beginning = wal.read_beginning(log)
+        if frames and not beginning and self.discard_if_outdated():
             self._run_in_transaction(timeout, lambda connection: None)  # SQLite rebuilds the index
             frames = copied = 0
-        self._prepare_log(index, log, is_empty=not frames)
+        if frames:
+            self._prepare_log(index, beginning)
+        else:
+            self._prepare_empty_log(index)
         if content[_READ_MARK] == _UNUSED_MARK:
             # A writer needs a mark, but SQLite cannot set one while LiteFS sends a copy. 0 is right for any reader.
             os.pwrite(index, bytes(4), _READ_MARK.start)
+        if frames > copied and not wal.has_frame_after(log, frames, beginning):
+            return
         # If such a program died while this connection waits for it, LiteFS would not reject the write in a new log.
         is_at_risk = frames == copied and _is_locked(index, _WRITE_LOCK)
         if not is_at_risk and not wal.has_commit_after(log, committed_frames(index)):
@@ -93,15 +121,21 @@ class WalIndex:
 
         self._run_in_transaction(timeout, rebuild)
 
-    def _prepare_log(self, index: int, log: int, *, is_empty: bool) -> None:
+    def _prepare_log(self, index: int, beginning: bytes) -> None:
         """Make a new log safe to write. At each change of the role, LiteFS empties the WAL and cuts the index."""
-        if is_empty:
-            # If Linux learned the new size during a write, it could zero the written bytes.
-            os.stat(f"{self._database_file.path}-wal")
-        identity = self.count_commits() if is_empty else wal.read_beginning(log)
-        if identity != self._prepared:
+        identity = (os.getpid(), self._device, beginning)
+        if _prepared_logs.get(self._database_file.path) != identity:
             _extend_to_mapping(index)
-            self._prepared = identity
+            _prepared_logs[self._database_file.path] = identity
+        self._prepared_at = None
+
+    def _prepare_empty_log(self, index: int) -> None:
+        # If Linux learned the new size during a write, it could zero the written bytes.
+        os.stat(f"{self._database_file.path}-wal")
+        commits = self.count_commits()
+        if commits != self._prepared_at:
+            _extend_to_mapping(index)
+            self._prepared_at = commits
 
     def discard_if_outdated(self) -> bool:
         """Make SQLite rebuild an index that does not fit the files, and return True. Otherwise return False.
@@ -130,12 +164,31 @@ class WalIndex:
 
     def count_commits(self) -> int | None:
         """Return the index's counter of commits and of LiteFS's changes; None without WAL mode. Raise OSError."""
-        return None if (index := self.find_index()) is None else _read_header(index)[_COMMITS]
+        index = self.find_index()
+        return None if index is None else _read_header(index)[_COMMITS]
+
+    def read_state(self) -> IndexState | None:
+        """Return None if the WAL is empty, or the header is changing or unreadable. Any thread can call this."""
+        index = self._index
+        if index is None:
+            return None
+        try:
+            content = _read(index, 2 * _HEADER.size)
+        except OSError:  # LiteFS has stopped
+            return None
+        if self._is_closed:  # the descriptor may belong to another file now
+            return None
+        header = content[: _HEADER.size]
+        if header != content[_HEADER.size :] or _HEADER.unpack(header)[_VERSION] != _KNOWN_VERSION:
+            return None
+        state = IndexState(*_STATE.unpack_from(header))
+        return state if state.frames else None
 
     def try_to_repair(self) -> None:
         """Do the same as `repair`, unless that has to wait or fails. The next writer repeats it."""
         with suppress(sqlite3.Error, OSError):
-            if (files := self._open()) is None or not wal.has_frame_after(files[1], committed_frames(files[0])):
+            files = self._open()
+            if files is None or not wal.has_frame_after(files[1], committed_frames(files[0])):
                 return
             # The frames of a transaction that has not committed remain until the next write.
             state = committed_frames(files[0]), os.fstat(files[1]).st_mtime_ns
@@ -159,7 +212,8 @@ class WalIndex:
                 _write_header(index, header, copies=(1, 0))
 
         with suppress(sqlite3.Error, OSError):  # LiteFS has stopped, or the file is too short or too new
-            if (index := self.find_index()) is not None and not _read_header(index)[_PAGES]:
+            index = self.find_index()
+            if index is not None and not _read_header(index)[_PAGES]:
                 self._run_with_writer_lock(lambda: self._run_in_transaction(0, partial(store, index)))
 
     def _run_with_writer_lock(self, work: Callable[[], None]) -> bool:
@@ -183,7 +237,8 @@ class WalIndex:
 
     def _open(self) -> tuple[int, int] | None:
         """Return descriptors of the index and the WAL; None if the database is not in WAL mode."""
-        if (index := self.find_index()) is None:
+        index = self.find_index()
+        if index is None:
             return None
         if self._wal is None:
             file = self._database_file
@@ -202,7 +257,8 @@ def _read(index: int, size: int) -> bytes:
 def _extend_to_mapping(index: int) -> None:
     """Extend the file to the size that this process has mapped. SQLite does not, and would get SIGBUS."""
     path = re.escape(os.readlink(b"/proc/self/fd/%d" % index))
-    blocks = re.findall(rb"(?m)^(\w+)-(\w+) rw-s (\w+) .* %s$" % path, Path("/proc/self/maps").read_bytes())
+    maps = Path("/proc/self/maps").read_bytes()
+    blocks = re.findall(rb"(?m)^(\w+)-(\w+) rw-s (\w+) .* %s$" % path, maps)
     size = max((int(offset, 16) + int(end, 16) - int(start, 16) for start, end, offset in blocks), default=0)
     if os.fstat(index).st_size < size:
         os.ftruncate(index, size)

@@ -1,0 +1,69 @@
+"""Finds the TXID of the last commit in the WAL index without a request to LiteFS (../DESIGN.md, "The last TXID")."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import NamedTuple
+
+from litefs_django._litefs.databases import transaction_files
+from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
+from litefs_django.db.backends.sqlite3.writing.wal_index import IndexState
+
+
+class _Match(NamedTuple):
+    """The file of `txid` has shown that this transaction led to `state`."""
+
+    era: object
+    state: IndexState
+    txid: int
+
+
+# The last one that this process has found for each database.
+_matches: dict[Path, _Match] = {}
+
+
+def _era(file: DatabaseFile) -> object:
+    """Return a value that changes whenever TXIDs may get another meaning."""
+    node_file = file.node_file
+    return (node_file.generation(), node_file.role_changes(), node_file.history())
+
+
+def guess_txid(file: DatabaseFile, state: IndexState) -> int | None:
+    """Return the TXID that this state probably has, or is about to get. Only `has_led_to` proves it."""
+    match = _matches.get(file.path)
+    if match is None or match.era != _era(file):
+        return None
+    return match.txid + state.commits - match.state.commits
+
+
+def has_led_to(file: DatabaseFile, txid: int, state: IndexState) -> bool:
+    """Return True if LiteFS has this transaction, and its frames are the last ones in this state of the index."""
+    match = _Match(_era(file), state, txid)
+    if _matches.get(file.path) == match:
+        return True
+    if transaction_files.read_wal_end(file.settings.data_path, file.path.name, txid) != (state.salt, state.frames):
+        return False
+    _matches[file.path] = match
+    return True
+
+
+def forget(file: DatabaseFile) -> None:
+    """Call this after a wrong guess. There is no further one until the next `find_last`."""
+    _matches.pop(file.path, None)
+
+
+def has_successor(file: DatabaseFile, txid: int) -> bool:
+    return transaction_files.has_file(file.settings.data_path, file.path.name, txid + 1)
+
+
+def find_last(file: DatabaseFile, state: IndexState | None) -> int:
+    """Return the same as `file.last_txid()`. `state` is the current one. Raise MountError."""
+    if state is None:
+        return file.last_txid()
+    txid = guess_txid(file, state)
+    if txid is not None and has_led_to(file, txid, state) and not has_successor(file, txid):
+        file.remember_txid(txid)
+        return txid
+    txid = file.last_txid()
+    has_led_to(file, txid, state)  # the next guess starts from here
+    return txid
