@@ -74,9 +74,10 @@ def get_settings() -> LiteFSSettings:
 
 def is_enabled_in_settings() -> bool:
     """Return False if LITEFS["ENABLED"] is False, or if only the app is installed. Databases are then plain files."""
-    if not hasattr(settings, "LITEFS"):
+    try:
+        configured: object = settings.LITEFS
+    except AttributeError:
         return bool(databases())
-    configured: object = settings.LITEFS
     return not (isinstance(configured, Mapping) and configured.get("ENABLED") is False)
 
 

@@ -19,6 +19,7 @@ from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.changes import ChangeDetector
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.backends.sqlite3.reading import read_lock
+from litefs_django.db.backends.sqlite3.role_tracking import RoleTracker
 from litefs_django.db.backends.sqlite3.writing.wal_index import WalIndex
 from litefs_django.db.backends.sqlite3.writing.write_locks import WriteLocks
 from litefs_django.exceptions import NotPrimaryError
@@ -466,6 +467,15 @@ def test_reused_connections(
     old, new = cluster.primary, cluster.replica
     persistent, *others = map(django_connection, (old, old, new))
     assert [is_writable(each) for each in (persistent, *others)] == [True, True, False]
+    monkeypatch.setattr(pool, "_ROLE_INTERVAL", 3600)
+    monkeypatch.setattr(pool, "_role_seen_at", {})
+    checks: list[bool] = []
+    with monkeypatch.context() as counting:
+        counting.setattr(RoleTracker, "check", lambda role: checks.append(role.is_writable))
+        for each in others * 3:
+            each.close()
+            each.ensure_connection()
+    assert checks == [True, False]
     for each in others:
         each.close()
     cluster.promote(new)

@@ -7,6 +7,7 @@ import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from typing import Any
+from unittest.mock import patch
 from weakref import ref
 
 import pytest
@@ -16,8 +17,9 @@ from django.db.backends.signals import connection_created
 from litefs_django.db.backends.sqlite3 import pool
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.reading import read_lock
-from tests.support.connections import DjangoConnections, run_python
+from tests.support.connections import DjangoConnections, open_connection, run_python
 from tests.support.library import authors, make_library, raw, received
+from tests.support.machine import wait_until
 from tests.support.node import Node
 from tests.support.plain import write
 from tests.support.supervisor import Supervisor
@@ -82,6 +84,40 @@ def test_new_statistics_are_used(connection: DatabaseWrapper, node: Node) -> Non
         write(node, "ANALYZE")
         assert f"INDEX {index}" in raw(connection).execute(f"EXPLAIN QUERY PLAN {query}").fetchone()[3]
         connection.close()
+
+
+def test_the_schema_is_compared_only_after_a_commit(connection: DatabaseWrapper, node: Node) -> None:
+    calls: list[None] = []
+    with patch.object(pool, "_read_schema", counted(pool._read_schema, calls)):
+        for commits in (1, 2):
+            write(node, f"UPDATE cluster_book SET title = {commits}")
+            for _ in range(3):
+                connection.close()
+                assert authors(connection).exists()
+            assert len(calls) == commits
+
+
+def counted(function: Callable[..., Any], calls: list[None]) -> Callable[..., Any]:
+    """A Mock would refer to the connection, and so keep it out of the pool."""
+
+    def call(*args: Any) -> Any:
+        calls.append(None)
+        return function(*args)
+
+    return call
+
+
+def test_each_thread_finds_a_connection_until_the_site_is_idle(
+    connection: DatabaseWrapper, node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    crowd = [open_connection(node, alias="crowd") for _ in range(16)]
+    roles = [raw(each).role for each in crowd]  # type: ignore[attr-defined]
+    for each in crowd:
+        each.close()
+    assert not any(role.connection.is_closed for role in roles)
+    monkeypatch.setattr(pool, "_MAX_IDLE", 0)
+    wait_until(lambda: all(role.connection.is_closed for role in roles[:-1]), "the watcher has closed the others")
+    assert not roles[-1].connection.is_closed
 
 
 def test_other_options_get_another_connection(connection: DatabaseWrapper) -> None:

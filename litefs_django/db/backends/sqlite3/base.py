@@ -46,9 +46,11 @@ if TYPE_CHECKING:
 
 def validate_options(alias: str, options: dict[str, Any], *, is_on_litefs: bool) -> None:
     """Raise ImproperlyConfigured if this backend cannot use a database's OPTIONS."""
-    if not isinstance(value := options.get("group_commit", True), bool):
+    value = options.get("group_commit", True)
+    if not isinstance(value, bool):
         raise ImproperlyConfigured(f"DATABASES[{alias!r}]['OPTIONS']['group_commit'] is {value!r}. Use True or False.")
-    if is_on_litefs and (refused := {"autocommit", "factory"} & options.keys()):
+    refused = {"autocommit", "factory"} & options.keys()
+    if is_on_litefs and refused:
         raise ImproperlyConfigured(
             f"DATABASES[{alias!r}]['OPTIONS'] must not contain {sorted(refused)} with this ENGINE: writes would bypass "
             "its checks. Use Django's AUTOCOMMIT or the connection_created signal."
@@ -110,9 +112,10 @@ class DatabaseWrapper(InterruptibleWrapper):
 
     def get_connection_params(self) -> dict[str, Any]:
         params: dict[str, Any] = super().get_connection_params()
-        validate_options(self.alias, params, is_on_litefs=self.is_on_litefs)
+        is_on_litefs = self.is_on_litefs
+        validate_options(self.alias, params, is_on_litefs=is_on_litefs)
         params.pop("group_commit", None)
-        if self.is_on_litefs:
+        if is_on_litefs:
             # The node that forwarded a request waits for FORWARDING_TIMEOUT. Half of it is left for the view.
             params.setdefault("timeout", max(5.0, self.get_litefs_settings().forwarding_timeout / 2))
         elif not self.is_in_memory_db():
@@ -129,13 +132,15 @@ class DatabaseWrapper(InterruptibleWrapper):
         key = self.alias, file.path, *conn_params.items(), *self.init_commands
         # A backend that prepares each new connection itself, such as SpatiaLite's, gets neither reuse nor groups.
         is_plain = not self._prepares_connections
-        if entry := pool.take(key) if is_plain else None:
+        entry = pool.take(key) if is_plain else None
+        if entry is not None:
             connection = entry.connection
         else:
             connection = self._open_guarded(conn_params)
             connection.setup.end_options()
             entry = pool.register(connection, key) if is_plain else None
-        self._pool_entry, connection.find_queue = entry, None
+        self._pool_entry = entry
+        connection.find_queue = None
         if is_plain and self.settings_dict["OPTIONS"].get("group_commit", True):
             connection.find_queue = partial(opening.find_queue, file, conn_params, connection.setup.pragmas)
         return connection
@@ -160,7 +165,8 @@ class DatabaseWrapper(InterruptibleWrapper):
         self._is_initialized = True
 
     def connect(self) -> None:
-        old, self._is_initialized = self.connection, False
+        old = self.connection
+        self._is_initialized = False
         try:
             try:
                 super().connect()
@@ -195,7 +201,8 @@ class DatabaseWrapper(InterruptibleWrapper):
             self.reopen()
 
     def _close(self) -> None:
-        entry, self._pool_entry = self._pool_entry, None
+        entry = self._pool_entry
+        self._pool_entry = None
         # In an atomic block Django still uses the closed connection, and expects errors.
         if entry is not None and entry.connection is self.connection and not self.in_atomic_block:
             from litefs_django.db.backends.sqlite3 import pool
@@ -219,7 +226,7 @@ class DatabaseWrapper(InterruptibleWrapper):
 
     def close_if_unusable_or_obsolete(self) -> None:
         # A variable for the connection would keep it out of the pool.
-        is_idle = self.connection is not None and not self.in_atomic_block and self.is_on_litefs
+        is_idle = self.connection is not None and not self.in_atomic_block and self._is_guarded
         if is_idle and (self.connection.is_inherited or self.connection.role.is_unusable()):
             self.close()
         try:
@@ -234,7 +241,8 @@ class DatabaseWrapper(InterruptibleWrapper):
         Cursors can still read from the old connection; it closes with the last of them. If the new one cannot be opened
         the old one stays, since it holds the autocommit mode.
         """
-        old, autocommit = self.connection, self.autocommit
+        old = self.connection
+        autocommit = self.autocommit
         old.closer.is_reserved = False
         self._keep_foreign_keys_off(old)
         # After commit(), its hooks wait for set_autocommit(True). connect() would run them too early, or drop them.
@@ -246,7 +254,8 @@ class DatabaseWrapper(InterruptibleWrapper):
             if self.autocommit != autocommit:
                 self.set_autocommit(autocommit)
         except BaseException:
-            self.connection, self.autocommit = old, autocommit
+            self.connection = old
+            self.autocommit = autocommit
             raise
         finally:
             if committed_hooks:
@@ -290,7 +299,8 @@ class DatabaseWrapper(InterruptibleWrapper):
             super().run_and_clear_commit_hooks()
             return
         # If the request is forwarded after all, the hooks run on the primary.
-        hooks, self.run_on_commit = self.run_on_commit, []
+        hooks = self.run_on_commit
+        self.run_on_commit = []
         request.hooks.append(lambda: self._run_deferred(hooks))
 
     def _run_deferred(self, hooks: list[Any]) -> None:
@@ -304,7 +314,7 @@ class DatabaseWrapper(InterruptibleWrapper):
     def get_autocommit(self) -> bool:
         # atomic() calls this before it begins, which is the last moment to open a new connection.
         connection = self.connection
-        may_reopen = connection is not None and self.is_on_litefs and not self.in_atomic_block
+        may_reopen = connection is not None and self._is_guarded and not self.in_atomic_block
         if may_reopen and not connection.in_transaction and connection.role.is_unusable():
             self.reopen()
         autocommit: bool = super().get_autocommit()
@@ -325,7 +335,8 @@ class DatabaseWrapper(InterruptibleWrapper):
         self.connection.closer.is_reserved = True  # it may be a new connection
 
     def _begin_block(self) -> None:
-        mode, is_view = self.transaction_mode, self._begins_read_only_view()
+        mode = self.transaction_mode
+        is_view = self._begins_read_only_view()
         try:
             with self.wrap_database_errors:
                 if is_view or not self.connection.is_writable:  # BEGIN IMMEDIATE checks the role itself
@@ -365,7 +376,8 @@ class DatabaseWrapper(InterruptibleWrapper):
             connection.close()
             # As if the connection was closed inside atomic(): Atomic then opens no new one. If that failed, its error
             # would hide the one that ended the block.
-            self.connection, self.closed_in_transaction = None, True
+            self.connection = None
+            self.closed_in_transaction = True
         else:
             # First a new connection: if that fails, the rollback can be repeated.
             self.reopen()

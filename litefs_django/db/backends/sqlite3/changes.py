@@ -111,6 +111,14 @@ class ChangeDetector:
             return state.salt != seen.salt
         return state != seen
 
+    def last_commit(self) -> object:
+        """Return a value that changes with each commit; None if there is no such value. Never raise."""
+        try:
+            state = self._read_state()
+        except OSError:  # LiteFS has stopped
+            return None
+        return state if state.position or state.frames else None
+
     def has_jumped(self) -> bool:
         """True if single transactions cannot have led to the replica's position. Takes no lock, and is thread-safe."""
         seen = self._seen

@@ -10,31 +10,41 @@ import os
 import sqlite3
 import sys
 import threading
+import time
 from collections.abc import Hashable
 from contextlib import suppress
-from typing import NamedTuple
+from dataclasses import dataclass
+from pathlib import Path
 
 from litefs_django._litefs.system.interrupts import run_locked, run_with_cleanup
 from litefs_django.db.backends.sqlite3.connection import GuardedConnection
 from litefs_django.db.backends.sqlite3.reading.read_lock import is_serving
 from litefs_django.db.backends.sqlite3.writing.transaction import State
 
-_MAX_UNUSED = 10  # connections per database; others are closed
+_MAX_UNUSED = 10  # connections per database, once there are _MANY: each needs several file descriptors
+_MANY = 48  # unused connections in all; with fewer than the server has threads, a busy site would keep opening some
 _MAX_DATABASES = 50  # with unused connections: a site may have a file for each of many tenants
+_MAX_IDLE = 60.0  # seconds after which only one unused connection to a database stays open
+_ROLE_INTERVAL = 0.05  # seconds in which one answer of LiteFS about its role serves all requests
 
 
-class Entry(NamedTuple):
+@dataclass(eq=False, slots=True)
+class Entry:
     """A connection that may be reused. `key` is equal for those with the same file and OPTIONS."""
 
     connection: GuardedConnection
     key: Hashable
     has_statistics: bool
     schema: object
+    last_commit: object = None  # when `schema` was last compared
+    unused_since: float = 0.0
 
 
 # By process id and key. A child process must not use its parent's connections: another thread can leave one during
 # the fork, and uWSGI forks without calling the functions of os.register_at_fork().
 _unused: dict[tuple[int, Hashable], list[Entry]] = {}
+# The time at which LiteFS last showed a role, by database and `is_writable`.
+_role_seen_at: dict[tuple[Path, bool], float] = {}
 
 
 def register(connection: GuardedConnection, key: Hashable) -> Entry | None:
@@ -52,8 +62,10 @@ def keep(entry: Entry) -> bool:
     is_held_by_site = sys.getrefcount(entry.connection) > entry.connection.own_references + 3
     if is_held_by_site:
         return False
-    connection, entries = entry.connection, _unused.setdefault((os.getpid(), entry.key), [])
-    if len(entries) >= _MAX_UNUSED or connection.is_inherited or connection.setup.is_custom:
+    connection = entry.connection
+    entries = _unused.setdefault((os.getpid(), entry.key), [])
+    is_full = len(entries) >= _MAX_UNUSED and sum(map(len, _unused.copy().values())) >= _MANY
+    if is_full or connection.is_inherited or connection.setup.is_custom:
         return False
     try:
         if connection.in_transaction or connection.transaction.state not in (State.READ_ONLY, State.WRITABLE):
@@ -62,7 +74,9 @@ def keep(entry: Entry) -> bool:
         connection.counters.reset()
     except sqlite3.Error:  # it is closed
         return False
-    connection.row_factory, connection.text_factory = None, str
+    connection.row_factory = None
+    connection.text_factory = str
+    entry.unused_since = time.monotonic()
     entries.append(entry)
     for oldest in list(_unused)[:-_MAX_DATABASES]:
         _close(_unused.pop(oldest, []))
@@ -86,12 +100,29 @@ def take(key: Hashable) -> Entry | None:
 def _is_like_new(entry: Entry) -> bool:
     """Return False if the schema or its statistics have changed. Raise sqlite3.Error if the connection is stale."""
     connection = entry.connection
-    connection.role.check()
+    _check_role(connection)
     connection.prepare_read()
-    schema = _read_schema(connection, entry.has_statistics)[1]
+    last_commit = connection.role.changes.last_commit()
+    if last_commit is None or last_commit != entry.last_commit:
+        if _read_schema(connection, entry.has_statistics)[1] != entry.schema:
+            return False
+        entry.last_commit = last_commit
     connection.raise_if_replaced()
     connection.closer.is_reserved = True
-    return schema == entry.schema
+    return True
+
+
+def _check_role(connection: GuardedConnection) -> None:
+    """Raise StaleConnection if the role has changed. Ask LiteFS, unless it has just answered and the lease agrees."""
+    file = connection.database_file
+    key = (file.path, connection.is_writable)
+    now = time.monotonic()
+    is_recent = key in _role_seen_at and now < _role_seen_at[key] + _ROLE_INTERVAL
+    if is_recent and file.settings.has_lease_process and file.has_valid_lease() == connection.is_writable:
+        connection.role.raise_if_stale()
+    else:
+        connection.role.check()
+        _role_seen_at[key] = now
 
 
 def _read_schema(connection: GuardedConnection, has_statistics: bool | None = None) -> tuple[bool, object]:
@@ -107,6 +138,17 @@ def _read_schema(connection: GuardedConnection, has_statistics: bool | None = No
         return has_statistics, (statistics, version.fetchall())
 
     return run_with_cleanup(version.close, read, has_statistics)
+
+
+def close_surplus() -> None:
+    """Close the connections that a past crowd of requests has left. The watcher checks each open one every second."""
+    before = time.monotonic() - _MAX_IDLE
+    for (process, _), entries in _unused.copy().items():
+        for entry in entries[:-1]:
+            if process == os.getpid() and entry.unused_since < before:
+                with suppress(ValueError):  # a request has just taken it
+                    entries.remove(entry)
+                    entry.connection.close()
 
 
 def close_unused() -> None:

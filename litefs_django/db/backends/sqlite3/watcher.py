@@ -1,6 +1,7 @@
 """The thread that looks after the connections of a process, also while the site does not use them.
 
-Once per second, it closes stale connections, releases stray locks, and cancels reads that block replication.
+Once per second, it closes stale and surplus connections, releases stray locks, and cancels reads that block
+replication.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.system.file_lock import writer_lock_path
 from litefs_django._litefs.system.interrupts import run_locked
 from litefs_django._litefs.system.threads import Loop
+from litefs_django.db.backends.sqlite3 import pool
 from litefs_django.db.backends.sqlite3.connection import GuardedConnection
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable
@@ -78,6 +80,7 @@ class Watcher:
                 if writer_lock.acquire(_INTERVAL):
                     run_locked(self.mutex, self._release_stray_locks, file, device)
         self._long_reads.check([each.reads for each in self._open_connections()])
+        run_locked(self.mutex, pool.close_surplus)
 
     def _release_stray_locks(self, file: DatabaseFile, device: int) -> None:
         """Pause all readers of the database, so that none takes a lock meanwhile. If one is busy, do nothing."""
