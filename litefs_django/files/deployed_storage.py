@@ -8,6 +8,7 @@ import posixpath
 import sys
 from contextlib import suppress
 from fnmatch import fnmatchcase
+from functools import lru_cache
 from pathlib import PurePosixPath
 from typing import IO, Any
 from urllib.parse import quote
@@ -20,7 +21,7 @@ from django.core.files.uploadedfile import UploadedFile
 from django.core.files.utils import validate_file_name
 from django.core.signing import BadSignature, Signer
 from django.db import IntegrityError
-from django.urls import NoReverseMatch, reverse
+from django.urls import NoReverseMatch, get_resolver, reverse
 from django.utils._os import safe_join
 from django.utils.deconstruct import deconstructible
 from django.utils.http import RFC3986_SUBDELIMS
@@ -53,7 +54,7 @@ class DeployedStorage(DatabaseStorage):
     def unsigned_url(self, name: str) -> str:
         if not hasattr(settings, "SITE_URLCONF"):
             return super().url(name)
-        if hasattr(sys.modules.get(settings.ROOT_URLCONF), "urlpatterns"):  # importing the URLconf may make a query
+        if _may_have_own_view():
             with suppress(NoReverseMatch):  # the site's own view of this name may check permissions
                 return reverse("media-file", settings.SITE_URLCONF, args=[name])  # type: ignore[misc]
         return media_url.base_url() + quote(name, safe=f"{RFC3986_SUBDELIMS}/~:@")  # as reverse() quotes
@@ -149,6 +150,13 @@ class DeployedStorage(DatabaseStorage):
         return str(path.with_name(self.get_alternative_name(path.name.removesuffix(suffixes), suffixes)))
 
 
+def _may_have_own_view() -> bool:
+    """Return True if the site has a URL named "media-file". This is faster than a reverse() that fails."""
+    if not hasattr(sys.modules.get(settings.ROOT_URLCONF), "urlpatterns"):  # importing the URLconf may make a query
+        return False
+    return "media-file" in get_resolver(settings.SITE_URLCONF).reverse_dict  # type: ignore[misc]
+
+
 def _stored_name(given: str | os.PathLike[str]) -> str:
     """Return the name in the database for each spelling that a disk accepts, such as a path. "." is the root."""
     name = os.fspath(given) if isinstance(given, os.PathLike) else str(given)
@@ -227,5 +235,10 @@ def is_listed(name: str) -> bool:
 
 def requires_login() -> bool:
     """Return True if the site has LoginRequiredMiddleware, or a subclass."""
-    classes = (each for name in settings.MIDDLEWARE for each in getattr(import_string(name), "__mro__", ()))
+    return _has_login_middleware(tuple(settings.MIDDLEWARE))
+
+
+@lru_cache(maxsize=1)
+def _has_login_middleware(names: tuple[str, ...]) -> bool:
+    classes = (each for name in names for each in getattr(import_string(name), "__mro__", ()))
     return any(each.__name__ == "LoginRequiredMiddleware" for each in classes)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from urllib.parse import unquote, urlsplit
 
 from django.conf import settings
@@ -20,8 +21,13 @@ def prefixes() -> list[str]:
 
     001e453a and older repeat the script prefix if MEDIA_URL contains it, and quote a "%" in it again.
     """
-    whole = urlsplit(settings.MEDIA_URL).path
-    current = unquote(whole).removeprefix(_script_prefix()).lstrip("/") or "media/"
+    return _prefixes(str(settings.MEDIA_URL), _script_prefix())
+
+
+@lru_cache(maxsize=16)
+def _prefixes(media_url: str, script_prefix: str) -> list[str]:
+    whole = urlsplit(media_url).path
+    current = unquote(whole).removeprefix(script_prefix).lstrip("/") or "media/"
     earlier = whole.lstrip("/") or "media/"
     return [current] if earlier == current else [earlier, current]
 
