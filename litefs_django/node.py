@@ -57,7 +57,7 @@ def primary() -> Node | None:
     settings = conf.get_settings()
     cluster = settings.cluster
     holder = _holder()
-    if holder and (other := next((node for node in cluster.others if name_digest(node.name) == holder), None)):
+    if other := _other_node(holder):
         return other
     if is_primary():
         return cluster.this_node
@@ -69,6 +69,16 @@ def primary() -> Node | None:
     except MountError:
         # With a static lease the primary never changes.
         return cluster.get(cluster.primary) if cluster.primary != cluster.this_name else None
+
+
+def other_holder() -> Node | None:
+    """Return the primary if it is another node that holds the Raft lease. Does not read the mount."""
+    return _other_node(_holder())
+
+
+def _other_node(digest: int | None) -> Node | None:
+    others = conf.get_settings().cluster.others if digest else ()
+    return next((node for node in others if name_digest(node.name) == digest), None)
 
 
 def is_holder(name: str) -> bool:
@@ -93,6 +103,16 @@ def history() -> int:
     its number is lower than that of the new primary. Does not read the mount.
     """
     return _database_file(conf.get_settings()).node_file.history() if conf.is_enabled() else 0
+
+
+def timeline() -> tuple[int, int, int] | None:
+    """Return a value that changes whenever a TXID may go back; None without Raft. Does not read the mount."""
+    file = _database_file(conf.get_settings()).node_file
+    generation = file.generation()
+    grant = file.history()
+    if not grant or generation is None:
+        return None
+    return generation, grant, file.role_changes()
 
 
 def waiting_since() -> float | None:
@@ -120,7 +140,8 @@ def status() -> NodeStatus | None:
     known = NodeStatus(name=this.name, free_space=free_space(settings.data_path), version=__version__)
 
     def read_mount() -> NodeStatus:
-        is_primary, mount = file.is_primary(), file.mount
+        is_primary = file.is_primary()
+        mount = file.mount
         positions = {database.name: mount.position(database.name) for database in settings.databases}
         return replace(
             known,
@@ -217,6 +238,7 @@ def _has_reached(txid: int, using: str) -> bool:
 def _database_file(settings: LiteFSSettings) -> DatabaseFile:
     from litefs_django.db.backends.sqlite3.database_file import locate_database
 
-    # LiteFS reports its role even for a database that does not exist.
-    alias, name = next(((each.alias, each.name) for each in settings.databases), ("default", "db.sqlite3"))
-    return locate_database(alias, name, settings)
+    if not settings.databases:  # LiteFS reports its role even for a database that does not exist
+        return locate_database("default", "db.sqlite3", settings)
+    first = settings.databases[0]
+    return locate_database(first.alias, first.name, settings)

@@ -27,9 +27,11 @@ from litefs_django.forwarding.body import CHUNK_SIZE, Body
 from litefs_django.forwarding.headers import OCTETS, Headers, packed
 from litefs_django.forwarding.transport import (
     CHECK_INTERVAL,
+    CONFIRMS,
     CONNECT_TIMEOUT,
     MAX_HEADERS,
     MAX_IDLE,
+    MAX_IDLE_CONFIRMED,
     MAX_LINE_LENGTH,
     ConnectionLost,
     NotSent,
@@ -41,9 +43,13 @@ from litefs_django.forwarding.transport import (
 _SKIPPED_HEADERS = ("Accept", "Accept-Encoding", "Content-Type", "User-Agent")
 _NOT_CONNECTED = (ClientConnectorError, ConnectionTimeoutError)
 
-# Of each loop, by the address of a tunnel, or "".
-_sessions: WeakKeyDictionary[asyncio.AbstractEventLoop, dict[str, aiohttp.ClientSession]] = WeakKeyDictionary()
+# Of each loop, by the address of a tunnel or "", and by whether each request waits for a confirmation.
+_sessions: WeakKeyDictionary[asyncio.AbstractEventLoop, dict[tuple[str, bool], aiohttp.ClientSession]] = (
+    WeakKeyDictionary()
+)
 _tasks: set[asyncio.Task[None]] = set()
+# The URLs whose last response had CONFIRMS. Other servers may send "100 Continue" late, or never.
+_confirming: set[str] = set()
 
 # A child process must not use its parent's connections.
 os.register_at_fork(after_in_child=_sessions.clear)
@@ -52,16 +58,75 @@ os.register_at_fork(after_in_child=_tasks.clear)
 
 async def send(outgoing: OutgoingRequest) -> PrimaryResponse:
     """Send the request and return the response. Raise NotSent or ConnectionLost."""
-    url = outgoing.url.replace("https:", "http:", 1) if outgoing.tunnel else outgoing.url
+    response = None
+    if outgoing.can_confirm and outgoing.url in _confirming:
+        response = await _request_with_confirmation(outgoing)
+    if response is None:
+        response = await _request(outgoing)
+    if CONFIRMS in response.headers:
+        _confirming.add(outgoing.url)
+    elif outgoing.can_confirm:
+        _confirming.discard(outgoing.url)
     try:
-        async with asyncio.timeout(outgoing.timeout) as limit:
-            with _checking(limit, outgoing):
-                response = await _session(outgoing.tunnel).request(
+        outgoing.check_sent(response.headers)
+    except NotSent:
+        response.close()
+        raise
+    received = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in response.raw_headers]
+    return PrimaryResponse(_Body(response), response.status, response.reason or "", received)
+
+
+class _HeldBody:
+    """A body that aiohttp asks for after "100 Continue". No request runs without its body (receiving.py)."""
+
+    is_sent = False
+    is_withdrawn = False
+
+    async def chunks(self, body: Body, before_chunk: Callable[[], None]) -> AsyncIterator[bytes]:
+        if self.is_withdrawn:
+            raise ConnectionAbortedError
+        self.is_sent = True
+        for chunk in body.chunks():
+            before_chunk()
+            yield chunk
+
+
+async def _request_with_confirmation(outgoing: OutgoingRequest) -> aiohttp.ClientResponse | None:
+    """Return None if the body was not sent, and the request needs a new connection. Raise like `send`."""
+    held = _HeldBody()
+    try:
+        response = await _request(outgoing, held)
+    except ConnectionLost as error:
+        if held.is_sent:
+            raise
+        if isinstance(error.__cause__, TimeoutError):
+            raise NotSent("timed out") from error
+        return None
+    finally:
+        if not held.is_sent:
+            held.is_withdrawn = True
+            _confirming.discard(outgoing.url)
+    if held.is_sent:
+        return response
+    response.close()
+    return None
+
+
+async def _request(outgoing: OutgoingRequest, held: _HeldBody | None = None) -> aiohttp.ClientResponse:
+    url = outgoing.url.replace("https:", "http:", 1) if outgoing.tunnel else outgoing.url
+    headers = CIMultiDict(_encodable(outgoing.headers))  # monitoring libraries may add some
+    if outgoing.can_confirm:
+        headers[CONFIRMS] = "1"
+    read = held.chunks if held else _data
+    try:
+        async with asyncio.timeout(outgoing.connect_timeout if held else outgoing.timeout) as limit:
+            with _checking(limit, outgoing, held):
+                return await _session(outgoing.tunnel, confirms=held is not None).request(
                     outgoing.method,
                     URL(url + outgoing.target, encoded=True),
-                    # Monitoring libraries may add headers.
-                    headers=CIMultiDict(_encodable(outgoing.headers)),
-                    data=_data(outgoing.body, partial(_expire_in, limit, outgoing.timeout)),
+                    headers=headers,
+                    expect100=held is not None,
+                    data=read(outgoing.body, partial(_expire_in, limit, outgoing.timeout)),
                     ssl=https_context(outgoing.identity) if outgoing.identity else True,
                     allow_redirects=False,
                     skip_auto_headers=_SKIPPED_HEADERS,
@@ -72,13 +137,6 @@ async def send(outgoing: OutgoingRequest) -> PrimaryResponse:
         raise NotSent(str(error)) from error
     except (aiohttp.ClientError, OSError, _Disconnected) as error:
         raise ConnectionLost(str(error) or type(error).__name__) from error
-    try:
-        outgoing.check_sent(response.headers)
-    except NotSent:
-        response.close()
-        raise
-    received = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in response.raw_headers]
-    return PrimaryResponse(_Body(response), response.status, response.reason or "", received)
 
 
 def _encodable(headers: Headers) -> Headers:
@@ -116,10 +174,15 @@ async def _prevent_retry(request: aiohttp.ClientRequest, handler: aiohttp.Client
 class _Response(aiohttp.ClientResponse):
     async def start(self, connection: Connection) -> aiohttp.ClientResponse:
         """Close the connection after a late response: the server's keep-alive timeout may have expired."""
-        assert connection.protocol is not None
-        timer = asyncio.get_running_loop().call_later(MAX_IDLE, connection.protocol.force_close)
+        protocol = connection.protocol
+        assert protocol is not None
+        timer = asyncio.get_running_loop().call_later(MAX_IDLE, protocol.force_close)
         await super().start(connection)
         self.content.on_eof(timer.cancel)
+        if CONFIRMS in self.headers:  # the next request of this session would not wait for a confirmation
+            protocol.force_close()
+            if self.content.is_eof():  # it is in the pool already
+                protocol.close()
         return self
 
 
@@ -148,29 +211,30 @@ class _Resolver(AbstractResolver):
         pass
 
 
-def _connector(tunnel: Tunnel | None) -> aiohttp.BaseConnector:
+def _connector(tunnel: Tunnel | None, max_idle: float) -> aiohttp.BaseConnector:
     """Return a connector without a limit on connections: each open stream needs one."""
     if tunnel is not None:
-        return aiohttp.UnixConnector(tunnel.address, limit=0, keepalive_timeout=MAX_IDLE)
+        return aiohttp.UnixConnector(tunnel.address, limit=0, keepalive_timeout=max_idle)
     return aiohttp.TCPConnector(
-        limit=0, keepalive_timeout=MAX_IDLE, socket_factory=_create_socket, resolver=_Resolver(), use_dns_cache=False
+        limit=0, keepalive_timeout=max_idle, socket_factory=_create_socket, resolver=_Resolver(), use_dns_cache=False
     )
 
 
-def _session(tunnel: Tunnel | None) -> aiohttp.ClientSession:
-    loop, address = asyncio.get_running_loop(), tunnel.address if tunnel else ""
+def _session(tunnel: Tunnel | None, *, confirms: bool) -> aiohttp.ClientSession:
+    loop = asyncio.get_running_loop()
+    key = (tunnel.address if tunnel else "", confirms)
     sessions = _sessions.setdefault(loop, {})
-    session = sessions.get(address)
+    session = sessions.get(key)
     if session is None:
-        session = sessions[address] = aiohttp.ClientSession(
-            connector=_connector(tunnel),
+        session = sessions[key] = aiohttp.ClientSession(
+            connector=_connector(tunnel, MAX_IDLE_CONFIRMED if confirms else MAX_IDLE),
             cookie_jar=aiohttp.DummyCookieJar(),
             auto_decompress=False,
             max_line_size=MAX_LINE_LENGTH,
             max_field_size=MAX_LINE_LENGTH,
             max_headers=MAX_HEADERS,
             middlewares=(_prevent_retry,),
-            response_class=_Response,
+            response_class=aiohttp.ClientResponse if confirms else _Response,
         )
         # A new context, so that the task does not keep the one of the first request.
         task = loop.create_task(_close_with_loop(session), context=Context())
@@ -186,7 +250,7 @@ async def _close_with_loop(session: aiohttp.ClientSession) -> None:
 
 
 @contextmanager
-def _checking(limit: asyncio.Timeout, outgoing: OutgoingRequest) -> Iterator[None]:
+def _checking(limit: asyncio.Timeout, outgoing: OutgoingRequest, held: _HeldBody | None) -> Iterator[None]:
     """Let the time limit expire as soon as `should_give_up` returns True. Until then, apply `extension`."""
     loop = asyncio.get_running_loop()
     timer: asyncio.TimerHandle
@@ -194,9 +258,10 @@ def _checking(limit: asyncio.Timeout, outgoing: OutgoingRequest) -> Iterator[Non
     def check() -> None:
         nonlocal timer
         deadline = limit.when()
+        is_sent = held is None or held.is_sent
         if outgoing.should_give_up():
             _expire_in(limit, 0.0)
-        elif outgoing.extension is not None and deadline is not None:
+        elif is_sent and outgoing.extension is not None and deadline is not None:
             left = deadline - loop.time()
             _expire_in(limit, left + outgoing.extension(left))
         timer = loop.call_later(CHECK_INTERVAL, check)

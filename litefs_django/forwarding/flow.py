@@ -44,10 +44,12 @@ _logged_views: set[str] = set()
 
 def handle(request: HttpRequest, *, holds_thread: bool) -> Steps[HttpResponseBase]:
     """Return the response to a request. `holds_thread` means that the request occupies a server thread (WSGI)."""
-    if (endpoint := find_endpoint(request)) is not None:
+    endpoint = find_endpoint(request)
+    if endpoint is not None:
         answer: HttpResponseBase = yield RunInThread(endpoint)
         return answer
-    settings, original = conf.get_settings(), keep_original(request)
+    settings = conf.get_settings()
+    original = keep_original(request)
     wait = Wait(settings.forwarding_timeout, settings.max_waiting_requests if holds_thread else None)
     try:
         response = yield from _Flow(settings, original, wait).respond()
@@ -72,32 +74,35 @@ class _Flow:
         self.request = original.request
         self.wait = wait
         self.forwarder = Forwarder(settings, original, wait)
-        self.is_from_node = original.hop is not None
+        self.was_forwarded = original.hop is not None
         self.is_write = False
         self.skips_cache_writes = False
         self.has_logged_error = False
 
     def respond(self) -> Steps[HttpResponseBase]:
-        if self.is_from_node and (refusal := (yield from receiving.accept(self.original, self.settings))) is not None:
-            return refusal
-        may_call_functions = self.is_from_node or function_calls.is_own(self.request)
+        if self.was_forwarded:
+            refusal = yield from receiving.accept(self.original, self.settings)
+            if refusal is not None:
+                return refusal
+        may_call_functions = self.was_forwarded or function_calls.is_own(self.request)
         if self.request.path_info == function_calls.PATH and not may_call_functions:
             return HttpResponseNotFound()
         self.original.read_small_body()
         self.cookie = PositionCookie(self.request, self.settings)
-        is_forwarded_write = self.is_from_node and not self.original.is_long_read
+        is_forwarded_write = self.was_forwarded and not self.original.is_long_read
         self.is_write = is_forwarded_write or read_or_write.is_write(self.request, self.settings.writes)
         # The session is saved after the view, which must not take the writer lock for that.
-        needs_primary = self.is_from_node or self.is_write or read_or_write.saves_session(self.request)
+        needs_primary = self.was_forwarded or self.is_write or read_or_write.saves_session(self.request)
         return (yield from self._route_write() if needs_primary else self._route_read())
 
     def _route_write(self) -> Steps[HttpResponseBase]:
         """Run the request on the primary. A request is forwarded only by the node that got it from the client."""
-        primary = yield ReadMount(node.primary)
+        primary = node.other_holder() or (yield ReadMount(node.primary))
         if not self.forwarder.is_this_node(primary):
-            if self.is_from_node:
+            if self.was_forwarded:
                 return receiving.refuse(self.original, self.settings)
-            if (response := (yield from self.forwarder.forward(primary))) is not None:
+            response = yield from self.forwarder.forward(primary)
+            if response is not None:
                 return response
             self.request = self.original.copy()  # this node has become the primary
         elif not self.original.is_small:
@@ -161,7 +166,7 @@ class _Flow:
         """Forward a GET that tried to write, or another stopped request. If this node is the primary, only pause."""
         is_full = state.stopped_by is not None and isinstance(state.stopped_by.__cause__, DiskFull)
         self.forwarder.error_page = error_pages.DISK_FULL if is_full else error_pages.NOT_AVAILABLE
-        if self.is_from_node:
+        if self.was_forwarded:
             return receiving.refuse(self.original, self.settings, self.forwarder.error_page)
         response = yield from self.forwarder.forward()
         if response is None:
@@ -169,7 +174,8 @@ class _Flow:
         return response
 
     def _remember_view(self, state: RequestState, began: float) -> None:
-        request, match = self.request, self.request.resolver_match
+        request = self.request
+        match = self.request.resolver_match
         if state.reason is StopReason.LONG_READ:
             self.original.is_long_read = not self.is_write
             long_views.record(request, began)

@@ -24,15 +24,19 @@ from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django.forwarding.blocking_steps import ReadMount, Sleep, Steps
 
 NAME = "litefs_position"
-HEADER, META_KEY = "Litefs-Position", "HTTP_LITEFS_POSITION"
+HEADER = "Litefs-Position"
+META_KEY = "HTTP_LITEFS_POSITION"
 # Seconds. A replica with a longer delay is unhealthy.
 MAX_AGE = 300
 
 _SALT = "litefs_django.forwarding.read_your_writes"
-# Key for node.history(). Older versions ignore it, since no database has this alias.
+# Key for node.history(). A version without it ignores it, since no database has this alias.
 _HISTORY = ""
 # Keys in request.META, such as HTTP_AUTHORIZATION, HTTP_X_API_KEY and allauth's HTTP_X_SESSION_TOKEN.
 _CREDENTIALS = re.compile(r"HTTP_(?!X_(?:CSRF|XSRF)).*(?:AUTH|TOKEN|KEY|JWT|SESSION|SECRET)")
+
+# By alias, the last TXID that this process has seen, with node.timeline(). Each read of a position is work for LiteFS.
+_reached: dict[str, tuple[object, int]] = {}
 
 
 class PositionCookie:
@@ -61,7 +65,8 @@ class PositionCookie:
 
         Return False once a transaction has been waiting for READ_YOUR_WRITES_TIMEOUT.
         """
-        if (since := node.waiting_since()) is None or not any(map(_CREDENTIALS.match, self._request.META)):
+        since = node.waiting_since()
+        if since is None or not any(map(_CREDENTIALS.match, self._request.META)):
             return True
         began = time.monotonic()
         try:
@@ -118,10 +123,15 @@ class PositionCookie:
 
     def _is_behind(self) -> Steps[bool]:
         """Return True if a database on this node has not reached the cookie's position, or has another history."""
-        if self._history > node.history():
+        if self._history and self._history > node.history():
             return True
         for alias, txid in self._positions.items():
+            timeline = node.timeline()
+            if _is_known(alias, txid, timeline):
+                continue
             current = yield from self._current_txid(alias)
+            if current and timeline:
+                _reached[alias] = (timeline, current)
             if current is not None and current < txid:
                 return True
         return False
@@ -134,9 +144,18 @@ class PositionCookie:
         return position.txid if position else 0
 
 
+def _is_known(alias: str, txid: int, timeline: object) -> bool:
+    """Return True if this process has seen the transaction, and the node cannot have lost it since."""
+    if alias not in _reached:
+        return False
+    seen_in, reached = _reached[alias]
+    return seen_in == timeline and reached >= txid
+
+
 def read_positions(request: HttpRequest) -> dict[str, int]:
     """Return the TXID of each alias, from the cookie or the header: a client may have both, of different ages."""
-    cookie, header = _parse(request.COOKIES.get(NAME)), _parse(request.META.get(META_KEY))
+    cookie = _parse(request.COOKIES.get(NAME))
+    header = _parse(request.META.get(META_KEY))
     return cookie | {alias: max(txid, cookie.get(alias, 0)) for alias, txid in header.items()} if header else cookie
 
 

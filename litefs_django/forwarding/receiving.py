@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import socket
 import time
@@ -136,17 +137,21 @@ def record(directory: Path, nonce: str, until: float) -> bool:
     A record is an empty file, RUN_PATH/forwarded/PERIOD/NONCE. Only one process can create it, so no lock is needed.
     The first request of a period removes expired ones.
     """
-    path = directory / str(int(until // PERIOD_LENGTH)) / nonce
+    period = f"{directory}/{int(until // PERIOD_LENGTH)}"
     try:
         try:
-            path.touch(exist_ok=False)
+            _create(f"{period}/{nonce}")
         except FileNotFoundError:
             _remove_expired(directory)
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.touch(exist_ok=False)
+            os.makedirs(period, exist_ok=True)
+            _create(f"{period}/{nonce}")
     except FileExistsError:
         return False
     return True
+
+
+def _create(path: str) -> None:
+    os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666))
 
 
 def _remove_expired(directory: Path) -> None:

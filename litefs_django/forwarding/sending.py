@@ -11,6 +11,7 @@ from litefs_django import metrics, node
 from litefs_django._litefs.config.settings import LiteFSSettings, Node
 from litefs_django._litefs.config.validators import redacted
 from litefs_django._litefs.peers.applications import https_identity
+from litefs_django._litefs.peers.identity import Identity
 from litefs_django._litefs.peers.tunnel_socket import find_tunnel
 from litefs_django._litefs.system.node_file import NodeFile
 from litefs_django.forwarding import envelope, error_pages, read_or_write, signing
@@ -120,7 +121,8 @@ class Forwarder:
 
     def pause_or_abort(self) -> Steps[None]:
         """Sleep before the next attempt. Raise Abort after FORWARDING_TIMEOUT, or if too many requests wait."""
-        timeout, patience = self.settings.forwarding_timeout, self.settings.stop_timeout / 4
+        timeout = self.settings.forwarding_timeout
+        patience = self.settings.stop_timeout / 4
         # If all nodes stop, no primary will come, and the server would be killed with its waiting requests.
         must_stop = timeout - self.wait.left > patience and NodeFile(self.settings.run_path).is_stopping()
         if self.wait.left <= 0 or must_stop:
@@ -171,7 +173,9 @@ class Forwarder:
     def _outgoing_request(self, primary: Node, connect_timeout: float) -> tuple[str, OutgoingRequest]:
         """Return the value of the HOP header, and the request with it."""
         assert primary.url is not None
-        parts, body, now = self.original.signed_parts(), self.original.body(), time.time()
+        parts = self.original.signed_parts()
+        body = self.original.body()
+        now = time.time()
         signer = signing.get_signer(self.settings.secrets)
         hop = signer.sign(
             signing.Hop(
@@ -194,6 +198,7 @@ class Forwarder:
         may_tunnel = (
             body.length <= MAX_TUNNELED and primary.name not in self.wait.unreachable and node.is_holder(primary.name)
         )
+        identity = https_identity(self.settings)
         return hop, OutgoingRequest(
             url=primary.url.rstrip("/"),
             method=parts.method,
@@ -206,7 +211,7 @@ class Forwarder:
                 *envelope.seal(signer, hop, parts, is_whole=primary.name in _changed_on_way),
             ],
             body=body,
-            identity=https_identity(self.settings),
+            identity=identity,
             tunnel=find_tunnel(self.settings.run_path, primary.name) if may_tunnel else None,
             timeout=LONG_READ_TIMEOUT if self.original.is_long_read else self.settings.forwarding_timeout,
             connect_timeout=connect_timeout,
@@ -214,13 +219,13 @@ class Forwarder:
             on_connected=self.wait.end,
             # The former primary may be cut off, or its threads may all wait for this node.
             should_give_up=OldPrimaryTimeout(lambda: node.has_successor(primary.name)),
-            extension=self._extension(primary.url),
+            extension=self._extension(primary.url, identity),
         )
 
-    def _extension(self, url: str) -> Extension | None:
+    def _extension(self, url: str, identity: Identity | None) -> Extension | None:
         if self.settings.is_forwarding_timeout_set:
             return None
-        return Extension(url, https_identity(self.settings), self.settings.forwarding_timeout, self._began)
+        return Extension(url, identity, self.settings.forwarding_timeout, self._began)
 
     def _handle_refusal(self, primary: Node, response: PrimaryResponse, began: float) -> None:
         """Choose the error page. Raise Abort if the clocks of the nodes differ, so that no attempt can succeed."""

@@ -157,7 +157,15 @@ def _mac(key: bytes, claims: bytes, parts: SignedParts) -> bytes:
 
 
 def _mac_of(key: bytes, message: bytes) -> bytes:
-    return hmac.digest(key, message, "sha256")
+    mac = _prepared_mac(key).copy()
+    mac.update(message)
+    return mac.digest()
+
+
+@lru_cache(maxsize=16)
+def _prepared_mac(key: bytes) -> hmac.HMAC:
+    """hmac.digest() would look up the algorithm and prepare the key each time, and give up the GIL."""
+    return hmac.new(key, digestmod="sha256")
 
 
 def _data_mac(key: bytes, encrypted: bytes, hop: str) -> bytes:

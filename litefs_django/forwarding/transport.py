@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from dataclasses import dataclass, field
-from email.message import Message
 
 from django.http import StreamingHttpResponse
 from django.http.response import HttpResponseBase
@@ -21,14 +19,17 @@ CONNECT_TIMEOUT = 2.0
 # Seconds before an unused connection is closed. Servers close theirs after 2 s or more; a request sent at that moment
 # may or may not have been received. Under ASGI, the previous response may have taken this long, too.
 MAX_IDLE = 1.0
+# The same for a connection with CONFIRMS, which may be closed at any moment. A TLS handshake costs more than a write.
+MAX_IDLE_CONFIRMED = 60.0
 # Seconds between two calls of OutgoingRequest.should_give_up.
 CHECK_INTERVAL = 0.25
 # Limits for response headers. Servers set none for their applications.
 MAX_LINE_LENGTH = 1 << 16
 MAX_HEADERS = 2000
 
-# Line folding in a header value, which HTTP/1.1 forbids.
-_FOLD = re.compile(r"\r?\n[ \t]+")
+# In a request: when this client reuses the connection, it waits for "100 Continue" before it sends the body.
+# In a response: the server keeps the connection open for that. The Caddyfile of litefs_deploy uses this header.
+CONFIRMS = "Litefs-Django-Confirms"
 
 
 class NotSent(Exception):
@@ -61,9 +62,14 @@ class OutgoingRequest:
     should_give_up: Callable[[], bool] = field(default=lambda: False, repr=False)
     extension: Callable[[float], float] | None = field(default=None, repr=False)
 
-    def check_sent(self, headers: Mapping[str, str] | Message) -> None:
+    @property
+    def can_confirm(self) -> bool:
+        """True if it may use CONFIRMS. Without a body it would run at once, and a tunnel exists to save round trips."""
+        return self.body.length > 0 and self.identity is not None and self.tunnel is None
+
+    def check_sent(self, headers: Mapping[str, str]) -> None:
         """Raise NotSent if the response with these headers says that the tunnel has reached no server."""
-        if self.tunnel is not None and headers.get(NOT_SENT) == self.tunnel.token:
+        if self.tunnel is not None and headers.get(NOT_SENT.lower()) == self.tunnel.token:
             raise NotSent("its relay or its server does not accept connections")
 
 
@@ -77,9 +83,9 @@ class PrimaryResponse(StreamingHttpResponse):
         self, body: Iterator[bytes] | AsyncIterator[bytes], status: int, reason: str, headers: list[tuple[str, str]]
     ) -> None:
         self.refusal = next((value for name, value in headers if name.lower() == REFUSAL.lower()), None)
-        self.received = response_headers((name, _FOLD.sub(" ", value)) for name, value in headers)
+        self.received = response_headers(headers)
         self.body = body
-        super().__init__(body, status=status, reason=reason)
+        super().__init__(body, status=status, reason=reason, content_type="")
         del self.headers["Content-Type"]
         for name, value in self.received:
             self.headers[name] = value

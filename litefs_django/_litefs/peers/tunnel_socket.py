@@ -22,6 +22,7 @@ class Tunnel:
     token: str
 
 
+@lru_cache
 def socket_path(run_path: Path, node: str) -> Path:
     return run_path / PATTERN.replace("*", f"{name_digest(node):x}")
 
@@ -34,6 +35,8 @@ def token(status: os.stat_result) -> str:
 def find_tunnel(run_path: Path, node: str) -> Tunnel | None:
     """Return the tunnel to this node; None if there is none, or if it belongs to another user."""
     path = socket_path(run_path, node)
+    if not os.access(path, os.F_OK):  # faster than a stat() that fails
+        return None
     try:
         status = path.stat()
         if os.geteuid() not in (0, status.st_uid):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
 import os
 import queue
@@ -15,6 +16,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from http.client import HTTPConnection, HTTPResponse
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
@@ -24,7 +26,7 @@ import pytest
 
 from litefs_django._litefs.peers import applications, repeated_checks
 from litefs_django._litefs.peers.certificates import issue_for_https
-from litefs_django.forwarding import http_client
+from litefs_django.forwarding import aiohttp_client, http_client
 from litefs_django.forwarding.body import Body
 from litefs_django.forwarding.signing import HOP
 from litefs_django.forwarding.transport import NotSent, OutgoingRequest
@@ -113,7 +115,7 @@ class Machine:
         with self.request(path) as response:
             return response.read()
 
-    def forward(self, body: bytes, connect_timeout: float = 30) -> bytes:
+    def forward(self, body: bytes, connect_timeout: float = 30, runner: asyncio.Runner | None = None) -> bytes:
         outgoing = OutgoingRequest(
             url=f"https://localhost:{self.own}",
             method="POST",
@@ -124,7 +126,11 @@ class Machine:
             connect_timeout=connect_timeout,
             identity=IDENTITY,
         )
-        return b"".join(http_client.send(outgoing))
+        return runner.run(send_async(outgoing)) if runner else b"".join(http_client.send(outgoing))
+
+
+async def send_async(outgoing: OutgoingRequest) -> bytes:
+    return b"".join([chunk async for chunk in await aiohttp_client.send(outgoing)])
 
 
 @pytest.fixture
@@ -262,8 +268,7 @@ def test_quick_responses_to_posts_are_whole(machine: Machine) -> None:
 
 def test_forwarded_writes_share_a_connection(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_client, "new_connection", connect := Mock(wraps=applications.new_connection))
-    monkeypatch.setattr(http_client, "MAX_IDLE", 60)
-    monkeypatch.setattr(http_client, "_is_closed", lambda connection: False)  # as if its end were still on the way
+    monkeypatch.setattr(http_client, "MAX_IDLE", 0)
     caddy = machine.start()
     assert [machine.forward(b"1"), machine.forward(b"2"), connect.call_count] == [b"1", b"2", 1]
     # Without a body, nothing can be held back, so each request has its own connection.
@@ -282,9 +287,35 @@ def test_forwarded_writes_share_a_connection(machine: Machine, monkeypatch: pyte
     assert machine.forward(b"4") == b"4"
     assert machine.bodies == [b"1", b"2", b"3", b"4"]
 
-    # An earlier release, or the ASGI client, would send a whole request on an open connection.
+    # A client without CONFIRMS would send a whole request on an open connection.
     with closing(applications.new_connection(f"https://localhost:{machine.own}", IDENTITY)) as connection:
         connection.request("POST", "/", b"5", {HOP: "signed", "Litefs-Waited": "1.5"})
         with connection.getresponse() as response:
             assert response.will_close
     assert machine.waited == "1.5", "Caddy removes this header only from the requests of visitors"
+
+
+def test_forwarded_writes_share_a_connection_under_asgi(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    connect = Mock(wraps=aiohttp_client._create_socket)
+    monkeypatch.setattr(aiohttp_client, "_create_socket", connect)
+    monkeypatch.setattr(aiohttp_client, "_confirming", set())
+    caddy = machine.start()
+    with asyncio.Runner() as runner:
+        forward = partial(machine.forward, runner=runner)
+        assert [forward(b"1"), forward(b"2"), forward(b"3"), connect.call_count] == [b"1", b"2", b"3", 2]
+        assert [forward(b""), forward(b""), connect.call_count] == [b"", b"", 4]
+
+        # The event loop does not run meanwhile, so the client takes the closed connection.
+        caddy.kill()
+        caddy.wait()
+        caddy = machine.start()
+        assert [forward(b"4"), forward(b"5")] == [b"4", b"5"]
+
+        caddy.send_signal(signal.SIGSTOP)
+        os.waitpid(caddy.pid, os.WUNTRACED)
+        for _ in range(2):
+            with pytest.raises(NotSent):
+                forward(b"never", connect_timeout=0.1)
+        caddy.send_signal(signal.SIGCONT)
+        assert [forward(b"6"), forward(b"crash")] == [b"6", b""]
+    assert machine.bodies == [b"1", b"2", b"3", b"4", b"5", b"6", b"crash"]

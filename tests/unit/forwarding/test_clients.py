@@ -11,14 +11,17 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from http.server import BaseHTTPRequestHandler
 from typing import Any
 
 import pytest
 
+from litefs_django._litefs.peers.certificates import issue_for_https
 from litefs_django.forwarding import aiohttp_client, http_client
 from litefs_django.forwarding.body import CHUNK_SIZE, Body
 from litefs_django.forwarding.transport import (
     CHECK_INTERVAL,
+    CONFIRMS,
     MAX_HEADERS,
     MAX_IDLE,
     ConnectionLost,
@@ -27,6 +30,7 @@ from litefs_django.forwarding.transport import (
     PrimaryResponse,
     close_resources,
 )
+from tests.support.local_server import LocalServer
 from tests.support.machine import unresponsive_url, wait_until
 from tests.support.verdicts import check_duration
 
@@ -217,6 +221,47 @@ def test_response_headers(client: Client, serve: StartServer) -> None:
         ("X-Odd", "\xe4 b"),
         ("Content-Length", "0"),
     ]
+
+
+def test_folded_header(client: Client, serve: StartServer) -> None:
+    got = client.send(serve(b"HTTP/1.1 204 -\r\nX-Long: a\r\n b\r\n\r\n"))
+    assert got.headers == [("X-Long", "a b")]
+
+
+@pytest.mark.parametrize(
+    ("method", "rest", "body"),
+    [
+        ("HEAD", b"200 OK\r\ncontent-length: 2\r\n\r\n", b""),
+        ("GET", b"304 Not Modified\r\nContent-Length: 2\r\n\r\n", b""),
+        ("POST", b"204 No Content\r\n\r\n", b""),
+        ("POST", b"200 OK\r\ntransfer-encoding: Chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n", b"ok"),
+        ("POST", b"200 OK\r\n\r\nuntil the end", b"until the end"),
+    ],
+)
+def test_end_of_body(client: Client, serve: StartServer, method: str, rest: bytes, body: bytes) -> None:
+    assert client.send(serve(b"HTTP/1.1 " + rest), method=method).body == body
+
+
+def test_no_retry_after_a_confirmation(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Caddy cannot be made to die just after it has received a body."""
+    monkeypatch.setattr(aiohttp_client, "_confirming", set())
+    expectations: list[str | None] = []
+
+    class Confirming(BaseHTTPRequestHandler):
+        protocol_version = "HTTP/1.1"
+
+        def do_POST(self) -> None:
+            expectations.append(self.headers["Expect"])
+            self.close_connection = self.rfile.read(1) == b"2"
+            if not self.close_connection:
+                self.wfile.write(f"HTTP/1.1 204 -\r\n{CONFIRMS}: 1\r\n\r\n".encode())
+
+    options: Any = {"headers": [("Content-Length", "1")], "identity": issue_for_https("web1", ("secret",))}
+    with LocalServer(Confirming) as server:
+        client.send(server.url, body=in_memory(b"1"), **options)
+        with pytest.raises(ConnectionLost):
+            client.send(server.url, body=in_memory(b"2"), **options)
+    assert expectations == [None, "100-continue"]
 
 
 def test_large_response_headers(client: Client, serve: StartServer) -> None:

@@ -12,7 +12,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 from django.test import RequestFactory
 
-from litefs_django.forwarding import aiohttp_client, http_client
+from litefs_django.forwarding import aiohttp_client, http_client, http_response
 from litefs_django.forwarding.original_request import keep_original
 from litefs_django.forwarding.slow_responses import LONGEST_WAIT, Extension
 from litefs_django.forwarding.transport import ConnectionLost, OutgoingRequest, close_resources
@@ -59,7 +59,7 @@ def slow_server(health: int | None) -> Iterator[str]:
 def test_slow_view(
     monkeypatch: pytest.MonkeyPatch, is_async: bool, health: int | None, age: float, is_served: bool
 ) -> None:
-    monkeypatch.setattr(aiohttp_client if is_async else http_client, "CHECK_INTERVAL", 0.01)
+    monkeypatch.setattr(aiohttp_client if is_async else http_response, "CHECK_INTERVAL", 0.01)
     with slow_server(health) as url:
         outgoing = OutgoingRequest(
             url=url,

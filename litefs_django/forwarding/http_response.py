@@ -1,0 +1,99 @@
+"""Waits for the head of the primary's response, and parses it, for http_client.py."""
+
+from __future__ import annotations
+
+import io
+import socket
+import time
+from http.client import HTTPException, HTTPMessage, HTTPResponse, LineTooLong, UnknownProtocol
+from typing import Any
+
+from litefs_django.forwarding.headers import Headers, joined
+from litefs_django.forwarding.transport import CHECK_INTERVAL, MAX_HEADERS, MAX_LINE_LENGTH, OutgoingRequest
+
+_VERSIONS = {"HTTP/1.0": 10, "HTTP/1.1": 11}
+_WITHOUT_BODY = (101, 204, 304)
+
+
+class Response(HTTPResponse):
+    """An HTTPResponse that accepts more than 100 headers, and skips all informational responses (1xx), not just 100.
+
+    `received` has the headers in their order, and `by_name` by their names in lower case.
+    """
+
+    def __init__(self, sock: socket.socket, *args: Any, outgoing: OutgoingRequest, **options: Any) -> None:
+        super().__init__(sock, *args, **options)
+        self._sock = sock
+        self._outgoing = outgoing
+
+    def begin(self) -> None:
+        """Read the head. Python would use its parser for mails, which is slow."""
+        self._wait()
+        self._sock.settimeout(self._outgoing.timeout)
+        while True:
+            version, status, reason = self._read_status()  # type: ignore[attr-defined]
+            self.received = _read_headers(self.fp)
+            if status == 101 or status >= 200:
+                break
+        if version not in _VERSIONS:
+            raise UnknownProtocol(version)
+        self.version = _VERSIONS[version]
+        self.status = self.code = status
+        self.reason = reason.strip()
+        self.by_name = joined(self.received)
+        self.headers = self.msg = HTTPMessage()  # for monitoring libraries
+        for name, value in self.received:
+            self.headers.set_raw(name, value)
+        self._find_end_of_body()
+
+    def _wait(self) -> None:
+        """Return when the response begins. Raise TimeoutError."""
+        outgoing = self._outgoing
+        deadline = time.monotonic() + outgoing.timeout
+        while True:
+            self._sock.settimeout(max(0.001, min(CHECK_INTERVAL, deadline - time.monotonic())))
+            try:
+                self.fp.peek(1)
+                return
+            except TimeoutError:
+                if outgoing.extension is not None:
+                    deadline += outgoing.extension(deadline - time.monotonic())
+                if time.monotonic() >= deadline:
+                    raise
+                if outgoing.should_give_up():
+                    raise TimeoutError("another node has become the primary") from None
+            # Python refuses to read from a file object that has timed out.
+            self.fp.close()
+            self.fp = self._sock.makefile("rb")
+
+    def _find_end_of_body(self) -> None:
+        """Set the attributes by which HTTPResponse reads the body (RFC 9112, 6.3 and 9.3)."""
+        has_body = self.status not in _WITHOUT_BODY and self._outgoing.method != "HEAD"
+        self.chunked = has_body and self.by_name.get("transfer-encoding", "").lower().endswith("chunked")
+        self.chunk_left = None
+        length = self.by_name.get("content-length", "").partition(",")[0] if has_body else "0"
+        self.length = int(length) if length.isdecimal() and not self.chunked else None
+        options = self.by_name.get("connection", "").lower()
+        self.says_keep_alive = "keep-alive" in options
+        is_persistent = "close" not in options and (self.version == 11 or self.says_keep_alive)
+        self.will_close = not is_persistent or (self.length is None and not self.chunked)
+
+
+def _read_headers(stream: io.BufferedIOBase) -> Headers:
+    headers: Headers = []
+    for _ in range(MAX_HEADERS + 1):
+        line = stream.readline(MAX_LINE_LENGTH + 1).decode("latin-1")
+        if len(line) > MAX_LINE_LENGTH:
+            raise LineTooLong("header line")
+        if not line.endswith("\n"):
+            raise HTTPException("incomplete headers")
+        line = line.rstrip("\r\n").replace("\r", " ")
+        if not line:
+            return headers
+        if line[0] in " \t" and headers:  # line folding, which HTTP/1.1 forbids
+            name, value = headers.pop()
+            headers.append((name, value + " " + line.lstrip(" \t")))
+        elif ":" in line:
+            name, value = line.split(":", 1)
+            headers.append((name, value.lstrip(" \t")))
+    raise HTTPException(f"more than {MAX_HEADERS} headers")

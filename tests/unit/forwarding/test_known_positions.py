@@ -1,0 +1,46 @@
+"""A visitor sends the position cookie for minutes. LiteFS is a fake here, to count the reads of its position."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+from django.core import signing
+from django.test import RequestFactory
+
+from litefs_django import conf, node
+from litefs_django._litefs.system.node_file import NodeFileLeaseWriter, NodeFileWriter
+from litefs_django.forwarding import read_your_writes
+from litefs_django.forwarding.flow_runner import run_steps
+
+
+def is_behind(txid: int) -> bool:
+    value = signing.dumps({"default": txid}, salt=read_your_writes._SALT)
+    request = RequestFactory().get("/", headers={read_your_writes.HEADER: value})
+    settings = Mock(wraps=conf.get_settings(), databases=[Mock(alias="default")])
+    return run_steps(read_your_writes.PositionCookie(request, settings)._is_behind(), Mock())
+
+
+@pytest.mark.parametrize("change", ["history", "mount"])
+def test_position_is_read_once(settings: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: str) -> None:
+    settings.LITEFS = {"RUN_PATH": str(tmp_path)}
+    position = Mock(return_value=Mock(txid=7))
+    monkeypatch.setattr(node, "position", position)
+    monkeypatch.setattr(read_your_writes, "_reached", {})
+    with closing(NodeFileWriter(tmp_path)) as node_file:
+        node_file.mark_mount_up()
+        assert [is_behind(7), is_behind(7), position.call_count] == [False, False, 2], "without Raft"
+        NodeFileLeaseWriter(tmp_path).set_history(1)
+        assert [is_behind(6), is_behind(7), position.call_count] == [False, False, 3]
+        assert is_behind(8)
+
+        position.return_value.txid = 5
+        if change == "history":
+            NodeFileLeaseWriter(tmp_path).set_history(2)
+        else:
+            node_file.mark_mount_down()
+            node_file.mark_mount_up()
+        assert is_behind(7)
