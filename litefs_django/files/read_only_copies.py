@@ -32,7 +32,8 @@ from litefs_django.files.storage import open_file
 MAX_SIZE = 1 << 30  # bytes of all copies that are not in use
 _MIN_SIZE = 1 << 20  # bytes that each copy counts for, which limits their number
 _SPARE_SPACE = 200 << 20  # bytes that stay free for the databases
-_IN_USE, _MAX_AGE = 60.0, 3600.0  # seconds since the last use
+_IN_USE = 60.0
+_MAX_AGE = 3600.0
 
 
 def copy_of(file: MediaFile) -> Path:
@@ -144,10 +145,13 @@ def _refuse_changes(root: str, event: str, arguments: tuple[Any, ...]) -> None:
     """Replace the permissions, which do not stop root. This has no effect on other programs."""
     if event == "open":
         paths = arguments[:1] if arguments[2] & (os.O_WRONLY | os.O_RDWR) else ()
+    elif event in ("os.mkdir", "os.remove", "os.rename", "os.truncate"):
+        paths = arguments[:2]
     else:
-        paths = arguments[:2] if event in ("os.mkdir", "os.remove", "os.rename", "os.truncate") else ()
+        return
     for path in (os.fsdecode(each) for each in paths if isinstance(each, str | bytes | os.PathLike)):
-        if path.startswith(root) and "/" in (name := path.removeprefix(root)) and not name.startswith("."):
+        name = path.removeprefix(root)
+        if path.startswith(root) and "/" in name and not name.startswith("."):
             raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), path)
 
 
@@ -160,7 +164,8 @@ def _locked(root: Path) -> Iterator[None]:
 
 def _remove_unused(root: Path, room: int) -> None:
     """Remove the copies that were used longest ago, so that one of `room` bytes fits."""
-    found, total = [], room
+    found = []
+    total = room
     for directory in root.iterdir():
         with suppress(FileNotFoundError):  # a partial copy can be removed without the lock
             size = sum(path.stat().st_size for path in directory.iterdir())

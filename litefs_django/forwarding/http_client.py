@@ -100,7 +100,8 @@ def send(outgoing: OutgoingRequest) -> PrimaryResponse:
         sock = connection.sock
         sent_at = time.monotonic()
         response = cast(Response, _exchange(connection, outgoing, has_head=confirmed is not None))
-        sock.settimeout(None)
+        if not response.has_arrived:
+            sock.settimeout(None)
     except BaseException:
         connection.close()
         raise
@@ -110,7 +111,9 @@ def send(outgoing: OutgoingRequest) -> PrimaryResponse:
     except NotSent:
         body.close()
         raise
-    return PrimaryResponse(body, response.status, response.reason, response.received)
+    # The connection is then free for the next request, even if this visitor is slow or has left.
+    content = iter(list(body)) if response.has_arrived else body
+    return PrimaryResponse(content, response.status, response.reason, response.received)
 
 
 def _kept_or_new_connection(outgoing: OutgoingRequest) -> HTTPConnection:

@@ -18,7 +18,8 @@ _WITHOUT_BODY = (101, 204, 304)
 class Response(HTTPResponse):
     """An HTTPResponse that accepts more than 100 headers, and skips all informational responses (1xx), not just 100.
 
-    `received` has the headers in their order, and `by_name` by their names in lower case.
+    `received` has the headers in their order, and `by_name` by their names in lower case. `has_arrived` is
+    True if the whole body came with the head.
     """
 
     def __init__(self, sock: socket.socket, *args: Any, outgoing: OutgoingRequest, **options: Any) -> None:
@@ -28,8 +29,10 @@ class Response(HTTPResponse):
 
     def begin(self) -> None:
         """Read the head. Python would use its parser for mails, which is slow."""
-        self._wait()
-        self._sock.settimeout(self._outgoing.timeout)
+        head, separator, rest = self._wait().partition(b"\r\n\r\n")
+        has_head = bool(separator) and not head.startswith(b"HTTP/1.1 1")
+        if not has_head:
+            self._sock.settimeout(self._outgoing.timeout)
         while True:
             version, status, reason = self._read_status()  # type: ignore[attr-defined]
             self.received = _read_headers(self.fp)
@@ -45,16 +48,16 @@ class Response(HTTPResponse):
         for name, value in self.received:
             self.headers.set_raw(name, value)
         self._find_end_of_body()
+        self.has_arrived = has_head and self.length == len(rest)
 
-    def _wait(self) -> None:
-        """Return when the response begins. Raise TimeoutError."""
+    def _wait(self) -> bytes:
+        """Return the first bytes of the response, and leave them in the buffer. Raise TimeoutError."""
         outgoing = self._outgoing
         deadline = time.monotonic() + outgoing.timeout
         while True:
             self._sock.settimeout(max(0.001, min(CHECK_INTERVAL, deadline - time.monotonic())))
             try:
-                self.fp.peek(1)
-                return
+                return self.fp.peek(1)
             except TimeoutError:
                 if outgoing.extension is not None:
                     deadline += outgoing.extension(deadline - time.monotonic())

@@ -405,6 +405,13 @@ def test_connection_of_a_late_response_is_not_reused(client: Client, serve: Star
     assert server.connections == 2
 
 
+def test_connection_is_reused_if_the_visitor_has_left(serve: StartServer) -> None:
+    server = serve(OK, OK)
+    options: Any = {"headers": [], "body": in_memory(b""), "timeout": 60, "connect_timeout": 60}
+    close_resources(http_client.send(OutgoingRequest(url=server.url, method="POST", target="/", **options)))
+    assert any(http_client._pool._idle.values())
+
+
 def test_closed_connection_is_not_reused(client: Client, serve: StartServer) -> None:
     server = serve(OK)
     client.send(server)

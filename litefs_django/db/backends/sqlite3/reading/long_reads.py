@@ -86,7 +86,8 @@ class OpenReads:
             raise self.as_canceled() from error
 
     def as_canceled(self) -> ReadCanceled:
-        file, settings = self.database_file, self.database_file.settings
+        file = self.database_file
+        settings = self.database_file.settings
         return ReadCanceled(
             f"Canceled a read of database {file.alias!r}: it blocked replication to node "
             f'{settings.cluster.this_name!r} for longer than LITEFS["MAX_REPLICATION_WAIT"] '
@@ -152,13 +153,15 @@ class OpenReads:
 
 def _place(frame: FrameType | None) -> str:
     """Return file and line of the innermost call in the project's own code."""
-    place = "an unknown place"
-    while isinstance(frame, FrameType):  # in Python 3.11, `f_back` of a running thread can be another object
-        place = f"{frame.f_code.co_filename}:{frame.f_lineno}"
-        if not frame.f_code.co_filename.startswith(_LIBRARIES):
+    if not isinstance(frame, FrameType):
+        return "an unknown place"
+    # Each BEGIN gets here, and each use of `f_code` calls the audit hooks.
+    while str(frame.f_globals.get("__file__")).startswith(_LIBRARIES):
+        caller = frame.f_back
+        if not isinstance(caller, FrameType):  # in Python 3.11, that of a running thread can be another object
             break
-        frame = frame.f_back
-    return place
+        frame = caller
+    return f"{frame.f_code.co_filename}:{frame.f_lineno}"
 
 
 class LongReads:
