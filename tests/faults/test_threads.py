@@ -40,6 +40,7 @@ TASKS = {
     "Standby.run",
     "UnreplicatedSaver._follow",
     "_Services._activate_saver",
+    "serve_http",
 }
 
 

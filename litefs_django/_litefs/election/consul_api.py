@@ -21,24 +21,24 @@ import json
 import uuid
 from base64 import b64encode
 from collections.abc import Mapping
-from dataclasses import asdict, replace
-
-from aiohttp import web
+from dataclasses import replace
 
 from litefs_django._litefs.election.candidacy import Candidacy, accept_data_loss
+from litefs_django._litefs.election.http_server import Request, Response
 from litefs_django._litefs.election.lease import LeaseService, Outcome
 from litefs_django._litefs.raft import add_or_remove
 from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.raft.local_member import LocalMember
 from litefs_django._litefs.raft.rules.state import HeldLease
 from litefs_django._litefs.raft.rules.timing import RETRY
+from litefs_django._litefs.system.json_records import field_values, to_json
 
 # Attempts of LiteFS to find a primary that are answered at once. A change of primary needs several.
 _FAST_ATTEMPTS = 10
 
 
 class ConsulApi:
-    """The web application. `key` is the lease's key in Consul, `relays` the local addresses of the other nodes."""
+    """Answers the requests. `key` is the lease's key in Consul, `relays` the local addresses of the other nodes."""
 
     def __init__(
         self,
@@ -55,25 +55,23 @@ class ConsulApi:
         self._key = key
         self._relays = relays
         self._next_attempt = 0.0
-        self.application = web.Application(client_max_size=64 << 10)
-        self.application.router.add_route("*", "/{path:.*}", self._handle)
 
-    async def _handle(self, request: web.Request) -> web.Response:
+    async def handle(self, request: Request) -> Response:
         match request.method, request.path:
             case "GET", "/litefs_django/status":
-                return web.json_response(asdict(self._status()))
+                return _as_json(self._status())
             case "PUT", "/litefs_django/members":
-                return web.json_response(add_or_remove.request(self._member, **request.query))
+                return _as_json(add_or_remove.request(self._member, **request.query))
             case "PUT", "/litefs_django/accept_data_loss":
-                return web.json_response(await accept_data_loss(self._member, request.query["node"]))
+                return _as_json(await accept_data_loss(self._member, request.query["node"]))
             case "PUT", "/litefs_django/left":
                 return _flag(await self._lease.on_litefs_exit(int(request.query["until"]) / 1e9))
-        answer = await self._answer(request.method, request.path, request.query, await request.read())
+        answer = await self._answer(request.method, request.path, request.query, request.body)
         if answer is None:
-            return web.Response(status=400, text=f"Unknown request: {request.method} {request.path}")
+            return Response(status=400, text=f"Unknown request: {request.method} {request.path}")
         return answer
 
-    async def _answer(self, method: str, path: str, query: Mapping[str, str], body: bytes) -> web.Response | None:
+    async def _answer(self, method: str, path: str, query: Mapping[str, str], body: bytes) -> Response | None:
         """Return None for requests that LiteFS does not send."""
         try:
             text = body.decode()
@@ -85,40 +83,40 @@ class ConsulApi:
             return await self._answer_cluster_id(method, text)
         match method, *path.split("/", 4):
             case "PUT", "", "v1", "session", "create":
-                return web.json_response({"ID": str(uuid.uuid4())})
+                return _as_json({"ID": str(uuid.uuid4())})
             case "PUT", "", "v1", "session", "renew", session:
                 return await self._renew(session)
             case "PUT", "", "v1", "session", "destroy", session:  # follows the release of the key
                 return _flag(await self._lease.release(session))
         return None
 
-    async def _answer_lease(self, method: str, query: Mapping[str, str], value: str) -> web.Response | None:
+    async def _answer_lease(self, method: str, query: Mapping[str, str], value: str) -> Response | None:
         if method == "GET":
             if not await self._lease.ensure_current():
                 return _flag(Outcome.UNKNOWN)
             lease = self._member.state.lease
-            return _entry(self._key, self._as_seen_here(lease), lease.session) if lease else web.Response(status=404)
+            return _entry(self._key, self._as_seen_here(lease), lease.session) if lease else Response(status=404)
         if method == "PUT" and "acquire" in query:
             return _flag(await self._lease.acquire(query["acquire"], value))
         if method == "PUT" and "release" in query:
             return _flag(await self._lease.release(query["release"]))
         return None
 
-    async def _answer_cluster_id(self, method: str, value: str) -> web.Response | None:
+    async def _answer_cluster_id(self, method: str, value: str) -> Response | None:
         if method == "GET":
             await self._limit_attempts()
             cluster_id = self._lease.read_cluster_id()
-            return _entry(f"{self._key}/clusterid", cluster_id) if cluster_id else web.Response(status=404)
+            return _entry(f"{self._key}/clusterid", cluster_id) if cluster_id else Response(status=404)
         if method == "PUT" and value:  # LiteFS only checks the response's status
             return _flag(Outcome.DONE if await self._lease.write_cluster_id(value) else Outcome.UNKNOWN)
         return None
 
-    async def _renew(self, session: str) -> web.Response:
+    async def _renew(self, session: str) -> Response:
         outcome = await self._lease.renew(session)
         if outcome is Outcome.DONE:
             ttl = f"{self._member.times.ttl:g}s"
-            return web.json_response([{"ID": session, "Name": "litefs", "TTL": ttl, "Behavior": "delete"}])
-        return web.Response(status=404) if outcome is Outcome.REFUSED else _flag(outcome)
+            return _as_json([{"ID": session, "Name": "litefs", "TTL": ttl, "Behavior": "delete"}])
+        return Response(status=404) if outcome is Outcome.REFUSED else _flag(outcome)
 
     async def _limit_attempts(self) -> None:
         """Limit later attempts to one per RETRY, because LiteFS logs them. An attempt first reads the cluster id."""
@@ -135,21 +133,26 @@ class ConsulApi:
         return json.dumps({"hostname": lease.node, "advertise-url": f"http://{host}:{port}"})
 
     def _status(self) -> LeaseStatus:
-        local_lease, refusal = self._lease.local_lease, self._candidacy.refusal
+        local_lease = self._lease.local_lease
+        refusal = self._candidacy.refusal
         return replace(
             self._member.status(),
-            local_lease=asdict(local_lease) if local_lease else None,
+            local_lease=field_values(local_lease) if local_lease else None,
             refusal=refusal.reason if refusal else "",
             has_old_data=refusal is not None and refusal.has_old_data,
         )
 
 
-def _entry(key: str, value: str, session: str = "") -> web.Response:
+def _as_json(content: object) -> Response:
+    return Response(to_json(content))
+
+
+def _entry(key: str, value: str, session: str = "") -> Response:
     encoded = b64encode(value.encode()).decode()
-    return web.json_response([{"Key": key, "Value": encoded, "Flags": 0, "Session": session}])
+    return _as_json([{"Key": key, "Value": encoded, "Flags": 0, "Session": session}])
 
 
-def _flag(outcome: Outcome) -> web.Response:
+def _flag(outcome: Outcome) -> Response:
     if outcome is Outcome.UNKNOWN:
-        return web.Response(status=500, text="Unknown result: no majority of the nodes has answered.")
-    return web.Response(text="true" if outcome is Outcome.DONE else "false", content_type="application/json")
+        return Response(status=500, text="Unknown result: no majority of the nodes has answered.")
+    return Response(text="true" if outcome is Outcome.DONE else "false")

@@ -1,4 +1,4 @@
-"""The lease process: Raft in a thread, Consul's API and the relay in the event loop. It ends if either fails."""
+"""The lease process: Raft, Consul's API and the relay in one event loop. It ends if one of them fails."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import asyncio
 import logging
 import signal
 import socket
-import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, suppress
@@ -14,13 +13,12 @@ from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
 
-from aiohttp import web
-
 from litefs_django._litefs.config.settings import SynchronousMode
 from litefs_django._litefs.databases.positions import Position
 from litefs_django._litefs.databases.transaction_files import last_positions
 from litefs_django._litefs.election.candidacy import Candidacy
 from litefs_django._litefs.election.consul_api import ConsulApi
+from litefs_django._litefs.election.http_server import serve_http
 from litefs_django._litefs.election.lease import LeaseService
 from litefs_django._litefs.election.pause_guard import PauseGuard
 from litefs_django._litefs.election.process_config import LeaseProcessConfig, LeaseProcessOptions
@@ -89,6 +87,8 @@ class _Services:
         self._loop = asyncio.get_running_loop()
         self._ended: asyncio.Future[None] = self._loop.create_future()
         self._tasks = BackgroundTasks()
+        self._next_beat: asyncio.TimerHandle
+        self._connected_for: object = None  # the last inputs of `_stay_connected_to_far_nodes`
         self._node_file = NodeFileLeaseWriter(config.run_path)
         self._litefs = LiteFSClient(config.litefs_url, timeout=_POSITIONS_TIMEOUT) if config.litefs_url else None
         self._member = LocalMember(
@@ -100,6 +100,7 @@ class _Services:
             is_synchronous=bool(synchronous_mode),
             priority=options.priority,
             on_change=lambda: self._call_in_loop(self._on_change),
+            after_step=self._beat_early,
         )
         self._nodes = Peers(config.urls, config.identity)
         self._saver = UnreplicatedSaver(
@@ -140,6 +141,7 @@ class _Services:
             update=self._lease.update_in_sync,
             is_synchronous=bool(synchronous_mode),
             reserved=[OWN_START],
+            on_lags=self._standby.on_change if self._standby else lambda: None,
         )
 
     def _make_relay(self) -> Relay:
@@ -192,20 +194,16 @@ class _Services:
             await self._relay.start()
             stack.push_async_callback(self._relay.close)
             self._start(stack, self._member.connections.run(self._relay.connect_raft))
-            runner = web.AppRunner(self._api.application, access_log=None)
-            await runner.setup()
-            stack.push_async_callback(runner.cleanup)
-            listener = socket.socket(fileno=self._config.listener)
-            await web.SockSite(runner, listener, shutdown_timeout=0.1).start()
-            threading.Thread(target=self._run_raft, name="litefs-raft", daemon=True).start()
-            stack.callback(self._member.stop)
+            self._start(stack, serve_http(socket.socket(fileno=self._config.listener), self._api.handle))
+            self._start(stack, self._member.run())
             self._start(stack, self._in_sync.run())
             stack.callback(self._tunnel.lead_to, None)
             if self._standby is not None:
                 self._start(stack, self._standby.run())
             if self._litefs is not None:
                 self._start(stack, self._activate_saver())
-            await self._send_heartbeats()
+            self._beat()  # even if a task has failed already: without one, the supervisor would not restart it
+            await asyncio.wait([self._ended])
             if not self._ended.exception():
                 await hand_over_leadership(self._member)
         if error := self._ended.exception():
@@ -217,45 +215,51 @@ class _Services:
         """Run this until the process ends. An error ends the process."""
         stack.callback(self._tasks.start(work).cancel)
 
-    def _run_raft(self) -> None:
-        error = None
-        try:
-            self._member.run()
-        except BaseException as raised:
-            error = raised
-        self._call_in_loop(self._end, error)
-
     def _call_in_loop(self, callback: Callable[..., object], *arguments: object) -> None:
         with suppress(RuntimeError):  # the loop is closed
             self._loop.call_soon_threadsafe(callback, *arguments)
 
     def _end(self, error: BaseException | None = None) -> None:
-        if not self._ended.done():
-            self._ended.set_result(None) if error is None else self._ended.set_exception(error)
+        if self._ended.done():
+            return
+        if error is None:
+            self._ended.set_result(None)
+        else:
+            self._ended.set_exception(error)
 
-    async def _send_heartbeats(self) -> None:
-        """Return when the process has to end."""
-        self._node_file.beat()  # even if a task has failed already: without one, the supervisor would not restart it
-        while not self._ended.done():
-            self._node_file.beat()
-            self._node_file.set_confirmed(self._pause_guard.is_confirmed)
-            # Also without a change of the state: without a majority the lease expires, and nothing is applied.
-            self._node_file.set_holder(self._member.holder)
-            self._node_file.set_voting(self._member.is_voting or not self._member.is_member)
-            if self._litefs is not None:
-                self._stay_connected_to_far_nodes()
-            await asyncio.wait([self._ended], timeout=LEASE_HEARTBEAT)
+    def _beat(self) -> None:
+        """Update the node file, now and every LEASE_HEARTBEAT seconds until the process has to end."""
+        self._next_beat = self._loop.call_later(LEASE_HEARTBEAT, self._beat_early)
+        self._node_file.beat()
+        self._node_file.set_confirmed(self._pause_guard.is_confirmed)
+        # Also without a change of the state: without a majority the lease expires, and nothing is applied.
+        self._node_file.set_holder(self._member.holder)
+        self._node_file.set_voting(self._member.is_voting or not self._member.is_member)
+        if self._litefs is not None:
+            self._stay_connected_to_far_nodes()
+
+    def _beat_early(self) -> None:
+        """Beat if that is due soon. Raft's heartbeats wake the process anyway, so the timer rarely has to."""
+        if self._next_beat.when() < self._loop.time() + LEASE_HEARTBEAT / 3 and not self._ended.done():
+            self._next_beat.cancel()
+            self._beat()
 
     def _stay_connected_to_far_nodes(self) -> None:
         """Keep connections open for requests to a far primary, and for replication from the next one."""
-        layout, holder = self._member.layout, self._member.holder
+        layout = self._member.layout
+        holder = self._member.holder
+        if (layout, holder) == self._connected_for:
+            return
+        self._connected_for = layout, holder
         far = [name for name in layout.candidates if layout.distance(self._config.name, name, 0.0) >= FAR]
         self._relay.spares.keep({name: _SPARES_TO_PRIMARY if name == holder else 1 for name in far})
         self._tunnel.lead_to(holder if holder in far else None)
 
     def _publish_deadline(self, deadline: float) -> None:
+        lease = self._lease.local_lease
+        if self._receipts is not None:
+            self._receipts.incoming.set_primary(lease is not None)
         if self._standby is not None:
-            lease = self._lease.local_lease
             self._standby.begin(lease.grant if lease else 0)
         self._node_file.set_deadline(deadline)
 

@@ -16,6 +16,7 @@ from litefs_django._litefs.config.directories import is_disk_full
 from litefs_django._litefs.databases.positions import Positions, format_positions, has_reached, parse_positions
 from litefs_django._litefs.databases.transaction_files import history_contains
 from litefs_django._litefs.raft.local_member import LocalMember
+from litefs_django._litefs.raft.own_positions import OwnPositions
 from litefs_django._litefs.raft.raft_file import NAME as RAFT_FILE
 from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync
 from litefs_django._litefs.system.atomic_file import reserve_space, write_atomically
@@ -25,6 +26,8 @@ logger = logging.getLogger(__name__)
 NAME = "in_sync.json"
 # Seconds between two reports of a node's positions.
 INTERVAL = 1.0
+# Seconds by which a node can seem to lag because of these intervals alone.
+_REPORTED_LAG = 2.5 * INTERVAL
 # Seconds in which a node that could enter the set has to show that it has everything, and between two requests.
 _ANSWER_TIMEOUT = 0.5
 _PAUSE = 0.01
@@ -73,7 +76,7 @@ class FollowerWatch:
         self._reached: dict[str, float] = {}  # time of the newest target that each node has reached
 
     def observe(self, own: Positions, reports: Mapping[str, Positions], now: float) -> None:
-        """Record this node's positions and the reported ones, by node. Blocks."""
+        """Record this node's positions and the reported ones, by node. Blocks, unless all are equal."""
         self._targets.append((now, own))
         while self._targets[0][0] < now - MAX_LAG - INTERVAL:
             self._targets.popleft()
@@ -124,7 +127,8 @@ class InSyncTracker:
     `read_positions` returns the positions of a node's databases; None if LiteFS does not answer, and for nodes that
     cannot become the primary. `update` proposes a record while this node is the primary, and returns True once it is
     valid. If `is_synchronous`, only `synchronous/standby.py` adds and removes nodes. `reserved` are the names of
-    other files in `directory` that an election writes: they get space for a full disk, too.
+    other files in `directory` that an election writes: they get space for a full disk, too. `on_lags` is called
+    after each measurement of the lags.
     """
 
     def __init__(
@@ -139,6 +143,7 @@ class InSyncTracker:
         update: Callable[[InSync], Awaitable[bool]],
         is_synchronous: bool = False,
         reserved: Collection[str] = (),
+        on_lags: Callable[[], None] = lambda: None,
     ) -> None:
         self._member = member
         self._is_synchronous = is_synchronous
@@ -147,6 +152,8 @@ class InSyncTracker:
         self._file = InSyncFile(directory)
         self._reserved = [self._file.path, *(directory / name for name in (RAFT_FILE, *reserved))]
         self._read_positions = read_positions
+        self._own_positions = OwnPositions(data_path, lambda: read_positions(member.name))
+        self._on_lags = on_lags
         self._is_primary = is_primary
         self._update = update
         self._has_changed = asyncio.Event()
@@ -166,10 +173,10 @@ class InSyncTracker:
             await self._store()
             if time.monotonic() >= next_report:
                 next_report = time.monotonic() + INTERVAL
-                await asyncio.to_thread(self._check_disk)
                 await self._report()
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._has_changed.wait(), max(0.0, next_report - time.monotonic()))
+                async with asyncio.timeout(next_report - time.monotonic()):
+                    await self._has_changed.wait()
             self._has_changed.clear()
 
     def _check_disk(self) -> None:
@@ -178,9 +185,15 @@ class InSyncTracker:
         for path in self._reserved:
             reserve_space(path)
 
+    def _inspect_node(self) -> Positions | None:
+        """Check the disk, and return this node's positions. Blocks."""
+        self._check_disk()
+        return self._own_positions.read()
+
     async def _store(self) -> None:
         # Never one that is only on other nodes' disks: a new disk must not seem to have been there before.
-        record, lease = self._member.state.in_sync, self._member.state.lease
+        record = self._member.state.in_sync
+        lease = self._member.state.lease
         primary = self._member.peers.get(lease.node) if lease else None
         if primary is not None and primary.in_sync is None and self._member.in_sync.nodes:
             # The primary runs a release that does not update the record.
@@ -190,13 +203,14 @@ class InSyncTracker:
                 await asyncio.to_thread(self._file.write, record)
                 self._problem = ""
             except OSError as error:
-                if self._problem != (problem := str(error)):
+                problem = str(error)
+                if self._problem != problem:
                     self._problem = problem
                     logger.error("Cannot write %s: %s", self._file.path, problem)
             self._member.stored_in_sync = self._file.record
 
     async def _report(self) -> None:
-        own = await asyncio.to_thread(self._read_positions, self._member.name)
+        own = await asyncio.to_thread(self._inspect_node)
         if own is not None:
             self._member.copies = format_positions(own)
         if own is None or not self._is_primary():
@@ -209,9 +223,15 @@ class InSyncTracker:
             for name, hello in self._member.peers.items()
             if name in self._others and hello.copies is not None
         }
-        await asyncio.to_thread(watch.observe, own, reports, now)
+        if all(copies == own for copies in reports.values()):
+            watch.observe(own, reports, now)
+        else:
+            await asyncio.to_thread(watch.observe, own, reports, now)
         self._watch = watch
-        await asyncio.to_thread(self._ask_candidates, watch)
+        self._on_lags()
+        if waiting := self._lagging_candidates(watch):
+            await asyncio.to_thread(self._ask_candidates, watch, waiting)
+            self._on_lags()
         await self._update_record(watch)
 
     def lag(self, name: str) -> float:
@@ -223,24 +243,34 @@ class InSyncTracker:
         """The other nodes that could become the primary."""
         return {name for name in self._others if self._member.may_get_lease(name)}
 
-    def _ask_candidates(self, watch: FollowerWatch) -> None:
-        """Wait for a moment until the nodes that could enter the set have everything that this node has now."""
-        candidates = self._other_members.intersection(self._member.peers).difference(self._member.in_sync.nodes)
-        waiting = {name for name in candidates if not watch.is_current(name) and watch.lag(name) <= MAX_LAG}
-        if not waiting or (own := self._read_positions(self._member.name)) is None:
+    def _lagging_candidates(self, watch: FollowerWatch) -> set[str]:
+        """Return the nodes that could enter the set, but have not reported this node's positions."""
+        record = self._member.in_sync
+        candidates = self._other_members.intersection(self._member.peers).difference(record.nodes)
+        if self._is_synchronous:  # most replicas are never in `nodes`, and their reports show that they follow
+            behind = record.out_of_sync_since
+            candidates = {name for name in candidates if name in behind or watch.lag(name) > _REPORTED_LAG}
+        return {name for name in candidates if not watch.is_current(name) and watch.lag(name) <= MAX_LAG}
+
+    def _ask_candidates(self, watch: FollowerWatch, waiting: set[str]) -> None:
+        """Wait for a moment until these nodes have everything that this node has now."""
+        own = self._read_positions(self._member.name)
+        if own is None:
             return
         reports = {}
         until = time.monotonic() + _ANSWER_TIMEOUT
         while waiting and time.monotonic() < until:
             time.sleep(_PAUSE)
             for name in list(waiting):
-                if (copies := self._read_positions(name)) is not None and has_reached(copies, own):
+                copies = self._read_positions(name)
+                if copies is not None and has_reached(copies, own):
                     waiting.remove(name)
                     reports[name] = copies
         watch.observe(own, reports, time.monotonic())
 
     async def _update_record(self, watch: FollowerWatch) -> None:
-        old, now = self._member.in_sync, time.time()
+        old = self._member.in_sync
+        now = time.time()
         settled = parse_positions(old.settled)
         members = self._other_members
         followers = {name for name in members if self._is_in_sync(watch, name, old)}

@@ -12,7 +12,7 @@ from litefs_django._litefs.databases.positions import Txids
 from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.raft.links.connections import NodeConnections
 from litefs_django._litefs.raft.links.distances import DistanceMeter
-from litefs_django._litefs.raft.links.hello import Hello
+from litefs_django._litefs.raft.links.hello import Hello, HelloTimes
 from litefs_django._litefs.raft.pysyncobj_adapter.replicated_log import AppliedState, ReplicatedLog, ResultCallback
 from litefs_django._litefs.raft.pysyncobj_adapter.transport import Entry
 from litefs_django._litefs.raft.raft_file import RaftFile
@@ -29,12 +29,14 @@ from litefs_django._litefs.raft.rules.timing import (
     VoteStatus,
 )
 from litefs_django._litefs.raft.steady_clock import steady_time
+from litefs_django._litefs.raft.step_runner import StepRunner
 from litefs_django._litefs.system.node_file import boottime_ns
 
 logger = logging.getLogger(__name__)
 
-# Seconds that a tick waits for messages, at most.
+# Seconds between two steps, at most: during a change, and otherwise. The steady clock needs regular readings.
 TICK = 0.025
+_IDLE_TICK = 0.1
 
 
 def now() -> float:
@@ -43,11 +45,12 @@ def now() -> float:
 
 
 class LocalMember:
-    """This node in the Raft cluster. `run` does all work and calls all callbacks; the other methods are thread-safe.
+    """This node in the Raft cluster. `run` does all work, in steps; the other methods are thread-safe.
 
     `nodes` are the names in NODES, `name` is this one's. `ttl` is LEASE_TTL in seconds, `directory` is for the Raft
     file, `is_synchronous` and `priority` are as in Hello. `on_change` is called after each change of `state` or
-    `peers`. The caller must also run `connections`. Raise LeaseError if it cannot start.
+    `peers`, in any thread, and `after_step` in the event loop. The caller must also run `connections`. Raise LeaseError
+    if it cannot start.
     """
 
     def __init__(
@@ -61,19 +64,21 @@ class LocalMember:
         is_synchronous: bool = False,
         priority: int = DEFAULT_PRIORITY,
         on_change: Callable[[], None] = lambda: None,
+        after_step: Callable[[], None] = lambda: None,
     ) -> None:
         self.name = name
         self.times = LeaseTimes(ttl)
         self.nodes = frozenset(nodes)
-        self.peers: dict[str, Hello] = {}  # the last hello of each connected node
+        self.peers: dict[str, Hello] = {}  # the last hello of each connected node; its HelloTimes may be older
         # Set by InSyncTracker, and sent with each hello.
         self.stored_in_sync = NO_RECORD
         self.copies: Mapping[str, str] | None = None
         self.is_disk_full = False
         self.own_deadline = 0.0  # of this node's last lease, by `now`; set by LeaseService
-        self.is_leaving = False  # set by hand_over_leadership
+        self._is_leaving = False
         self._file = RaftFile(directory)
         self._on_change = on_change
+        self._after_step = after_step
         self._timer = ExpiryTimer()
         others = self.nodes - {name}
         self._vote_permission = VotePermission(
@@ -86,6 +91,8 @@ class LocalMember:
         self._announced: tuple[Txids | None, int, bool] = None, -1, False
         self._priority = priority
         self._distances = DistanceMeter(name)
+        self._last_layout: tuple[object, Layout] = None, Layout()
+        self._adapted_to: object = None  # the inputs for which `_adapt_to_distances` has nothing left to do
         self._renewed_at = steady_time()  # the last time at which a holder renewed the lease
         self._retry_at: dict[str, float] = {}
         self._logged_status: VoteStatus | None = None
@@ -94,9 +101,11 @@ class LocalMember:
         self._is_synchronous = is_synchronous
         self._wanted_list: MemberList | None = None
         self._applied = AppliedState(self._on_state_change)
-        self.connections = NodeConnections(name, others, wake=lambda: self._raft.wake())
+        self._steps = StepRunner(self._step, self._may_write_file, self._finish_step)
+        self.connections = NodeConnections(name, others, wake=self._on_messages)
         self._raft = ReplicatedLog(self, name, others, file=self._file, applied=self._applied)
-        if is_bootstrap and (lost := set(self.member_list.names) - self.nodes):
+        lost = set(self.member_list.names) - self.nodes
+        if is_bootstrap and lost:
             names = ", ".join(sorted(lost))
             logger.warning('Removing %s from the members, with all data that only they have: not in "NODES"', names)
             self._store_list(self.member_list.forked(self.nodes.intersection(self.member_list.names) or self.nodes))
@@ -127,7 +136,8 @@ class LocalMember:
     @property
     def next_leader(self) -> str | None:
         """The other voting member that is nearest to the primary; None if none is connected."""
-        layout, primary = self.layout, self.holder or self.name
+        layout = self.layout
+        primary = self.holder or self.name
         voters = [name for name, hello in self.peers.items() if hello.is_voting and name in self.member_list.names]
         return min(voters, key=lambda name: layout.distance(primary, name), default=None)
 
@@ -151,7 +161,16 @@ class LocalMember:
     @property
     def layout(self) -> Layout:
         """The distances and priorities of this node and of those that are connected to it."""
-        return self._distances.layout(self._priority, self.peers, self.member_list.names, is_new=not self.state.grants)
+        peers = self.peers
+        names = self.member_list.names
+        is_new = not self.state.grants
+        # Equal hellos can have other distances. `peers` is replaced, never changed, and stays alive in `inputs`.
+        inputs = (id(peers), peers, self._distances.measured, names, is_new)
+        known, layout = self._last_layout
+        if inputs != known:
+            layout = self._distances.layout(self._priority, peers, names, is_new=is_new)
+            self._last_layout = inputs, layout
+        return layout
 
     @property
     def commit_time(self) -> float:
@@ -167,6 +186,7 @@ class LocalMember:
             on_result(None)  # PySyncObj would wait for a leader that it cannot reach
             return
         self._raft.propose(command, on_result)
+        self._steps.step_soon()
 
     @property
     def member_list(self) -> MemberList:
@@ -202,6 +222,7 @@ class LocalMember:
             self.on_wanted_list(wanted)
         elif self.raft_leader is not None:
             self.connections.send(self.raft_leader, {"type": "members", **asdict(wanted)})
+        self._steps.step_soon()
 
     def announce(self, txids: Txids | None, grants: int, *, is_allowed: bool = False) -> None:
         """Send all nodes the TXIDs of this node's databases, read when State.grants was `grants` (Hello)."""
@@ -209,7 +230,7 @@ class LocalMember:
             return
         self._announced = txids, grants, is_allowed
         self._raft.transport.say_hello()
-        self._raft.wake()
+        self._steps.step_soon()
 
     @property
     def in_sync(self) -> InSync:
@@ -252,34 +273,71 @@ class LocalMember:
         storing = {name for name, hello in self.peers.items() if hello.in_sync is not None}
         return tuple(name for name in self.member_list.names if name in {self.name, *storing, *record.stored_by})
 
-    def run(self) -> None:
-        """Take part in the cluster until `stop`. Raise LeaseError if the process has to be restarted."""
+    def leave(self) -> None:
+        """Hand the leadership to `next_leader`, now and whenever this node gets it."""
+        self._is_leaving = True
+        self._steps.step_soon()
+
+    async def run(self) -> None:
+        """Take part in the cluster until this task is canceled. Raise LeaseError if the process has to be restarted."""
         try:
-            while not self._is_stopping:
-                self._raft.tick(TICK)
-                self._log_vote_status()
-                self._propose_due_commands()
-                if self._is_retry_due("distances"):
-                    self._adapt_to_distances()
-                if self.is_leaving and self._raft.is_leader and self._is_retry_due("leave"):
-                    self._raft.hand_over(self.next_leader)
+            await self._steps.run()
         finally:
             self._is_stopping = True
-            self._raft.close()
 
-    def stop(self) -> None:
-        """Make `run` return soon."""
-        self._is_stopping = True
-        self._raft.wake()
+    def _on_messages(self) -> None:
+        if not self._steps.is_in_thread:
+            self._raft.transport.process_repetitions()
+        if self.connections.received:
+            self._steps.step_now()
 
-    # transport.MemberCallbacks, called in the thread of `run`.
+    def _step(self) -> float:
+        """Process messages, commands and timers. Return the seconds until the next step is due."""
+        self._raft.transport.process_messages()
+        self._propose_due_commands()
+        self._raft.tick()
+        self._log_vote_status()
+        if self._is_retry_due("distances"):
+            self._adapt_to_distances()
+        if self._is_leaving and self._raft.is_leader and self._is_retry_due("leave"):
+            self._raft.hand_over(self.next_leader)
+        return self._seconds_until_due()
+
+    def _finish_step(self) -> None:
+        self.connections.flush()
+        self._after_step()
+
+    def _seconds_until_due(self) -> float:
+        lease_left = self._timer.seconds_left(self.state, steady_time())
+        is_expiring = lease_left is not None and lease_left < _IDLE_TICK
+        is_changing = is_expiring or self._is_leaving or self._raft.has_unapplied_entries()
+        if is_changing or not self.is_voting or self.raft_leader is None or not self._is_file_current():
+            return TICK
+        return min(self._raft.seconds_until_due(), _IDLE_TICK)
+
+    def _may_write_file(self) -> bool:
+        """Return True if the next step may write the Raft file. The disk may hang."""
+        may_campaign = self._raft.seconds_until_campaign() < TICK
+        return may_campaign or not self._is_file_current() or self._raft.transport.may_change_file()
+
+    def _is_file_current(self) -> bool:
+        """Return True if only a campaign or another node's message can change the Raft file."""
+        record = self._file.record
+        if not (record.has_vote_record and record.cluster_id and record.member_list.names):
+            return False
+        if self._wanted_list is not None and self._raft.is_leader:
+            return False
+        return record.member_list.term >= record.term
+
+    # transport.MemberCallbacks, called in a step.
 
     @property
     def log(self) -> Sequence[Entry]:
         return self._raft.log
 
     def hello(self) -> Hello:
-        (txids, grants, is_allowed), sent = self._announced, monotonic()
+        txids, grants, is_allowed = self._announced
+        sent = monotonic()
         return Hello(
             nodes=sorted(self.nodes),
             member_list=self.member_list,
@@ -305,20 +363,25 @@ class LocalMember:
     def on_hello(self, name: str, hello: Hello) -> None:
         self._vote_permission.on_hello(name, hello.term, has_vote_record=hello.has_vote_record)
         self._store_cluster_id(hello.cluster_id)
-        if self.state.lease is not None and self.state.lease.node == name:
-            self._timer.postpone(self.state, steady_time(), hello.lease_left)
+        self.on_times(name, hello)
         if hello.member_list.order > self.member_list.order:
             self._raft.stop_leading()  # the votes for this node were based on the old list
             self._store_list(hello.member_list)
         elif hello.term > self._raft.term and self._raft.is_leader:
             # The other node ignores leaders in lower terms. Only a member would end that, with a campaign.
             self._raft.stop_leading(hello.term)
-        self._distances.on_hello(name, hello, monotonic())
-        known, self.peers = self.peers.get(name), {**self.peers, name: hello}
+        known = self.peers.get(name)
+        self.peers = {**self.peers, name: hello}
         if known is None or (not known.echoes and hello.echoes):
             self._raft.transport.say_hello()  # the first election needs the distances
         if known != hello:
             self._on_change()
+
+    def on_times(self, name: str, times: Hello | HelloTimes) -> None:
+        lease = self.state.lease
+        if lease is not None and lease.node == name:
+            self._timer.postpone(self.state, steady_time(), times.lease_left)
+        self._distances.on_hello(name, times, monotonic())
 
     def on_refused(self, hello: Hello) -> None:
         """Stop voting if the other node was recovered without this one: there must not be a second primary."""
@@ -370,7 +433,8 @@ class LocalMember:
 
     def _update_list(self) -> None:
         """Do the leader's part of a change (../DESIGN.md, "Changing the members")."""
-        current, wanted = self.member_list, self._wanted_list
+        current = self.member_list
+        wanted = self._wanted_list
         if current.term < self._raft.term:
             self._store_list(replace(current, term=self._raft.term))
         elif wanted is not None and self._is_retry_due("members"):
@@ -402,6 +466,8 @@ class LocalMember:
         self._on_change()
 
     def _log_vote_status(self) -> None:
+        if self.is_voting and self._logged_status is not None and self._logged_status.is_voting:
+            return
         status = self._vote_permission.status(steady_time())
         is_about_to_vote = status.reason is VoteReason.NOT_CONNECTED and self.peers
         if status != self._logged_status and not is_about_to_vote:
@@ -423,17 +489,24 @@ class LocalMember:
 
     def _adapt_to_distances(self) -> None:
         """Set Raft's timeouts, and hand the leadership to a nearer member between two renewals."""
-        layout, lease, leader = self.layout, self.state.lease, self.raft_leader
-        self._raft.set_distances(
-            layout.distance(self.name, leader, 0.0) if leader else None, layout.farthest(self.name)
-        )
-        is_held = lease is not None and lease.node in {self.name, *self.peers}
-        if not self._raft.is_leader or not self.times.is_quiet(steady_time() - self._renewed_at, is_held=is_held):
+        layout = self.layout
+        lease = self.state.lease
+        leader = self.raft_leader
+        holder = lease.node if lease and (lease.node == self.name or lease.node in self.peers) else None
+        inputs = (layout, leader, holder)
+        if holder is not None and inputs == self._adapted_to:
             return
-        successors = self.in_sync.receivers.keys() & layout.distances or layout.best_primaries(layout.candidates)
-        primary = lease.node if lease and is_held else min(successors, default=None)
-        if (better := layout.better_leader(self.name, primary)) and self._is_retry_due("better leader", self.times.ttl):
+        to_leader = layout.distance(self.name, leader, 0.0) if leader else None
+        self._raft.set_distances(to_leader, layout.farthest(self.name))
+        better = layout.better_leader(self.name, holder or self._next_primary(layout)) if self._raft.is_leader else None
+        self._adapted_to = None if better else inputs
+        is_quiet = self.times.is_quiet(steady_time() - self._renewed_at, is_held=holder is not None)
+        if better and is_quiet and self._is_retry_due("better leader", self.times.ttl):
             self._raft.hand_over(better)
+
+    def _next_primary(self, layout: Layout) -> str | None:
+        successors = self.in_sync.receivers.keys() & layout.distances or layout.best_primaries(layout.candidates)
+        return min(successors, default=None)
 
     def _on_caught_up(self, result: CommandResult | None) -> None:
         if result:

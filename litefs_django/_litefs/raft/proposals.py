@@ -24,7 +24,7 @@ async def hand_over_leadership(member: LocalMember, timeout: float = ANSWER / 2)
     """Let another member lead before this one stops. An election afterwards could take too long for a renewal."""
     if member.raft_leader != member.name:
         return
-    member.is_leaving = True
+    member.leave()
     until = now() + timeout
     while member.next_leader and member.raft_leader not in member.peers and now() < until:
         await asyncio.sleep(_PAUSE)

@@ -14,7 +14,7 @@ MAX_STEP = 0.2
 class SteadyClock:
     """Follows the seconds of `source` in steps of at most MAX_STEP. Thread-safe.
 
-    The clock loses time unless it is read more often than that. Raft's thread and the event loop both read it.
+    The clock loses time unless it is read more often than that. Raft's steps and the node file's heartbeats read it.
     """
 
     def __init__(self, source: Callable[[], float]) -> None:

@@ -4,26 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, NamedTuple
 
 from litefs_django._litefs.peers.identity import peer_name
 from litefs_django._litefs.system import host_names
+from litefs_django._litefs.system.stream_reader import Reader
 
 # Bytes per read. A connection buffers up to three times as much in each direction.
 CHUNK = 256 << 10
-
-
-class Reader(asyncio.StreamReader):
-    """Offers arriving data to `take`. Once that returns False, the data and all after it go into the buffer."""
-
-    take: Callable[[bytes], bool] | None = None
-
-    def feed_data(self, data: Any) -> None:
-        if self.take is None or not self.take(bytes(data)):
-            self.take = None
-            super().feed_data(data)
 
 
 class Connection(NamedTuple):
@@ -45,23 +36,29 @@ class Connection(NamedTuple):
         self.writer.transport.abort()
 
 
+class _Buffer(threading.local):
+    """One buffer for all connections of an event loop. Its data is copied before the next read."""
+
+    def __init__(self) -> None:
+        self.view = memoryview(bytearray(CHUNK))
+
+
+_buffer = _Buffer()
+
+
 class _Protocol(asyncio.StreamReaderProtocol, asyncio.BufferedProtocol):
     """Reads into one buffer. Allocating one per read would take half of the time (measured)."""
 
     def __init__(self, reader: asyncio.StreamReader) -> None:
         super().__init__(reader)
         self._reader = reader
-        self._read = memoryview(bytearray(CHUNK))
+        self._read = _buffer.view
 
     def get_buffer(self, sizehint: int) -> memoryview:
         return self._read
 
     def buffer_updated(self, nbytes: int) -> None:
         self._reader.feed_data(self._read[:nbytes])
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        super().connection_lost(exc)
-        self._read = memoryview(b"")  # with TLS, this object is in a cycle, which Python frees late
 
 
 async def open_connection(
@@ -96,7 +93,8 @@ async def connect_by_name(host: str, port: int, dns_timeout: float, **tls: Any) 
 
 
 async def wait_until_readable(readable: socket.socket) -> None:
-    loop, is_readable = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    is_readable = asyncio.Event()
     loop.add_reader(readable, is_readable.set)
     try:
         await is_readable.wait()

@@ -46,9 +46,18 @@ class PendingTransactions:
         self._applied: dict[str, int] = {}
         self._since = 0
         self._lock = threading.RLock()
-        _repeat("own-events", lambda: self._follow_litefs(litefs))
+        self._is_replica = threading.Event()
+        self._is_replica.set()
+        self._own_events = _repeat("own-events", lambda: self._follow_litefs(litefs))
         if find_primary is not None:
             _repeat("primary-events", lambda: self._follow_primary(find_primary()))
+
+    def set_primary(self, is_primary: bool) -> None:
+        """With True, stop reading LiteFS's events: a primary receives no transactions, and each commit is an event."""
+        if is_primary:
+            self._is_replica.clear()
+        else:
+            self._is_replica.set()
 
     def set_connected(self, is_connected: bool) -> None:
         """Publish NOT_WAITING with a connection to the primary, and 0 without.
@@ -97,7 +106,11 @@ class PendingTransactions:
                 self._publish(NOT_WAITING)
 
     def _follow_litefs(self, url: str) -> None:
+        self._is_replica.wait()
         for event in litefs_events(url):
+            if not self._is_replica.is_set():
+                self._own_events.wake()  # no pause: the role may change again at once
+                return
             if event["type"] == "tx":
                 self._remove(event["db"], int(event["data"]["txID"], 16))
             else:  # a new connection, before which events may be lost, or a new primary
@@ -119,14 +132,16 @@ class PendingTransactions:
             self.set_connected(False)
 
 
-def _repeat(name: str, follow: Callable[[], None]) -> None:
+def _repeat(name: str, follow: Callable[[], None]) -> Loop:
     """Call `follow` in a thread, and again when its LiteFS has stopped."""
 
     def step() -> None:
         with suppress(OSError):
             follow()
 
-    Loop(name, step, _RETRY).start().wake()
+    loop = Loop(name, step, _RETRY).start()
+    loop.wake()
+    return loop
 
 
 def litefs_events(url: str) -> Iterator[dict[str, Any]]:

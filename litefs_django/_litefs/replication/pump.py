@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
 from functools import partial
 from time import monotonic
 from typing import Any, Protocol
 
-from litefs_django._litefs.replication.connection import CHUNK, Reader
+from litefs_django._litefs.replication.connection import CHUNK
+from litefs_django._litefs.system.stream_reader import Reader
 
 # Seconds after the call of `read` in which data may bypass it. `read` can have a timeout, so it needs data regularly.
 _BYPASS = 0.1
@@ -32,6 +34,7 @@ async def pump(
     While `writer` keeps up, data is forwarded as it arrives. Each commit would otherwise wait for this task to wake up.
     """
     task: Any = asyncio.current_task()
+    bypass = _BYPASS if read else math.inf
 
     def forward(data: bytes) -> None:
         if observer is not None:
@@ -46,7 +49,7 @@ async def pump(
 
     while True:
         # This keeps the order: if the reader has data, `read` returns before more can arrive.
-        reader.take = partial(try_to_forward, monotonic() + _BYPASS)
+        reader.take = partial(try_to_forward, monotonic() + bypass)
         try:
             chunk = await (read or reader.read)(CHUNK)
         finally:

@@ -24,7 +24,6 @@ from litefs_django._litefs.peers.identity import ACCESS_DENIED, API, CONTROL, RA
 from litefs_django._litefs.replication.connection import (
     CHUNK,
     Connection,
-    Reader,
     accept,
     connect,
     connect_by_name,
@@ -36,6 +35,7 @@ from litefs_django._litefs.replication.pump import ConnectionObserver, pump
 from litefs_django._litefs.replication.spare_connections import SpareConnections
 from litefs_django._litefs.system import host_names, loopback
 from litefs_django._litefs.system.async_tasks import BackgroundTasks
+from litefs_django._litefs.system.stream_reader import Reader
 from litefs_django._litefs.system.unix_socket import address_of
 
 logger = logging.getLogger(__name__)
@@ -70,7 +70,7 @@ _RETRY = 0.1
 # Called with an accepted connection and the address of its client.
 _Serve = Callable[[socket.socket, str], Coroutine[Any, Any, None]]
 # Called with a node's name and a connection for Raft's messages. Returns when the connection has ended.
-ServeRaft = Callable[[str, asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+ServeRaft = Callable[[str, Reader, asyncio.StreamWriter], Awaitable[None]]
 
 
 class Relay:
@@ -110,7 +110,7 @@ class Relay:
         self._control = control
         self._holds = holds
         self._serve_raft = serve_raft
-        self._services = services or {}
+        self._services = {API: self._serve_api, CONTROL: self._serve_control, **(services or {})}
         self._observe = observe
         self._silence = silence
         self._listeners: list[socket.socket] = []
@@ -156,7 +156,7 @@ class Relay:
         for task in self._streams.get(node, ()):  # this node's NODES may lack a new node
             task.cancel()
 
-    async def connect_raft(self, node: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    async def connect_raft(self, node: str) -> Connection:
         """Return a connection to this node for Raft's messages. Raise OSError."""
         # The kernel of a stopped process accepts some connections, and then drops SYN packets.
         try:
@@ -218,8 +218,6 @@ class Relay:
                 await self._serve_raft(peer.node, *peer)
             elif protocol in self._services:
                 await self._services[protocol](peer)
-            elif protocol in (API, CONTROL):
-                await self._serve_api(peer) if protocol == API else await self._serve_control(peer)
         except (OSError, ValueError, LookupError, TypeError, EOFError, asyncio.LimitOverrunError):
             pass  # an invalid request, or the connection is lost
         finally:

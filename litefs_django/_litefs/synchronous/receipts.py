@@ -24,7 +24,8 @@ _PROGRESS_INTERVAL = 0.5
 # A node that is not a standby collects transactions for this many seconds, and reports them in one message.
 _COLLECT = 0.02
 # Seconds until LiteFS's positions are read again: at first, and at most.
-_RETRY, _MAX_RETRY = 0.01, 0.5
+_RETRY = 0.01
+_MAX_RETRY = 0.5
 
 
 class ReceiptSender:
@@ -71,9 +72,11 @@ class ReceiptSender:
 
     async def _start(self, stream: Stream, lacked: Positions) -> None:
         pause = _RETRY
-        while (applied := await asyncio.to_thread(self._read_applied, lacked)) is None and stream is self._stream:
+        applied = await asyncio.to_thread(self._read_applied, lacked)
+        while applied is None and stream is self._stream:
             await asyncio.sleep(pause)
             pause = min(2 * pause, _MAX_RETRY)
+            applied = await asyncio.to_thread(self._read_applied, lacked)
         if applied is None or stream is not self._stream:
             return
         # LiteFS may have lost what it had not read from the last stream. That kept this node from becoming the primary.
@@ -107,10 +110,11 @@ class ReceiptSender:
         if stream is None or stream.connection is not connection or not stream.is_confirmed:
             return
         if stream.has_new or monotonic() > self._next_message:
+            has_new = stream.has_new
             stream.has_new = False
             self.received = Receipt(self.received.id, {**self.received.positions, **stream.received})
             standbys = self._member.state.in_sync.receivers
-            if not standbys or self._member.name in standbys:
+            if not has_new or not standbys or self._member.name in standbys:
                 self._send(self.received.id)
             elif self._collecting is None:
                 self._collecting = asyncio.get_running_loop().call_later(_COLLECT, self._send, self.received.id)

@@ -20,8 +20,9 @@ from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter, 
 
 logger = logging.getLogger(__name__)
 
-# Seconds between two checks without an event.
+# Seconds between two checks without an event: while time can change the choice, and otherwise.
 _INTERVAL = 0.25
+_IDLE_INTERVAL = 1.5
 # If LiteFS on the standby lags by more seconds, a node that does not lag replaces it. The lag is measured about once a
 # second, so a limit of exactly 3 would often be noticed after 4.
 _MAX_LAG = 2.8
@@ -48,18 +49,23 @@ def required_nodes(primary: str, others: Collection[str], records: Iterable[InSy
 
 def replace_worse(layout: Layout, primary: str, names: Sequence[str]) -> list[str]:
     """Return these nodes, with each standby among the first swapped for a later node that is clearly better."""
-    names, count = list(names), layout.standby_count
+    names = list(names)
+    count = layout.standby_count
 
     def rank(name: str) -> tuple[int, float]:
         return -layout.priority(name), layout.distance(primary, name)
 
     while len(names) > count:
-        worst, best = max(names[:count], key=rank), min(names[count:], key=rank)
-        (lower, farther), (higher, nearer) = rank(worst), rank(best)
+        worst = max(names[:count], key=rank)
+        best = min(names[count:], key=rank)
+        lower, farther = rank(worst)
+        higher, nearer = rank(best)
         if higher > lower or (higher == lower and not is_clearly_less(nearer, farther)):
             break
-        first, second = names.index(worst), names.index(best)
-        names[first], names[second] = best, worst
+        first = names.index(worst)
+        second = names.index(best)
+        names[first] = best
+        names[second] = worst
     return names
 
 
@@ -105,6 +111,8 @@ class Standby:
         self._is_waiting = False  # for them to receive everything
         self._missing_since: float | None = None
         self._is_refusing = False
+        self._has_best_standbys = False
+        self._silence = max(member.times.ttl, _MIN_SILENCE)
         self._changed = asyncio.Event()
 
     def begin(self, grant: int) -> None:
@@ -113,16 +121,18 @@ class Standby:
             return
         self._grant = grant
         self._reports.clear()
-        self._missing_since, self._is_refusing = None, False
+        self._missing_since = None
+        self._is_refusing = False
         if grant:
             self._file.begin(grant)
         self.on_change()
 
     def on_change(self) -> None:
-        """Call this after each change of the replicated state or the peers."""
+        """Call this after each change of the replicated state, the peers or their lags."""
         for name in self._reports.keys() - self._member.peers.keys():
             del self._reports[name]
-        self._changed.set()
+        if self._grant or self._is_waiting:
+            self._changed.set()
 
     def on_message(self, name: str, message: dict[str, Any]) -> None:
         """Process what a node has received (receipts.py)."""
@@ -164,7 +174,7 @@ class Standby:
     async def run(self) -> None:
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(_INTERVAL):
+                async with asyncio.timeout(self._seconds_until_check()):
                     await self._changed.wait()
             self._changed.clear()
             if self._grant:
@@ -172,17 +182,34 @@ class Standby:
                 await self._check()
                 self._publish_all()
 
+    def _seconds_until_check(self) -> float | None:
+        """Return None on a replica, which waits for `begin`."""
+        if not self._grant:
+            return None
+        if not self._has_best_standbys or not self._reports:
+            return _INTERVAL
+        silent_at = min(self._heard[name] for name in self._reports) + self._silence
+        return min(max(_INTERVAL, silent_at - monotonic()), _IDLE_INTERVAL)
+
     async def _check(self) -> None:
         """Change the record if other nodes have to be the standbys, or none can be."""
-        candidates = self._candidates(self._records()[0])
-        names, count = list(candidates), self._member.layout.standby_count
+        record = self._records()[0]
+        candidates = self._candidates(record)
+        names = list(candidates)
+        count = self._member.layout.standby_count
+        self._has_best_standbys = False
         while names:
             failed = await self._enter({name: candidates[name] for name in names[:count]})
             if not failed:
-                self._missing_since, self._is_refusing = None, False
+                self._missing_since = None
+                self._is_refusing = False
+                is_first_choice = len(names) == len(candidates) and self._better_since == math.inf
+                # A change of the standbys takes time, in which events can get lost.
+                self._has_best_standbys = is_first_choice and self._records()[0] is record
                 return
             names = [name for name in names if name not in failed]
-        now, records = monotonic(), self._records()
+        now = monotonic()
+        records = self._records()
         self._missing_since = self._missing_since or now
         if (candidates or self._is_expected()) and now < self._missing_since + self._member.times.ttl:
             return
@@ -205,8 +232,10 @@ class Standby:
         A long read on a node delays a failover, and LiteFS lets the primary send only 4 MB ahead. So nodes without one
         come first. Of these, the standbys remain until another node has been clearly better for a while.
         """
-        now, layout, this = monotonic(), self._member.layout, self._member.name
-        oldest = now - max(self._member.times.ttl, _MIN_SILENCE)
+        now = monotonic()
+        layout = self._member.layout
+        this = self._member.name
+        oldest = now - self._silence
         candidates = {name for name, hello in self._member.peers.items() if hello.copies is not None}
         names = [
             name
@@ -215,7 +244,8 @@ class Standby:
         ]
 
         def rank(name: str) -> tuple[bool, int, float, int, str]:
-            report, distance = self._reports[name], layout.distance(this, name, FAR)
+            report = self._reports[name]
+            distance = layout.distance(this, name, FAR)
             is_current = record.receivers.get(name) == report.id
             txids = sum(it.txid for it in report.positions.values())
             return is_current, layout.priority(name), 0.0 if distance < FAR / 2 else -distance, txids, name
@@ -232,14 +262,17 @@ class Standby:
 
         `standbys` contains the `Receipt.id` of each one. Return the nodes with which that has failed.
         """
-        records, nodes = self._records(), {self._member.name, *standbys}
+        records = self._records()
+        nodes = {self._member.name, *standbys}
         if all(set(record.nodes) == nodes and record.receivers == standbys for record in records):
             return ()
         new = {name: id for name, id in standbys.items() if any(it.receivers.get(name) != id for it in records)}
         # Do not delay commits for a node that is far behind, unless they are waiting anyway.
         is_blocked = any(name not in self._reports for name, _ in self._required())
-        if not is_blocked and (late := (await self._wait_for_everything(new))[1]):
-            return late
+        if not is_blocked:
+            _, late = await self._wait_for_everything(new)
+            if late:
+                return late
         self._entering = standbys
         self._publish_all()
         try:
@@ -266,7 +299,8 @@ class Standby:
             while True:
                 reports = {name: it for name, it in self._reports.items() if nodes.get(name) == it.id}
                 late = [name for name, report in reports.items() if not has_reached(report.positions, own)]
-                if (gone := nodes.keys() - reports.keys()) or not late or monotonic() > until:
+                gone = nodes.keys() - reports.keys()
+                if gone or not late or monotonic() > until:
                     return own, gone or late
                 self._changed.clear()
                 with suppress(TimeoutError):

@@ -1,4 +1,4 @@
-"""Reads the dataclasses that processes and releases exchange as JSON."""
+"""Reads and writes the dataclasses that processes and releases exchange as JSON."""
 
 from __future__ import annotations
 
@@ -26,6 +26,29 @@ def from_json(record: type[T], content: Mapping[str, Any], /, **given: Any) -> T
     return record(**found, **given)
 
 
+def field_values(record: Any) -> dict[str, Any]:
+    """Return the fields of a dataclass by name. Unlike `asdict`, this copies no value. Raise TypeError."""
+    kind: type = type(record)
+    return {name: getattr(record, name) for name in _field_names(kind)}
+
+
+def to_json(value: object) -> str:
+    """Return JSON, in which dataclasses are objects, and bytes are text. Raise TypeError."""
+    return _ENCODER.encode(value)
+
+
+@cache
+def _field_names(record: type) -> list[str]:
+    return [field.name for field in fields(record)]
+
+
+def _as_plain_value(value: object) -> object:
+    return value.decode() if isinstance(value, bytes) else field_values(value)
+
+
+_ENCODER = json.JSONEncoder(default=_as_plain_value)
+
+
 @dataclass(frozen=True, slots=True)
 class ConfigFile:
     """Base class of the configurations that one process passes to another."""
@@ -46,7 +69,8 @@ def _readers(record: type) -> list[tuple[str, _Reader]]:
 
 
 def _reader(hint: Any) -> _Reader:
-    origin, arguments = get_origin(hint), get_args(hint)
+    origin = get_origin(hint)
+    arguments = get_args(hint)
     if isinstance(hint, type) and is_dataclass(hint):
         return getattr(hint, "read", partial(from_json, hint))
     if not arguments:

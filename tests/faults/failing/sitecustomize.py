@@ -33,10 +33,9 @@ def break_loops() -> None:
 
 
 def break_tasks() -> None:
-    from litefs_django._litefs.raft.local_member import LocalMember
     from litefs_django._litefs.system.async_tasks import BackgroundTasks
 
-    start, run = BackgroundTasks.start, LocalMember.run
+    start = BackgroundTasks.start
 
     unspent = threading.Lock()
 
@@ -54,15 +53,10 @@ def break_tasks() -> None:
             raise
         return await work
 
-    def run_failing(member: LocalMember) -> None:
-        fail_alone("LocalMember.run")
-        run(member)
-
     def start_failing(tasks: BackgroundTasks, work: Coroutine[Any, Any, Any], *, is_vital: bool = True) -> Any:
         return start(tasks, failing(work) if is_vital else work, is_vital=is_vital)
 
     BackgroundTasks.start = start_failing  # type: ignore[method-assign,assignment]
-    LocalMember.run = run_failing  # type: ignore[method-assign,assignment]
 
 
 if "litefs_django._litefs.supervisor" in sys.orig_argv:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Mapping, Sequence
 
-from litefs_django._litefs.raft.links.hello import Hello
+from litefs_django._litefs.raft.links.hello import Hello, HelloTimes
 from litefs_django._litefs.raft.rules.layout import Layout
 
 # The distance is the shortest of this many round trips (8 seconds), so that jitter, loss and load do not change it.
@@ -39,11 +39,12 @@ class DistanceMeter:
         """Return `Hello.echoes` for a hello that is sent now."""
         return {name: now + offset for name, offset in list(self._offsets.items())}
 
-    def on_hello(self, name: str, hello: Hello, now: float) -> None:
+    def on_hello(self, name: str, hello: Hello | HelloTimes, now: float) -> None:
         if hello.sent is not None:
             self._offsets[name] = hello.sent - now
+        echo = hello.echoes.get(self._name)
         # A clock that jumps can make it negative.
-        if (echo := hello.echoes.get(self._name)) is not None and echo <= now:
+        if echo is not None and echo <= now:
             self._samples.setdefault(name, deque(maxlen=_SAMPLES)).append(now - echo)
             self.measured = {**self.measured, name: round(min(self._samples[name]), 5)}
 

@@ -4,15 +4,40 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import Any, NamedTuple
 
 from litefs_django._litefs.databases.positions import Txids
-from litefs_django._litefs.raft.links.connections import Message
+from litefs_django._litefs.raft.links.messages import Message
 from litefs_django._litefs.raft.rules.in_sync import InSync
 from litefs_django._litefs.raft.rules.member_list import MemberList
 from litefs_django._litefs.system.json_records import from_json
 
 # The version of this release's messages, and the oldest version that it supports.
 VERSION = OLDEST_VERSION = 1
+
+
+class HelloTimes(NamedTuple):
+    """The fields that differ between the hellos of an idle node."""
+
+    lease_left: float
+    sent: float | None
+    echoes: Mapping[str, float]
+
+    @classmethod
+    def read(cls, message: Message) -> HelloTimes:
+        """Raise ValueError or TypeError."""
+        sent = message.get("sent")
+        echoes = _read_seconds(message.get("echoes", {}))
+        return cls(float(message.get("lease_left", 0.0)), None if sent is None else float(sent), echoes)
+
+
+def _read_seconds(content: Any) -> dict[str, float]:
+    return {name: float(value) for name, value in dict(content).items()}
+
+
+def without_times(message: Message) -> Message:
+    """Return the part of a hello's message that an idle node repeats."""
+    return {**message, "lease_left": None, "sent": None, "echoes": bool(message.get("echoes"))}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,11 +86,10 @@ class Hello:
     @classmethod
     def read(cls, message: Message) -> Hello:
         """Return the hello in a message. Raise ValueError, TypeError or LookupError."""
-        content = {**message, "lease_left": float(message.get("lease_left", 0.0))}
-        for key in ("distances", "echoes"):
-            content[key] = {name: float(value) for name, value in dict(content.get(key, {})).items()}
-        for key, kind in (("priority", int), ("sent", float)):
-            content[key] = None if content.get(key) is None else kind(content[key])
+        content = {**message, **HelloTimes.read(message)._asdict()}
+        content["distances"] = _read_seconds(content.get("distances", {}))
+        if content.get("priority") is not None:
+            content["priority"] = int(content["priority"])
         return from_json(cls, content)
 
 

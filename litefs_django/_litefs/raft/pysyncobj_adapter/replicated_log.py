@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import _socket
 import json
+import math
 import socket
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
-from contextlib import suppress
 from time import monotonic
 
 from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, syncobj
@@ -20,7 +20,7 @@ from pysyncobj.node import Node
 from pysyncobj.syncobj import _RAFT_STATE
 
 from litefs_django._litefs.errors import LeaseError
-from litefs_django._litefs.raft.links.connections import MAX_MESSAGE_SIZE
+from litefs_django._litefs.raft.links.messages import MAX_MESSAGE_SIZE
 from litefs_django._litefs.raft.pysyncobj_adapter.transport import (
     APPLIED_STATE_LOST,
     KEEPALIVE,
@@ -38,6 +38,8 @@ from litefs_django._litefs.raft.steady_clock import steady_time
 socket.inet_ntop = _socket.inet_ntop
 # With PySyncObj's own clock, a leader would take a clock jump for silence of the other nodes, and step down.
 syncobj.monotonicTime = steady_time
+# The event loop waits for events, so PySyncObj needs no pipe that wakes it.
+syncobj.PIPE_NOTIFIER_ENABLED = False
 
 # Seconds without a leader until a node campaigns: at least, and at most.
 ELECTION_TIMEOUT = (0.3, 0.6)
@@ -92,7 +94,8 @@ class Snapshot:
         self._last_index = last_index
 
     def checkSerializing(self) -> tuple[int, int | None]:  # noqa: N802
-        last_index, self._last_index = self._last_index, None
+        last_index = self._last_index
+        self._last_index = None
         return SERIALIZER_STATE.NOT_SERIALIZING if last_index is None else SERIALIZER_STATE.SUCCESS, last_index
 
     def getTransmissionData(self, node: Node) -> tuple[str, bool, bool]:  # noqa: N802
@@ -142,6 +145,13 @@ class Journal(MemoryJournal):
         super().deleteEntriesFrom(first)
 
 
+class _NoPoller:
+    """Saves a system call in each tick: PySyncObj has no sockets."""
+
+    def poll(self, timeout: float) -> None:
+        pass
+
+
 class ReplicatedLog(SyncObj):
     """One member of the Raft cluster. `owner` decides when it may vote."""
 
@@ -171,13 +181,16 @@ class ReplicatedLog(SyncObj):
             useFork=False,
         )
         super().__init__(name, list(peers), self._conf, nodeClass=Node, transportClass=LeaseTransport)
+        self._poller = _NoPoller()
+        self._SyncObj__raftElectionDeadline: float
         # Members that are not in this node's NODES have no entry.
         self._SyncObj__raftMatchIndex: dict[Node, int] = defaultdict(int)
         self._SyncObj__lastResponseTime: dict[Node, float] = defaultdict(float)
         self._snapshot = self._SyncObj__serializer = Snapshot(applied)
         self._journal.add(*self._SyncObj__raftLog[0])
         self._SyncObj__raftLog: Sequence[Entry] = self._journal
-        self._SyncObj__raftCurrentTerm, self._SyncObj__votedForNodeId = file.record.term, file.record.vote
+        self._SyncObj__raftCurrentTerm = file.record.term
+        self._SyncObj__votedForNodeId = file.record.vote
 
     @property
     def transport(self) -> LeaseTransport:
@@ -201,13 +214,19 @@ class ReplicatedLog(SyncObj):
     def is_leader(self) -> bool:
         return bool(self._isLeader())
 
-    def wake(self) -> None:
-        """End the current tick early. Thread-safe."""
-        with suppress(BlockingIOError):  # the pipe is full, so the tick ends anyway
-            self._SyncObj__pipeNotifier.notify()
+    def has_unapplied_entries(self) -> bool:
+        return bool(self._journal[-1][1] > self.raftLastApplied)
+
+    def seconds_until_campaign(self) -> float:
+        return math.inf if self._isLeader() else self._SyncObj__raftElectionDeadline - steady_time()
+
+    def seconds_until_due(self) -> float:
+        """Return the seconds until the next hello, heartbeat or campaign."""
+        due: float = self._SyncObj__newAppendEntriesTime if self._isLeader() else self._SyncObj__raftElectionDeadline
+        return min(due - steady_time(), self.transport.next_hello - monotonic())
 
     def propose(self, command: Command, on_result: ResultCallback) -> None:
-        """Propose a command. Thread-safe."""
+        """Propose a command with the next tick. Thread-safe."""
         self._applyCommand(
             states.encode(command), lambda result, error: on_result(result if error == FAIL_REASON.SUCCESS else None)
         )
@@ -222,7 +241,8 @@ class ReplicatedLog(SyncObj):
     def set_distances(self, to_leader: float | None, farthest: float) -> None:
         """Extend the timeouts by these round trips, in seconds. So a near node campaigns before a far one."""
         extra = 2 * farthest if to_leader is None else _ROUND_TRIPS * to_leader
-        self._conf.raftMinTimeout, self._conf.raftMaxTimeout = (each + extra for each in ELECTION_TIMEOUT)
+        self._conf.raftMinTimeout = ELECTION_TIMEOUT[0] + extra
+        self._conf.raftMaxTimeout = ELECTION_TIMEOUT[1] + extra
         self._conf.leaderFallbackTimeout = ELECTION_TIMEOUT[1] + _ROUND_TRIPS * farthest
 
     def stop_leading(self, term: int = 0) -> None:
@@ -235,15 +255,15 @@ class ReplicatedLog(SyncObj):
 
     def skip_votes_until(self, term: int) -> None:
         """Never vote in terms up to this one."""
-        if term := max(term, self._SyncObj__raftCurrentTerm):
+        term = max(term, self._SyncObj__raftCurrentTerm)
+        if term:
             self._SyncObj__setCurrentTerm(term, "nobody")
 
     hand_over = SyncObj.transferLeadership
-    close = SyncObj.destroy
 
-    def tick(self, timeout: float = 0.0) -> None:
-        """Process messages and timers. Raise LeaseError for a state from which PySyncObj does not recover."""
-        self.doTick(timeout)
+    def tick(self) -> None:
+        """Process commands and timers. Raise LeaseError for a state from which PySyncObj does not recover."""
+        self._onTick()
         applied = self.raftLastApplied
         if self._stall_detector.is_stalled(applied, monotonic(), is_due=applied < self.raftCommitIndex):
             raise LeaseError("Committed Raft entries are not being applied. Restarting.")
@@ -264,7 +284,8 @@ class ReplicatedLog(SyncObj):
 
     def _onTick(self, timeToWait: float = 0.0) -> None:  # noqa: N802, N803
         """Postpone the next campaign while this node has no chance to win: a needless campaign deposes the leader."""
-        ticked_at, self._ticked_at = self._ticked_at, monotonic()
+        ticked_at = self._ticked_at
+        self._ticked_at = monotonic()
         was_stopped = self._ticked_at > ticked_at + ELECTION_TIMEOUT[0]
         is_alone = self.otherNodes and self.otherNodes.isdisjoint(self.transport.greeted)
         if was_stopped or is_alone or not self.owner.try_to_admit():
@@ -273,4 +294,4 @@ class ReplicatedLog(SyncObj):
         elif self.otherNodes and self._ticked_at > self.transport.heard_at + _DEAF_AFTER:
             self._SyncObj__raftElectionDeadline = max(self._SyncObj__raftElectionDeadline, steady_time() + _HEARTBEAT)
         super()._onTick(timeToWait)
-        self.transport.exchange_messages()
+        self.transport.send_due_hello()

@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict
+from contextlib import suppress
 from time import monotonic
 from typing import Any, Protocol
 
@@ -32,17 +32,31 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
 from litefs_django._litefs.errors import LeaseError
-from litefs_django._litefs.raft.links.connections import Message, NodeConnections
-from litefs_django._litefs.raft.links.hello import OLDEST_VERSION, VERSION, Hello, disagreement
+from litefs_django._litefs.raft.links.connections import NodeConnections
+from litefs_django._litefs.raft.links.hello import (
+    OLDEST_VERSION,
+    VERSION,
+    Hello,
+    HelloTimes,
+    disagreement,
+    without_times,
+)
+from litefs_django._litefs.raft.links.messages import Message
 from litefs_django._litefs.raft.rules import state as states
 from litefs_django._litefs.raft.rules.member_list import MemberList
+from litefs_django._litefs.system.json_records import field_values
 
 logger = logging.getLogger(__name__)
 
 APPLIED_STATE_LOST = "The cluster has lost entries that this node has applied. Restarting with an empty log."
 
-# Seconds between two hellos.
+# Seconds between two hellos, at most.
 KEEPALIVE = 0.25
+# A step sends the hello up to this many seconds early. So it travels with every third heartbeat, or the answer to it.
+_EARLY_HELLO = 0.04
+
+# Within a term, these messages change only the log.
+_LOG_MESSAGES = {"append_entries", "next_node_idx", "apply_command", "apply_command_response"}
 
 # Command, index and term of a log entry.
 Entry = tuple[str | bytes, int, int]
@@ -89,8 +103,12 @@ class MemberCallbacks(Protocol):
     @property
     def member_list(self) -> MemberList: ...
 
+    @property
+    def cluster_id(self) -> str: ...
+
     def hello(self) -> Hello: ...
     def on_hello(self, name: str, hello: Hello) -> None: ...
+    def on_times(self, name: str, times: HelloTimes) -> None: ...
     def on_refused(self, hello: Hello) -> None: ...
     def on_wanted_list(self, wanted: MemberList) -> None: ...
     def may_get_lease(self, name: str) -> bool: ...
@@ -99,7 +117,7 @@ class MemberCallbacks(Protocol):
 
 
 class LeaseTransport(Transport):
-    """All methods run in the thread that calls `doTick`, but `say_hello` is thread-safe. A node's id is its name."""
+    """All methods run within or between Raft's steps, but `say_hello` is thread-safe. A node's id is its name."""
 
     def __init__(self, sync_obj: Any, self_node: Node, other_nodes: set[Node]) -> None:
         super().__init__(sync_obj, self_node, other_nodes)
@@ -110,7 +128,9 @@ class LeaseTransport(Transport):
         self._owner: MemberCallbacks = sync_obj.owner
         self._nodes = {node.id: node for node in other_nodes}
         self._disagreements: dict[Node, str] = {}
-        self._next_hello = 0.0
+        self._last_hellos: dict[Node, object] = {}
+        self._last_answers: dict[Node, Message] = {}
+        self.next_hello = 0.0
 
     def send(self, node: Node, message: Message) -> bool:
         if node not in self.greeted or (message["type"] == "request_vote" and not self._owner.try_to_admit()):
@@ -127,10 +147,36 @@ class LeaseTransport(Transport):
 
     def say_hello(self) -> None:
         """Send a hello to all nodes with the next tick."""
-        self._next_hello = 0.0
+        self.next_hello = 0.0
 
-    def exchange_messages(self) -> None:
-        """Process all received messages, and send the hellos that are due."""
+    def may_change_file(self) -> bool:
+        """Return True if a received message may change the term, the vote or the member list."""
+        term = self._sync_obj.raftCurrentTerm
+        for _, message in self._owner.connections.received:
+            if message is None:
+                continue
+            if message.get("term", term) != term:
+                return True
+            if message["type"] not in _LOG_MESSAGES and not self._is_hello_with_own_list(message):
+                return True
+        return False
+
+    def _is_hello_with_own_list(self, message: Message) -> bool:
+        theirs = message.get("member_list")
+        if message["type"] != "hello" or not isinstance(theirs, dict):
+            return False
+        return (theirs.get("term"), theirs.get("version")) == self._owner.member_list.order
+
+    def process_repetitions(self) -> None:
+        """Process the received messages up to the first one that needs a step."""
+        received = self._owner.connections.received
+        while received:
+            name, message = received[0]
+            if message is None or not self._try_as_repetition(self._nodes[name], message):
+                return
+            received.popleft()
+
+    def process_messages(self) -> None:
         received = self._owner.connections.received
         while received:
             name, message = received.popleft()
@@ -138,11 +184,13 @@ class LeaseTransport(Transport):
                 self._disagreements.pop(self._nodes[name], None)
                 self._on_lost(self._nodes[name])
                 self.say_hello()
-            else:
+            elif not self._try_as_repetition(self._nodes[name], message):
                 self._on_message(self._nodes[name], message)
-        if monotonic() >= self._next_hello:
-            self._next_hello = monotonic() + KEEPALIVE
-            self._owner.connections.send_to_all(asdict(self._owner.hello()))
+
+    def send_due_hello(self) -> None:
+        if monotonic() >= self.next_hello - _EARLY_HELLO:
+            self.next_hello = monotonic() + KEEPALIVE
+            self._owner.connections.send_to_all(field_values(self._owner.hello()))
 
     @property
     def disagreements(self) -> dict[str, str]:
@@ -164,6 +212,8 @@ class LeaseTransport(Transport):
             self._owner.on_wanted_list(MemberList.read(message))
         elif node in self.greeted and self._accepts(node, message):
             self._onMessageReceived(node, message)
+            if message["type"] == "next_node_idx" and message.get("success"):
+                self._last_answers[node] = message
 
     def _accepts(self, node: Node, message: Message) -> bool:
         if message["type"] == "request_vote":
@@ -182,7 +232,26 @@ class LeaseTransport(Transport):
             raise LeaseError(APPLIED_STATE_LOST)
         return _remove_known_entries(message, self._owner.log)
 
+    def _hello_content(self, message: Message) -> object:
+        """Return everything on which the effect of a hello depends, except for its times."""
+        return without_times(message), self._owner.cluster_id, self._owner.member_list, self._sync_obj.is_leader
+
+    def _try_as_repetition(self, node: Node, message: Message) -> bool:
+        """Process a hello or an answer that only shows that the node is still there. Return False for other ones."""
+        if node not in self.greeted:
+            return False
+        if message["type"] == "hello" and self._hello_content(message) == self._last_hellos.get(node):
+            with suppress(ValueError, TypeError):  # `_on_hello` refuses the node
+                self._owner.on_times(node.id, HelloTimes.read(message))
+                self.heard_at = monotonic()
+                return True
+        if message == self._last_answers.get(node):
+            self._on_message(node, message)
+            return True
+        return False
+
     def _on_hello(self, node: Node, message: Message) -> None:
+        self._last_hellos[node] = self._hello_content(message)
         hello = None
         if message.get("version", 0) < OLDEST_VERSION or message.get("oldest_version", 0) > VERSION:
             problem = f"{node.id} runs an incompatible version of litefs_django. Run the same version on all nodes."
@@ -194,7 +263,10 @@ class LeaseTransport(Transport):
                 problem = f"{node.id} sent an invalid message. Run the same version of litefs_django on all nodes."
         if problem != self._disagreements.get(node, ""):
             self._disagreements[node] = problem
-            logger.error("Refused %s: %s", node.id, problem) if problem else logger.info("Accepted %s", node.id)
+            if problem:
+                logger.error("Refused %s: %s", node.id, problem)
+            else:
+                logger.info("Accepted %s", node.id)
         if problem or hello is None:
             self._on_lost(node)
             if hello is not None:

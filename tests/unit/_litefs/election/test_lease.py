@@ -13,13 +13,13 @@ from typing import cast
 from unittest.mock import AsyncMock
 
 import pytest
-from aiohttp.test_utils import make_mocked_request
 
 from litefs_django._litefs.databases.positions import Position, Txids
 from litefs_django._litefs.election import candidacy
 from litefs_django._litefs.election import lease as lease_module
 from litefs_django._litefs.election.candidacy import Candidacy
 from litefs_django._litefs.election.consul_api import ConsulApi
+from litefs_django._litefs.election.http_server import Request
 from litefs_django._litefs.election.lease import LeaseService, Outcome
 from litefs_django._litefs.raft import proposals
 from litefs_django._litefs.raft.links.hello import Hello
@@ -398,8 +398,7 @@ async def test_replication_is_cut_when_the_holder_changes(lease: LeaseService, m
 
 async def put_left(member: FakeMember, until: float) -> tuple[int, str]:
     """Report that LiteFS has ended. Returns status and body."""
-    path = f"/litefs_django/left?until={int(until * 1e9)}"
-    answer = await member.api._handle(make_mocked_request("PUT", path))
+    answer = await member.api.handle(Request("PUT", "/litefs_django/left", {"until": str(int(until * 1e9))}))
     return answer.status, answer.text or ""
 
 
@@ -484,7 +483,7 @@ async def test_new_process_keeps_the_deadline_until_it_is_current(lease: LeaseSe
 
 async def test_address_of_the_primary_is_a_port_of_the_relay(lease: LeaseService, member: FakeMember) -> None:
     member.apply(acquired_by_web2())
-    answer = await member.api._handle(make_mocked_request("GET", "/v1/kv/litefs"))
+    answer = await member.api.handle(Request("GET", "/v1/kv/litefs", {}))
     (entry,) = json.loads(answer.text or "")
     assert json.loads(b64decode(entry["Value"])) == {
         "hostname": "web2",
@@ -495,7 +494,7 @@ async def test_address_of_the_primary_is_a_port_of_the_relay(lease: LeaseService
 async def test_only_the_first_attempts_of_litefs_are_fast(lease: LeaseService, member: FakeMember) -> None:
     async def delay() -> float:
         asked = now()
-        await member.api._handle(make_mocked_request("GET", "/v1/kv/litefs/clusterid"))
+        await member.api.handle(Request("GET", "/v1/kv/litefs/clusterid", {}))
         return round(now() - asked, 3)
 
     for _ in range(2):
@@ -509,7 +508,7 @@ async def test_past_lease_is_not_returned(lease: LeaseService, member: FakeMembe
     """A new process first applies all past grants."""
     member.apply(acquired_by_web2())
     member.raft_leader = None
-    reading = asyncio.get_running_loop().create_task(member.api._handle(make_mocked_request("GET", "/v1/kv/litefs")))
+    reading = asyncio.get_running_loop().create_task(member.api.handle(Request("GET", "/v1/kv/litefs", {})))
     await asyncio.sleep(0.1)
     member.apply(Release(session="s9", grant=1))
     member.raft_leader = "web2"

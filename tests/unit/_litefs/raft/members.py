@@ -172,7 +172,7 @@ async def _run(config: dict[str, Any]) -> None:
     connecting = asyncio.create_task(member.connections.run(relay.connect_raft))
     threading.Thread(target=_serve, args=(member,), daemon=True).start()
     try:
-        await asyncio.to_thread(member.run)
+        await member.run()
     finally:
         connecting.cancel()
         await relay.close()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import logging
-import os
 from collections import deque
 from collections.abc import Callable, Collection
 from itertools import combinations
@@ -17,21 +16,24 @@ import pytest
 
 from litefs_django._litefs.errors import LeaseError
 from litefs_django._litefs.raft import add_or_remove, local_member, raft_file
-from litefs_django._litefs.raft.links.connections import Message
+from litefs_django._litefs.raft.links.messages import Message
 from litefs_django._litefs.raft.local_member import TICK, LocalMember
 from litefs_django._litefs.raft.pysyncobj_adapter import replicated_log, transport
 from litefs_django._litefs.raft.rules.member_list import MemberList
 from litefs_django._litefs.raft.rules.state import Acquire, Barrier, CommandResult, Renew
+from litefs_django._litefs.system.json_records import to_json
 from tests.unit._litefs.raft.members import TTL
 
 logger = logging.getLogger(__name__)
+
+CLUSTER_ID = "LFSC1"
 
 
 class SimulatedCluster:
     """Nodes web1 to web`count`, of which `members` are members.
 
     Each step checks that there is one primary, one leader per term, and one member list per order, and that no node
-    goes back to an older list.
+    goes back to an older list, or uses its disk in the event loop.
     """
 
     def __init__(
@@ -61,13 +63,16 @@ class SimulatedCluster:
             patch.setattr(module, name, lambda: self._now)
         for module in (replicated_log, local_member):
             patch.setattr(module, "steady_time", lambda: self._now)
+        patch.setattr(LocalMember, "_adapt_to_distances", lambda member: None)  # the delays are random
         patch.setattr(raft_file, "write_atomically", self._store)
         patch.setattr(local_member, "NodeConnections", lambda name, others, wake: _Connections(self, name))
         for name in sorted(self.names):
             file = raft_file.RaftFile(directory / name)
             file.update(has_vote_record=name in members, term=1, member_list=MemberList(names=tuple(members), term=1))
+            file.update(cluster_id=CLUSTER_ID)
             self.start(name)
         self.run_until(lambda: all(self.nodes[name].status().votes for name in members) and self.leader())
+        self.run_until(lambda: all(node.member_list.term > 1 for node in self.nodes.values()))
         self.run_until(lambda: len({node.member_list for node in self.nodes.values()}) == 1)
 
     # Faults.
@@ -79,10 +84,7 @@ class SimulatedCluster:
 
     def kill(self, name: str, *, loses_disk: bool = False) -> None:
         self._log(f"{name} is killed{' and loses its disk' if loses_disk else ''}")
-        raft = self.nodes.pop(name)._raft
-        raft.destroy()
-        for end in ("R", "W"):
-            os.close(getattr(raft._SyncObj__pipeNotifier, f"_PipeNotifier__pipe{end}"))
+        del self.nodes[name]
         self._reconnect(name)
         self._deadlines.pop(name, None)
         if loses_disk:
@@ -142,9 +144,12 @@ class SimulatedCluster:
 
     def _work(self, name: str) -> None:
         node = self.nodes[name]
+        record = node._file.record
+        node._raft.transport.process_repetitions()
+        is_in_thread = node._may_write_file()
         try:
-            node._raft.tick()
-            node._propose_due_commands()
+            node._step()
+            assert is_in_thread or node._file.record is record, f"{name} writes its Raft file in the event loop"
         except LeaseError as error:
             self._log(f"{name}: {error}")
             self.kill(name)
@@ -199,7 +204,9 @@ class SimulatedCluster:
 
         if lease is None and node.is_member:
             after = node.state.grants
-            node.propose(Acquire(session=name, node=name, value="", ttl=TTL, after=after, cluster_id=""), on_result)
+            node.propose(
+                Acquire(session=name, node=name, value="", ttl=TTL, after=after, cluster_id=CLUSTER_ID), on_result
+            )
         elif lease is not None and lease.node == name:
             node.propose(Renew(session=name, grant=lease.grant), on_result)
 
@@ -218,7 +225,7 @@ class _Connections:
 
     def send(self, node: str, message: Message) -> None:
         if node in self._cluster.nodes:
-            self._cluster._links[self._name, node].append(json.loads(json.dumps(message, default=bytes.decode)))
+            self._cluster._links[self._name, node].append(json.loads(to_json(message)))
 
     def send_to_all(self, message: Message) -> None:
         for node in self._cluster.nodes:

@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from litefs_django._litefs.raft.links.connections import Message
+from litefs_django._litefs.raft.links.messages import Message
 from litefs_django._litefs.raft.rules.state import Barrier
 from tests.support.variants import slow
 from tests.unit._litefs.raft.simulation import SimulatedCluster

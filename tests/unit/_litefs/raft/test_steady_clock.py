@@ -8,9 +8,10 @@ import inspect
 import pytest
 from pysyncobj import syncobj
 
-from litefs_django._litefs.raft.links import connections
+from litefs_django._litefs.raft.links.messages import Message, MessageReader
 from litefs_django._litefs.raft.pysyncobj_adapter import replicated_log
 from litefs_django._litefs.raft.steady_clock import MAX_STEP, SteadyClock
+from litefs_django._litefs.system.stream_reader import Reader
 from tests.unit._litefs.raft.rules.test_state import TTL, TimedState, acquire
 
 
@@ -44,14 +45,19 @@ def test_lease_does_not_expire_before_the_holder_s_deadline(at: float, left: flo
 
 
 def test_connection_survives_a_jump(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def read() -> connections.Message:
-        loop, reader = asyncio.get_running_loop(), asyncio.StreamReader()
-        reading, time = asyncio.create_task(connections._read_message(reader)), loop.time
+    messages: list[Message] = []
+
+    async def read() -> None:
+        loop = asyncio.get_running_loop()
+        time = loop.time
+        reader = Reader()
+        reading = asyncio.create_task(MessageReader(reader, messages.append, reader.feed_eof).run())
         await asyncio.sleep(0)
         monkeypatch.setattr(loop, "time", lambda: time() + 3600)
         for _ in range(5):  # the loop handles the timeout
             await asyncio.sleep(0)
         reader.feed_data(b'\0\0\0\x0d{"type": "a"}')
-        return await reading
+        await reading
 
-    assert asyncio.run(read()) == {"type": "a"}
+    asyncio.run(read())
+    assert messages == [{"type": "a"}]

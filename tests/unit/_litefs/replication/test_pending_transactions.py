@@ -33,6 +33,11 @@ class FakeEvents:
         self._connection, _ = self._listener.accept()
         self._connection.recv(100)
 
+    def wait_closed(self) -> None:
+        assert self._connection is not None
+        self._connection.settimeout(30)
+        assert self._connection.recv(1) == b""
+
     def transaction(self, txid: int) -> None:
         self._send({"type": "tx", "db": "db.sqlite3", "data": {"txID": f"{txid:016x}"}})
 
@@ -117,3 +122,14 @@ def test_the_primary_does_not_answer() -> None:
     assert NOT_WAITING not in published
     replica.close()
     primary.close()
+
+
+def test_a_primary_reads_no_events(cluster: FakeCluster) -> None:
+    cluster.pending.set_primary(True)
+    cluster.replica.transaction(2)
+    cluster.replica.wait_closed()
+    cluster.pending.set_primary(False)
+    cluster.replica.accept()
+    cluster.pending.add("db.sqlite3", 3)
+    cluster.replica.transaction(3)
+    cluster.wait(is_waiting=False)

@@ -273,3 +273,13 @@ async def test_five_nodes_have_two_standbys(tmp_path: Path) -> None:
         web1.connect("web4")
         await web1.wait_for_record("web1", "web4")
         await web1.wait(lambda: web1.file.has_received("db", 7))
+
+
+async def test_an_idle_node_rarely_checks(tmp_path: Path) -> None:
+    async with primary(tmp_path) as web1:
+        web1.confirm("web2", 5)
+        await web1.wait_for_record("web1", "web2")
+        await asyncio.sleep(0.3)
+        assert (web1.standby._seconds_until_check() or 0) > 1
+        web1.standby.begin(0)
+        assert web1.standby._seconds_until_check() is None

@@ -22,7 +22,6 @@ from tests.support.machine import ROOT, wait_until
 # The modules that start a thread or a task without `Loop`, `run_in_thread` or `BackgroundTasks`, and the test for it.
 STARTERS = {
     "_litefs/backup/process.py": "test_a_thread_of_the_backup_ends_its_process",
-    "_litefs/election/process.py": "test_each_thread_recovers_and_each_task_ends_its_process",
     "_litefs/system/file_lock.py": "test_the_helper_thread_dies",
     "_litefs/peers/control.py": "test_the_control_socket_survives_an_error_in_a_handler",
     "_litefs/raft/links/connections.py": "test_each_thread_recovers_and_each_task_ends_its_process",  # a TaskGroup

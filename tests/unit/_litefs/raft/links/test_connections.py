@@ -17,11 +17,12 @@ import pytest
 
 from litefs_django._litefs.peers.certificates import issue
 from litefs_django._litefs.peers.identity import RAFT
-from litefs_django._litefs.raft.links import connections
+from litefs_django._litefs.raft.links import messages
 from litefs_django._litefs.raft.links.connections import NodeConnections
 from litefs_django._litefs.raft.links.hello import Hello
 from litefs_django._litefs.raft.rules.member_list import NO_MEMBERS
 from litefs_django._litefs.raft.rules.state import SetClusterId, encode
+from litefs_django._litefs.replication.connection import accept
 from tests.support.machine import SECRET, free_ports, wait_until
 from tests.unit._litefs.raft.members import TTL, Member
 
@@ -126,15 +127,15 @@ async def test_slow_member_does_not_fill_the_memory() -> None:
     running = asyncio.create_task(found.run(connect=lambda member: asyncio.Event().wait()))  # type: ignore[arg-type, return-value]
     own, other = socket.socketpair()
     with other:
-        reader, writer = await asyncio.open_connection(sock=own)
+        reader, writer = await accept(own)
         other.sendall(HELLO)
         serving = asyncio.create_task(found.serve("web2", reader, writer))
         while not found.received:
             await asyncio.sleep(0)
         for _ in range(100):
             found.send("web2", {"type": "apply_command", "command": "x" * (1 << 20)})
-        await asyncio.sleep(0)
-        assert writer.transport.get_write_buffer_size() < 3 << 20
+            found.flush()
+        assert 0 < writer.transport.get_write_buffer_size() < 3 << 20
     await serving
     await running
 
@@ -143,7 +144,7 @@ async def test_slow_member_does_not_fill_the_memory() -> None:
     "data",
     [
         b"",
-        (connections.MAX_MESSAGE_SIZE + 1).to_bytes(4),
+        (messages.MAX_MESSAGE_SIZE + 1).to_bytes(4),
         b"\0\0\0\1{",
         frame(b"[]"),
         frame(b"[" * 100_000),
@@ -152,13 +153,13 @@ async def test_slow_member_does_not_fill_the_memory() -> None:
 )
 async def test_connection_is_closed(data: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
     """The member is silent, or its data is invalid."""
-    monkeypatch.setattr(connections, "SILENCE", 0.1)
+    monkeypatch.setattr(messages, "SILENCE", 0.1)
     found = NodeConnections("web1", ["web2"], wake=lambda: None)
     found.handlers["part"] = lambda node, message: message["missing"]
     own, other = socket.socketpair()
     with other:
         other.sendall(HELLO + data)
-        await found.serve("web2", *await asyncio.open_connection(sock=own))
+        await found.serve("web2", *await accept(own))
         other.setblocking(False)
         assert await asyncio.get_running_loop().sock_recv(other, 1) == b""
     assert [*found.received] == [("web2", None), ("web2", {"type": "hello"}), ("web2", None)]
@@ -171,11 +172,11 @@ async def test_connection_by_mistake_replaces_nothing() -> None:
     by_mistake, closed = socket.socketpair()
     with other:
         other.sendall(HELLO)
-        serving = asyncio.create_task(found.serve("web2", *await asyncio.open_connection(sock=own)))
+        serving = asyncio.create_task(found.serve("web2", *await accept(own)))
         while not found.received:
             await asyncio.sleep(0)
         closed.close()
-        await found.serve("web2", *await asyncio.open_connection(sock=by_mistake))
+        await found.serve("web2", *await accept(by_mistake))
         assert not serving.done()
         assert len(found.received) == 2
     await serving

@@ -12,7 +12,7 @@ import pytest
 from pysyncobj import SyncObj, SyncObjConf
 from pysyncobj.journal import MemoryJournal
 from pysyncobj.node import Node
-from pysyncobj.pipe_notifier import PipeNotifier
+from pysyncobj.poller import Poller
 from pysyncobj.serializer import Serializer
 from pysyncobj.transport import Transport
 
@@ -27,8 +27,8 @@ EXPECTED: dict[type, dict[str, type | str]] = {
         "_SyncObj__generateRaftTimeout": "()",
         "_SyncObj__loadDumpFile": "(clearJournal)",
         "_SyncObj__lastResponseTime": dict,
+        "_SyncObj__newAppendEntriesTime": int,
         "_SyncObj__otherNodes": set,
-        "_SyncObj__pipeNotifier": PipeNotifier,
         "_SyncObj__raftCurrentTerm": int,
         "_SyncObj__raftElectionDeadline": float,
         "_SyncObj__raftLastApplied": int,
@@ -46,6 +46,7 @@ EXPECTED: dict[type, dict[str, type | str]] = {
         "_getLeader": "()",
         "_isLeader": "()",
         "_onTick": "(timeToWait=0.0)",
+        "_poller": Poller,
     },
     MemoryJournal: {
         "add": "(command, idx, term)",

@@ -91,22 +91,18 @@ def test_a_majority_of_those_that_stored_the_record_must_be_known(tmp_path: Path
     """A node with a new disk connects, but does not know the newest record."""
     names = ("web1", "web2", "web3")
     member = LocalMember("web1", names, ttl=3.0, directory=tmp_path)
-    try:
-        new = replace(member.hello(), in_sync=NO_RECORD, member_list=MemberList(names=names, version=1))
-        member.on_hello("web2", new)
-        assert member.lost_records == [], "a new cluster"
-        member.stored_in_sync = replace(RECORD, stored_by=names)
-        assert member.lost_records == ["web2", "web3"]
-        newer = replace(RECORD, version=4, stored_by=names)
-        member.on_hello("web3", replace(new, in_sync=newer))
-        assert member.lost_records == []
-        assert member.in_sync == newer
-        assert member.find_storing(NO_RECORD) == names
-        member.on_hello("web2", replace(new, in_sync=None))
-        assert member.find_storing(NO_RECORD) == ("web1", "web3"), "web2 has an older release"
-    finally:
-        member.stop()
-        member.run()
+    new = replace(member.hello(), in_sync=NO_RECORD, member_list=MemberList(names=names, version=1))
+    member.on_hello("web2", new)
+    assert member.lost_records == [], "a new cluster"
+    member.stored_in_sync = replace(RECORD, stored_by=names)
+    assert member.lost_records == ["web2", "web3"]
+    newer = replace(RECORD, version=4, stored_by=names)
+    member.on_hello("web3", replace(new, in_sync=newer))
+    assert member.lost_records == []
+    assert member.in_sync == newer
+    assert member.find_storing(NO_RECORD) == names
+    member.on_hello("web2", replace(new, in_sync=None))
+    assert member.find_storing(NO_RECORD) == ("web1", "web3"), "web2 has an older release"
 
 
 def test_file_survives_a_restart(tmp_path: Path) -> None:
@@ -184,9 +180,6 @@ def test_record_after_synchronous_mode_was_switched_off(tmp_path: Path) -> None:
         asyncio.run(asyncio.wait_for(keeper.run(), 0.5))
     except TimeoutError:
         pass
-    finally:
-        member.stop()
-        member.run()
     assert (records[0].nodes, records[0].receivers, records[0].alone_since) == (("web1",), {}, 0.0)
 
 
