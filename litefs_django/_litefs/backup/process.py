@@ -33,10 +33,13 @@ logger = logging.getLogger("litefs_django.backup")
 _LAST_COMMIT = 0.02  # seconds in which a commit of the second before becomes visible
 _STEP_TIME = 0.5  # seconds for which the status file waits for the steps
 _CLUSTER_INTERVAL = 2.0  # seconds between two looks at the other nodes
-_STORING_THREADS, _MAINTENANCE_THREADS = 32, 8  # for all added databases together
+# For all added databases together.
+_STORING_THREADS = 32
+_MAINTENANCE_THREADS = 8
 _LAST_UPLOAD = 10  # seconds after SIGTERM
 _NICENESS = 10  # LiteFS and the application run first
-_M_MMAP_THRESHOLD, _M_ARENA_MAX = -3, -8
+_M_MMAP_THRESHOLD = -3
+_M_ARENA_MAX = -8
 
 
 def run(config: BackupConfig) -> int:
@@ -66,7 +69,7 @@ def run(config: BackupConfig) -> int:
         nodes=None if config.others is None else {},
         has_peers=bool(config.others),
     )
-    peers = Peers({**(config.others or {}), config.name: config.litefs_url}, config.identity)
+    peers = Peers({**(config.others or {}), config.name: config.litefs_url}, config.identity, idle={})
     Loop("backup-cluster", partial(cluster.update, peers), _CLUSTER_INTERVAL).start().wake()
     jobs = _Jobs(config, cluster, peers, stop)
     if cluster.has_peers:
@@ -114,7 +117,8 @@ class _Jobs:
         while not self._shared.stop.wait(1 - time.time() % 1 + _LAST_COMMIT):
             with suppress(OSError):  # LiteFS has not started yet, or the supervisor reports the disk
                 self._add_jobs()
-            second, is_primary = int(time.time()), self._is_primary()
+            second = int(time.time())
+            is_primary = self._is_primary()
             steps = [job.advance(second, is_primary=is_primary) for job in self._jobs.values()]
             wait(filter(None, steps), _STEP_TIME)
             self._status.write()
@@ -138,10 +142,12 @@ class _Jobs:
     def _is_primary(self) -> bool | None:
         """Return None while LiteFS does not run, or without a valid lease; False without a database."""
         # Looking for a missing file on the mount can deadlock LiteFS while its role changes.
-        directory, names = self._config.data_path / "dbs", list(self._jobs)
+        directory = self._config.data_path / "dbs"
+        names = list(self._jobs)
         existing = (name for file in ("database", "ltx") for name in names if os.path.exists(directory / name / file))
+        name = next(existing, None)
         try:
-            if (name := next(existing, None)) is None or not self._mount.is_primary(name):
+            if name is None or not self._mount.is_primary(name):
                 return False
         except MountError:
             return None

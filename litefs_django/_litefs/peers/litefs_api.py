@@ -6,8 +6,9 @@ import json
 import re
 import ssl
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
 from http.client import HTTPConnection, HTTPException, HTTPMessage, HTTPResponse, HTTPSConnection
@@ -60,16 +61,24 @@ class LiteFSClient:
     """The API of one node. Thread-safe; ignores proxy settings.
 
     With a `peer`, `base_url` is the https URL of its relay, which passes on GET requests only. Each call raises
-    LiteFSApiError if LiteFS answers with an error or not within `timeout` seconds.
+    LiteFSApiError if LiteFS answers with an error or not within `timeout` seconds. With `idle`, the client keeps its
+    connections in there, and uses them again for GET /info.
     """
 
-    def __init__(self, base_url: str, timeout: float = 2.0, peer: RelayEndpoint | None = None) -> None:
+    def __init__(
+        self,
+        base_url: str,
+        timeout: float = 2.0,
+        peer: RelayEndpoint | None = None,
+        idle: deque[HTTPConnection] | None = None,
+    ) -> None:
         self.base_url = base_url.rstrip("/")
         self.timeout = timeout
         self._peer = peer
+        self._idle = idle
 
     def info(self) -> NodeInfo:
-        headers, body = self._request("GET", "/info")
+        headers, body = self._request_info()
         with self._parsing("/info"):
             answer = json.loads(body)
             return NodeInfo(
@@ -162,16 +171,27 @@ class LiteFSClient:
             date = parsedate_to_datetime(headers["Date"]).timestamp()
         return date - after, date + 1 - before
 
-    def _request(self, method: str, path: str, content: bytes | None = None) -> tuple[HTTPMessage, bytes]:
+    def _request_info(self) -> tuple[HTTPMessage, bytes]:
+        was_open = bool(self._idle)
+        try:
+            return self._request("GET", "/info", idle=self._idle)
+        except LiteFSApiError as error:
+            if not was_open or not isinstance(error.__cause__, _CLOSED):
+                raise
+        return self._request_info()  # the node has restarted since the last request
+
+    def _request(
+        self, method: str, path: str, content: bytes | None = None, idle: deque[HTTPConnection] | None = None
+    ) -> tuple[HTTPMessage, bytes]:
         url = self.base_url + path
         deadline = time.monotonic() + self.timeout
-        connection = self._connection()
         try:
-            self._connect(connection)
-            # A relay keeps the connection open until LiteFS closes it.
-            connection.request(method, path, content, headers={"Connection": "close"})
-            with connection.getresponse() as response:  # it owns the socket now
-                body = self._body(response, url, deadline)
+            with self._connected(idle) as connection:
+                # A relay keeps the connection open until LiteFS closes it.
+                headers = {"Connection": "close" if idle is None else "keep-alive"}
+                connection.request(method, path, content, headers)
+                with connection.getresponse() as response:
+                    body = self._body(response, url, deadline)
         except ssl.SSLCertVerificationError as error:
             is_clock = error.verify_code in _CLOCK_ERRORS
             problem = "that is not valid now: check the clocks" if is_clock else "of another SECRET"
@@ -187,14 +207,29 @@ class LiteFSClient:
                 this = self._peer.identity.name
                 reason = f'its LiteFS is down, or its LITEFS["NODES"] does not contain {this}'
             raise LiteFSApiError(f"{url} did not answer: {reason}.") from error
-        finally:
-            connection.close()
         if response.status != 200:
             text = body[:200].decode(errors="replace").strip()
             raise LiteFSApiError(
                 f"{url} answered {response.status} {response.reason}. {text}".rstrip(), response.status
             )
         return response.headers, body
+
+    @contextmanager
+    def _connected(self, idle: deque[HTTPConnection] | None) -> Iterator[HTTPConnection]:
+        try:
+            connection = self._connection() if idle is None else idle.pop()
+        except IndexError:
+            connection = self._connection()
+        with ExitStack() as stack:
+            stack.callback(connection.close)
+            if connection.sock is None:
+                self._connect(connection)
+            connection.sock.settimeout(self.timeout)
+            yield connection
+            # Relays of 050d4e30 and older close each connection.
+            if idle is not None and connection.sock is not None:
+                stack.pop_all()
+                idle.append(connection)
 
     def _connection(self) -> HTTPConnection:
         parts = urlsplit(self.base_url)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import ssl
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from http.client import HTTPConnection
 from importlib.util import find_spec
 
 from litefs_django._litefs.config.settings import LiteFSSettings
@@ -21,16 +23,21 @@ _NOT_RUNNING = (ConnectionRefusedError, ConnectionResetError, BrokenPipeError, s
 
 @dataclass(frozen=True, slots=True)
 class Peers:
-    """URLs of all data nodes by name: LiteFS's own or, with an `identity`, the other nodes' relays."""
+    """URLs of all data nodes by name: LiteFS's own or, with an `identity`, the other nodes' relays.
+
+    If `idle` is a dictionary, `find_info` keeps its connections in there: a TLS handshake costs more than a request.
+    """
 
     urls: Mapping[str, str]
     identity: Identity | None = None
+    idle: dict[str, deque[HTTPConnection]] | None = None
 
     def client(self, name: str, timeout: float = 2.0) -> LiteFSClient:
         """Return a client for the LiteFS of a node. Raise KeyError if there is no such node."""
         url = self.urls[name]
         peer = RelayEndpoint(name, self.identity) if self.identity is not None and url.startswith("https:") else None
-        return LiteFSClient(url, timeout, peer)
+        idle = None if self.idle is None else self.idle.setdefault(name, deque())
+        return LiteFSClient(url, timeout, peer, idle)
 
     def find_info(self, name: str, timeout: float) -> NodeInfo | None:
         """Return the state of a node's LiteFS; None if it does not answer."""

@@ -53,8 +53,10 @@ _FIRST_MESSAGE = 512
 # A fatal TLS alert, "access denied" (RFC 8446, 6).
 _ACCESS_DENIED = bytes([21, 3, 3, 0, 2, 2, 49])
 
-# Requests that LiteFS answers on any node, one per connection.
+# Requests that LiteFS answers on any node. Only GET /info can be followed by another one on its connection.
 API_REQUESTS = {b"GET /info", b"GET /debug/vars", b"GET /metrics"}
+# Seconds for which such a connection waits for the next request.
+_API_IDLE = 10.0
 # Requests to another node's supervisor.
 CONTROL_REQUESTS = {"check", "commands", "keep_role", "leaving", "promote", "status", "unreachable"}
 
@@ -256,6 +258,12 @@ class Relay:
         """Forward one of API_REQUESTS to this node's LiteFS."""
         async with asyncio.timeout(self._silence):
             head = await peer.reader.readuntil(b"\r\n\r\n")
+        while head.startswith(b"GET /info HTTP/1.1\r\n") and b"\r\nConnection: keep-alive\r\n" in head:
+            peer.writer.write(await self._read_info())
+            async with asyncio.timeout(_API_IDLE):
+                await peer.writer.drain()
+                head = await peer.reader.readuntil(b"\r\n\r\n")
+        async with asyncio.timeout(self._silence):
             request = head.partition(b" HTTP/1.1\r\n")[0]
             if request not in API_REQUESTS:
                 return
@@ -266,6 +274,16 @@ class Relay:
                 await self._pump(litefs.reader, peer.writer)
         finally:
             litefs.cut()
+
+    async def _read_info(self) -> bytes:
+        """Return LiteFS's response to GET /info, for a connection that stays open. Raise OSError or EOFError."""
+        async with asyncio.timeout(self._silence):
+            litefs = await self._request(b"GET /info")
+            try:
+                head = await litefs.reader.readuntil(b"\r\n\r\n")
+                return head.replace(b"\r\nConnection: close", b"") + await litefs.reader.read()
+            finally:
+                litefs.cut()
 
     async def _request(self, request: bytes) -> Connection:
         """Send a request to this node's LiteFS. Return the connection."""

@@ -38,7 +38,7 @@ class AnsweringLiteFS:
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         head = await reader.readuntil(b"\r\n\r\n")
         self.heard.append(head)
-        writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(INFO), INFO))
+        writer.write(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: %d\r\n\r\n%s" % (len(INFO), INFO))
         await writer.drain()
         if b"Connection: close" not in head:
             self.heard.append(await reader.read())
@@ -110,6 +110,30 @@ async def test_other_requests_do_not_reach_litefs(request_line: str) -> None:
     async with relays(litefs.serve) as found:
         assert await ask(found, f"{request_line} HTTP/1.1\r\nHost: x\r\n\r\n".encode()) == b""
     assert litefs.heard == []
+
+
+async def test_regular_requests_share_a_connection() -> None:
+    litefs = AnsweringLiteFS()
+    async with relays(litefs.serve) as found:
+        before = set(found.answering._tasks)
+        peers = Peers({"web2": url_of(found)}, WEB1, idle={})
+        for _ in range(3):
+            assert await asyncio.to_thread(peers.find_info, "web2", 30)
+        (serving,) = found.answering._tasks - before
+        serving.cancel()
+        await asyncio.wait([serving])
+        assert await asyncio.to_thread(peers.find_info, "web2", 30), "on a new connection"
+        assert peers.idle is not None
+        peers.idle["web2"].pop().close()
+    assert litefs.heard == [b"GET /info HTTP/1.1\r\n" + CONSTANT] * 4
+
+
+async def test_no_other_request_follows_on_an_open_connection() -> None:
+    litefs = AnsweringLiteFS()
+    rest = b" HTTP/1.1\r\nConnection: keep-alive\r\n\r\n"
+    async with relays(litefs.serve) as found:
+        await ask(found, b"GET /info" + rest + b"POST /promote" + rest)
+    assert len(litefs.heard) == 1
 
 
 async def test_one_api_request_per_connection() -> None:
