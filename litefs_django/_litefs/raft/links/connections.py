@@ -38,6 +38,7 @@ class NodeConnections:
         self.handlers: dict[str, Callable[[str, Message], None]] = {}
         self._connects_to = [node for node in nodes if node < name]
         self._wake = wake
+        self._last_sent: tuple[Message, bytes] = {}, b""
         self._outbox: deque[tuple[str, bytes]] = deque()
         self._writers: dict[str, asyncio.StreamWriter] = {}
 
@@ -102,7 +103,11 @@ class NodeConnections:
 
     def send(self, node: str, message: Message) -> None:
         """Send a message with the next `flush`, unless the node is not connected or is too slow."""
-        self._outbox.append((node, encode(message)))
+        last, data = self._last_sent
+        if message != last:
+            data = encode(message)
+            self._last_sent = message.copy(), data
+        self._outbox.append((node, data))
 
     def send_to_all(self, message: Message) -> None:
         """Do the same as `send` for each node."""

@@ -16,6 +16,8 @@ SILENCE = 1.5
 MAX_MESSAGE_SIZE = 4 << 20
 
 _LENGTH = 4
+# Bytes. An idle leader repeats its heartbeat, and a follower its answer. Both are shorter than this, and hellos longer.
+_SHORT = 200
 # SILENCE is split into this many timeouts: a jump of the clock ends only one of them.
 _SILENCE_STEPS = 5
 
@@ -37,6 +39,7 @@ class MessageReader:
         self._on_message = on_message
         self._on_end_of_data = on_end_of_data
         self._buffer = bytearray()
+        self._last_short: tuple[bytearray, Message] | None = None
         self._loop = asyncio.get_running_loop()
         self._interval = SILENCE / _SILENCE_STEPS
         self._heard_at = self._loop.time()
@@ -76,11 +79,19 @@ class MessageReader:
             end = _LENGTH + size
             if len(buffer) < end:
                 return
-            message = json.loads(buffer[_LENGTH:end].decode())
+            data = buffer[_LENGTH:end]
             del buffer[:end]
-            if not isinstance(message, dict) or not isinstance(message.get("type"), str):
-                raise ValueError("no message")
-            self._on_message(message)
+            self._on_message(self._decode(data))
+
+    def _decode(self, data: bytearray) -> Message:
+        if self._last_short is not None and data == self._last_short[0]:
+            return self._last_short[1].copy()
+        message = json.loads(data.decode())
+        if not isinstance(message, dict) or not isinstance(message.get("type"), str):
+            raise ValueError("no message")
+        if len(data) < _SHORT:
+            self._last_short = data, message.copy()
+        return message
 
     def _set_timer(self, since: float, steps_left: int = _SILENCE_STEPS) -> None:
         self._timer = self._loop.call_at(since + self._interval, self._on_timeout, since, steps_left - 1)
