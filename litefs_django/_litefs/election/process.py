@@ -271,6 +271,8 @@ class _Services:
         self._lease.on_change()
         if self._standby is not None:
             self._standby.on_change()
+        if self._receipts is not None:
+            self._receipts.on_change()
         self._in_sync.on_change()
         self._pause_guard.on_change()
         self._node_file.set_confirmed(self._pause_guard.is_confirmed)

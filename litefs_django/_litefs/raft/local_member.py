@@ -89,6 +89,7 @@ class LocalMember:
             started=steady_time(),
         )
         self._announced: tuple[Txids | None, int, bool] = None, -1, False
+        self._unawaited: tuple[str, ...] = ()
         self._priority = priority
         self._distances = DistanceMeter(name)
         self._last_layout: tuple[object, Layout] = None, Layout()
@@ -232,6 +233,13 @@ class LocalMember:
         self._raft.transport.say_hello()
         self._steps.step_soon()
 
+    def set_unawaited(self, names: tuple[str, ...]) -> None:
+        """Send all nodes `Hello.unawaited`, if it has changed."""
+        if self._unawaited != names:
+            self._unawaited = names
+            self._raft.transport.say_hello()
+            self._steps.step_soon()
+
     @property
     def in_sync(self) -> InSync:
         """The newest record of the in-sync nodes that this node knows (in_sync.py).
@@ -352,6 +360,7 @@ class LocalMember:
             copies=None if self.gives_way else self.copies,
             is_disk_full=self.is_disk_full,
             is_synchronous=self._is_synchronous,
+            unawaited=self._unawaited,
             lease_left=max(0.0, self.own_deadline - now()),
             is_allowed=is_allowed,
             priority=self._priority,

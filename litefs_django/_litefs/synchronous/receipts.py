@@ -23,6 +23,8 @@ MESSAGE = "received"
 _PROGRESS_INTERVAL = 0.5
 # A node that is not a standby collects transactions for this many seconds, and reports them in one message.
 _COLLECT = 0.02
+# The same while the primary has the standbys that it wants (Hello.unawaited).
+_COLLECT_UNAWAITED = 0.2
 # Seconds until LiteFS's positions are read again: at first, and at most.
 _RETRY = 0.01
 _MAX_RETRY = 0.5
@@ -117,7 +119,17 @@ class ReceiptSender:
             if not has_new or not standbys or self._member.name in standbys:
                 self._send(self.received.id)
             elif self._collecting is None:
-                self._collecting = asyncio.get_running_loop().call_later(_COLLECT, self._send, self.received.id)
+                delay = _COLLECT_UNAWAITED if self._is_unawaited() else _COLLECT
+                self._collecting = asyncio.get_running_loop().call_later(delay, self._send, self.received.id)
+
+    def on_change(self) -> None:
+        """Call this after each change of the peers. The primary may need this node as a standby now."""
+        if self._collecting is not None and not self._is_unawaited():
+            self._send(self.received.id)
+
+    def _is_unawaited(self) -> bool:
+        primary = self._member.peers.get(self._stream.primary) if self._stream is not None else None
+        return primary is not None and self._member.name in primary.unawaited
 
     def _send(self, id: str) -> None:
         """Send all positions, because messages can get lost."""

@@ -121,6 +121,7 @@ class Standby:
             return
         self._grant = grant
         self._reports.clear()
+        self._member.set_unawaited(())
         self._missing_since = None
         self._is_refusing = False
         if grant:
@@ -181,6 +182,15 @@ class Standby:
                 self._publish_all()
                 await self._check()
                 self._publish_all()
+                self._member.set_unawaited(self._find_unawaited())
+
+    def _find_unawaited(self) -> tuple[str, ...]:
+        """Return the replicas that may confirm rarely. Taking that back would cost a far one a round trip."""
+        if not self._has_best_standbys:
+            return ()
+        layout = self._member.layout
+        others = self._reports.keys() - {name for name, _ in self._required()}
+        return tuple(name for name in sorted(others) if layout.distance(self._member.name, name) < FAR)
 
     def _seconds_until_check(self) -> float | None:
         """Return None on a replica, which waits for `begin`."""
@@ -266,6 +276,7 @@ class Standby:
         nodes = {self._member.name, *standbys}
         if all(set(record.nodes) == nodes and record.receivers == standbys for record in records):
             return ()
+        self._member.set_unawaited(())
         new = {name: id for name, id in standbys.items() if any(it.receivers.get(name) != id for it in records)}
         # Do not delay commits for a node that is far behind, unless they are waiting anyway.
         is_blocked = any(name not in self._reports for name, _ in self._required())

@@ -53,6 +53,7 @@ class Hello:
     - `copies`: positions ("TXID/checksum") of its databases, about once per second; None for a node that cannot become
       the primary, or leaves that to another one (LocalMember.gives_way)
     - `is_synchronous`: True if it needs confirmations while it is the primary (synchronous/receipts.py)
+    - `unawaited`: the replicas whose confirmations it does not wait for; 050d4e30 and older name none
     - `is_disk_full`: True if it has no space for transactions
     - `lease_left`: seconds until the deadline of its last lease
     - `is_allowed`: True if it may take the free lease with these `positions`
@@ -72,6 +73,7 @@ class Hello:
     in_sync: InSync | None = None
     copies: Mapping[str, str] | None = None
     is_synchronous: bool = False
+    unawaited: tuple[str, ...] = ()
     is_disk_full: bool = False
     lease_left: float = field(default=0.0, compare=False)
     is_allowed: bool = False

@@ -13,6 +13,7 @@ import pytest
 from litefs_django._litefs.databases.positions import Position, format_positions
 from litefs_django._litefs.raft.links.messages import Message
 from litefs_django._litefs.raft.local_member import LocalMember
+from litefs_django._litefs.raft.rules.in_sync import InSync
 from litefs_django._litefs.raft.rules.state import HeldLease, State
 from litefs_django._litefs.synchronous.receipts import ConnectionWatch, ReceiptSender
 from tests.unit._litefs.replication.frames import READY, frame, transaction
@@ -138,3 +139,16 @@ async def test_without_synchronous_mode(web2: Replica) -> None:
     web2.receive(connection, 6)
     connection.close()
     assert len(web2.sent) == count
+
+
+async def test_an_unawaited_replica_confirms_once_it_is_needed(web2: Replica) -> None:
+    connection = await web2.connect()
+    hello = web2.member.peers["web1"]
+    web2.member._applied.state = replace(web2.member.state, in_sync=InSync(receivers={"web3": "x"}))
+    web2.member.peers = {"web1": replace(hello, unawaited=("web2",))}
+    web2.receive(connection, 6)
+    web2.receipts.on_change()
+    assert web2.last[2] == format_positions(at(5))
+    web2.member.peers = {"web1": hello}
+    web2.receipts.on_change()
+    assert web2.last[2] == format_positions(at(6))

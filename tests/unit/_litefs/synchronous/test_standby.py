@@ -283,3 +283,15 @@ async def test_an_idle_node_rarely_checks(tmp_path: Path) -> None:
         assert (web1.standby._seconds_until_check() or 0) > 1
         web1.standby.begin(0)
         assert web1.standby._seconds_until_check() is None
+
+
+async def test_the_next_standby_is_awaited_at_once(tmp_path: Path) -> None:
+    async with primary(tmp_path) as web1:
+        web1.member._distances.measured = {"web2": 0.0, "web3": 0.0}
+        web1.confirm("web2", 5)
+        await web1.wait_for_record("web1", "web2")
+        web1.confirm("web3", 4)
+        await web1.wait(lambda: web1.member.hello().unawaited == ("web3",))
+        web1.connect("web3")
+        await web1.wait(lambda: web1.standby._is_waiting)
+        assert web1.member.hello().unawaited == ()
