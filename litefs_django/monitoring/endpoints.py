@@ -63,6 +63,7 @@ def _respond(request: HttpRequest, name: str) -> HttpResponse:
             response._has_been_logged = True  # type: ignore[attr-defined]
         except InvalidParameter as error:
             response = JsonResponse({"reason": str(error)}, status=400)
+    response["Content-Length"] = len(response.content)  # each chunk would wake the proxy and the client
     # The result of add_never_cache_headers(), without its parsing.
     response["Expires"] = http_date()
     response["Cache-Control"] = "max-age=0, no-cache, no-store, must-revalidate, private"
@@ -88,7 +89,7 @@ def _run_check(request: HttpRequest, name: str) -> HttpResponse:
         is_ready = _is_ready(max_lag)
         return JsonResponse({"serving": is_ready}, status=200 if is_ready else 503)
     if name == "readiness" and request.META.get("HTTP_PREFER") == "return=minimal":  # RFC 7240
-        return HttpResponse(status=200 if _is_ready(max_lag) else 503, headers={"Content-Length": "0"})
+        return HttpResponse(status=200 if _is_ready(max_lag) else 503)
     return _check_health(name, max_lag)
 
 

@@ -88,6 +88,8 @@ class ReadyLease:
         os.chmod(self._directory, 0o755)  # for Caddy
         present = set(os.listdir(self._directory))
         wanted = set(map(str, seconds))
+        if is_ready:
+            present.discard(str(now - 1))  # Caddy may have read its clock a moment ago
         for name in wanted - present:
             os.close(os.open(f"{self._directory}/{name}", os.O_CREAT, 0o644))
         for name in present - wanted:

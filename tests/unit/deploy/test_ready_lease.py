@@ -51,7 +51,7 @@ def test_slow_check_does_not_end_the_lease(server: Server) -> None:
     server.answer(200, 100, 101, 102)
     with server.next_check():
         server.now = 102.0
-        server.answer(200, 102, 103, 104)
+        server.answer(200, 101, 102, 103, 104)
 
 
 def test_failed_check_neither_ends_nor_renews_the_lease(server: Server) -> None:
