@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 from litefs_django._litefs.health.rules import Rule
 from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.deploy.console import Console
@@ -18,6 +20,7 @@ from litefs_django.deploy.waiting import wait_for
 
 _SETTLE_TIME = 10.0  # seconds
 _PAGE_PATIENCE = 5.0  # Caddy or a balancer may not have noticed yet that a server is ready
+_OLD_CONNECTIONS = 0.75  # a stopping server still answers on Caddy's idle connections; see `keepalive` in the Caddyfile
 # Waiting does not end these problems.
 _LASTING = {
     Rule.ALERTS_FAIL,
@@ -34,7 +37,9 @@ _LASTING = {
 
 def finish(cluster: Cluster, console: Console, release: Release, dns: DnsSetup | None = None) -> None:
     """Raise DeployError unless the site is healthy."""
-    with console.step(f"Checking HTTPS{', DNS' * bool(cluster.deploy.dns)} and the cluster"):
+    earliest_visit = time.monotonic() + _OLD_CONNECTIONS
+    subjects = "HTTPS, DNS" if cluster.deploy.dns else "HTTPS"
+    with console.step(f"Checking {subjects} and the cluster"):
         open_to_visitors(cluster, release.id, [release.domain, *release.other_domains])
         if cluster.deploy.dns:
             wait_for_records(cluster, dns.changed_addresses if dns else ())
@@ -42,6 +47,7 @@ def finish(cluster: Cluster, console: Console, release: Release, dns: DnsSetup |
         uploads = installing.clean(cluster, console, release)
         cluster.mark_as_done()
         is_new = dns is not None and dns.has_new_domains
+        time.sleep(max(0.0, earliest_visit - time.monotonic()))
         visit = run_in_thread(lambda: health.visit_site(cluster, release, _PAGE_PATIENCE, has_new_records=is_new))
         settle(cluster)
         workers = health.worker_problems(cluster, release)
@@ -53,7 +59,8 @@ def finish(cluster: Cluster, console: Console, release: Release, dns: DnsSetup |
     more = (*map(str, cluster.absent.values()), *flaws, *workers, *uploads)
     if problems := cluster.list_problems(*more, without=Rule.OVERLOADED):
         console.note(f"Not healthy:\n{problems}")
-        way_back = " To go back, use `litefs_deploy rollback`." * any(each.facts.previous for each in cluster.machines)
+        has_previous = any(each.facts.previous for each in cluster.machines)
+        way_back = " To go back, use `litefs_deploy rollback`." if has_previous else ""
         raise DeployError(
             f"Release {release.id} is deployed nevertheless. `litefs_deploy logs` shows errors, and "
             f"`litefs_deploy status` checks again.{way_back}"

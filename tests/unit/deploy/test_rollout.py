@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import asdict
 from functools import partial
 from unittest.mock import MagicMock, Mock
@@ -20,6 +21,7 @@ from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.rollout import final_check
 from litefs_django.deploy.rollout.new_cluster import refuse_unless_new_site
 from litefs_django.deploy.rollout.switching import Switch, can_forward_page
+from tests.support.machine import ROOT
 from tests.unit.deploy.checkout import FIRST, Checkout
 
 
@@ -93,10 +95,25 @@ def test_an_overload_does_not_fail_a_deploy(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(final_check, "open_to_visitors", Mock())
     monkeypatch.setattr("litefs_django.deploy.rollout.installing.clean", lambda *_: [])
     monkeypatch.setattr("litefs_django.deploy.machines.health.visit_site", lambda *_, **options: ([], []))
+    monkeypatch.setattr(final_check, "_OLD_CONNECTIONS", 0)
     final_check.finish(cluster, console, Mock(workers=[], other_domains=[]))
     warning, _, verdict = (call.args[0] for call in console.note.call_args_list)
     assert warning.startswith("Warning: It is overloaded.\n  Fix (overloaded): ")
     assert verdict == "Healthy, except for the overload."
+
+
+def test_the_last_visit_waits_until_caddy_has_left_the_old_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    caddyfile = (ROOT / "litefs_django/deploy/templates/Caddyfile").read_text()
+    milliseconds = re.findall(r"keepalive (\d+)ms", caddyfile.partition("(to_server)")[2])[0]
+    steps = MagicMock()
+    steps.time.monotonic.return_value = 0
+    steps.health.visit_site.return_value = ([], [])
+    for name in ("time", "health", "installing", "open_to_visitors", "settle", "wait_for_records"):
+        monkeypatch.setattr(final_check, name, getattr(steps, name))
+    final_check.finish(MagicMock(list_problems=Mock(return_value="")), MagicMock(), MagicMock())
+    order = [call[0] for call in steps.mock_calls]
+    assert order.index("time.sleep") < order.index("health.visit_site")
+    assert steps.time.sleep.call_args.args[0] > int(milliseconds) / 1000
 
 
 def test_a_lasting_problem_causes_no_wait() -> None:
