@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from enum import Enum, auto
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -134,6 +134,13 @@ def without_forwarding() -> Iterator[None]:
         yield
     finally:
         _handles_errors.reset(token)
+
+
+def run_without_forwarding(work: Callable[[], object]) -> None:
+    """Do the same in a copy of the context. A signal's exception could keep a `with` block from ending."""
+    context = copy_context()
+    context.run(_handles_errors.set, True)
+    context.run(work)
 
 
 def raise_if_forwarding() -> None:

@@ -366,8 +366,7 @@ class DatabaseWrapper(InterruptibleWrapper):
         connection = self.connection
         if not self.is_on_litefs or connection is None or not connection.role.is_unusable():
             # Atomic handles a rollback that fails.
-            with current_request.without_forwarding():
-                super()._rollback()  # type: ignore[misc]
+            current_request.run_without_forwarding(super()._rollback)  # type: ignore[misc]
             return
         # After LiteFS has stopped ROLLBACK hangs for ten seconds; closing the connection does not.
         connection.transaction.locks.release_writer_lock()
