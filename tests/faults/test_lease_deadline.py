@@ -46,16 +46,19 @@ def test_no_node_takes_over_before_the_deadline(expiring: Cluster) -> None:
     assert expiring.wait_settled() is new
 
 
-def test_the_most_advanced_node_wins_after_the_deadline(expiring: Cluster) -> None:
-    primary, (ahead, behind) = expiring.primary, expiring.replicas
+def test_the_newest_data_wins_after_the_deadline(expiring: Cluster) -> None:
+    """The node that is behind can win, too, once it has fetched the write."""
+    primary = expiring.primary
+    behind = expiring.replica
     behind.kill("all")
     write(primary, INSERT)
     expiring.wait_equal()
+    position = primary.position()
     last = primary.lease_deadline()
     primary.kill("all")
     behind.kill_remaining()
     behind.start()
-    assert expiring.wait_primary() is ahead
+    assert expiring.wait_primary().position() == position
     assert now() > last > 0, "it could still have acted"
 
 

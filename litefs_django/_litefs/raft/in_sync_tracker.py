@@ -26,7 +26,7 @@ logger = logging.getLogger(__name__)
 NAME = "in_sync.json"
 # Seconds between two reports of a node's positions.
 INTERVAL = 1.0
-# Seconds by which a node can seem to lag because of these intervals alone.
+# These intervals alone can make a node seem to lag by this many seconds.
 _REPORTED_LAG = 2.5 * INTERVAL
 # Seconds in which a node that could enter the set has to show that it has everything, and between two requests.
 _ANSWER_TIMEOUT = 0.5

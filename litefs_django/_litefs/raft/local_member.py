@@ -93,7 +93,7 @@ class LocalMember:
         self._priority = priority
         self._distances = DistanceMeter(name)
         self._last_layout: tuple[object, Layout] = None, Layout()
-        self._adapted_to: object = None  # the inputs for which `_adapt_to_distances` has nothing left to do
+        self._adapted_to: object = None  # with these inputs, `_adapt_to_distances` has nothing to do
         self._renewed_at = steady_time()  # the last time at which a holder renewed the lease
         self._retry_at: dict[str, float] = {}
         self._logged_status: VoteStatus | None = None

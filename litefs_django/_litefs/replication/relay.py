@@ -55,7 +55,7 @@ _ACCESS_DENIED = bytes([21, 3, 3, 0, 2, 2, 49])
 
 # Requests that LiteFS answers on any node. Only GET /info can be followed by another one on its connection.
 API_REQUESTS = {b"GET /info", b"GET /debug/vars", b"GET /metrics"}
-# Seconds for which such a connection waits for the next request.
+# Seconds that such a connection waits for the next request.
 _API_IDLE = 10.0
 # Requests to another node's supervisor.
 CONTROL_REQUESTS = {"check", "commands", "keep_role", "leaving", "promote", "status", "unreachable"}

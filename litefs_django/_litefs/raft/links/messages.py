@@ -50,7 +50,7 @@ class MessageReader:
         self._set_timer(self._heard_at)
         self._reader.take = self._take
         try:
-            # This reads only what has arrived before, and without a pause, so the order is kept.
+            # The loop gets only earlier data, and gets it without a pause, so the order is kept.
             while data := await self._reader.read(MAX_MESSAGE_SIZE):
                 self._take(data)
         finally:
