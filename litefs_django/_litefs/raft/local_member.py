@@ -302,6 +302,8 @@ class LocalMember:
     def _step(self) -> float:
         """Process messages, commands and timers. Return the seconds until the next step is due."""
         self._raft.transport.process_messages()
+        # The tick may admit this node. Before that, the other nodes of a new cluster must learn that it is empty.
+        self._raft.transport.send_due_hello()
         self._propose_due_commands()
         self._raft.tick()
         self._log_vote_status()

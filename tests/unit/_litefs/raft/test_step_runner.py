@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from dataclasses import asdict
 from pathlib import Path
 from random import Random
 from unittest.mock import Mock
@@ -12,7 +13,7 @@ import pytest
 
 from litefs_django._litefs.errors import LeaseError
 from litefs_django._litefs.raft.links.hello import Hello
-from litefs_django._litefs.raft.local_member import TICK
+from litefs_django._litefs.raft.local_member import TICK, LocalMember
 from litefs_django._litefs.raft.step_runner import StepRunner
 from tests.unit._litefs.raft.simulation import SimulatedCluster
 
@@ -73,3 +74,13 @@ def test_no_node_sleeps_past_the_expiry(cluster: SimulatedCluster) -> None:
     while left := node.status().left:
         assert node._seconds_until_due() <= max(left, TICK)
         cluster.run_for(TICK / 2)
+
+
+def test_a_new_node_reports_that_it_is_empty_before_it_votes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    member = LocalMember("web1", ("web1", "web2"), ttl=3.0, directory=tmp_path)
+    send = Mock()
+    monkeypatch.setattr(member.connections, "send_to_all", send)
+    member.connections.received.extend([("web2", None), ("web2", asdict(member.hello()))])
+    member._step()
+    assert member.is_voting
+    assert not send.call_args_list[0].args[0]["has_vote_record"]
