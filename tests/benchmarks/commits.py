@@ -72,6 +72,7 @@ class Side:
         self._writers = [
             stack.enter_context(subprocess.Popen(command, cwd=code, text=True, **options)) for _ in range(2)
         ]
+        self.pids = [writer.pid for writer in self._writers]
         self._port = 0
 
     def prepare(self) -> None:

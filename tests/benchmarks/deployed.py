@@ -9,7 +9,8 @@ through 12 connections with TLS. The sides take turns, and a ratio is the median
 - A page reads 20 rows. A write inserts a row, and then reads the last one.
 - A form is a logged-in POST with `atomic()`, a redirect, and the next page.
 - The CPU time of a request is that of all three machines. So it includes replication, and what idle nodes use.
-- The idle CPU time is that of one machine in a second.
+- The idle CPU time is that of one machine in a second. "launcher" is the process that starts gunicorn.
+- The `atomic()` blocks are those of `commits`, with 16 writers on local nodes. The machines are off by then.
 
 LITEFS_BENCH_TURNS is the number of each side's turns.
 """
@@ -26,6 +27,7 @@ from functools import partial
 from statistics import median
 from typing import Any
 
+from tests.benchmarks import blocks
 from tests.benchmarks.deployed_cpu import KINDS, cpu_ms
 from tests.benchmarks.deployed_sites import FORM, PAGE, STATIC, WRITE, Sample, Site, divide
 from tests.released import LAST
@@ -33,7 +35,7 @@ from tests.released import LAST
 TURNS = int(os.environ.get("LITEFS_BENCH_TURNS", "7"))
 DEPLOYS = 3
 SECONDS = 2
-IDLE_SECONDS = 5
+IDLE_SECONDS = 3
 NOW = "now"
 # The request, where it is sent, and the target beside the last release.
 REQUESTS = [
@@ -55,7 +57,8 @@ def run() -> list[Row]:
     with ExitStack() as stack, redirect_stdout(sys.stderr):
         sites = {NOW: Site(stack), LAST: Site(stack, LAST)}
         sites[LAST].start_plain_site()
-        return [*measure_requests(sites), *measure_idle(sites), *measure_deploys(sites)]
+        rows = [*measure_requests(sites), *measure_idle(sites), *measure_deploys(sites)]
+    return [*rows, *measure_blocks()]
 
 
 def table(figures: list[Row]) -> list[list[str]]:
@@ -99,6 +102,12 @@ def measure_deploys(sites: dict[str, Site]) -> Iterator[Row]:
     yield from _rows("first deploy, seconds", {side: [site.first_deploy] for side, site in sites.items()}, "")
     samples = _take_turns({side: site.deploy for side, site in sites.items()}, DEPLOYS)
     yield from _rows("deploy of a line, seconds", samples, "at most 0.6")
+
+
+def measure_blocks() -> Iterator[Row]:
+    with ExitStack() as stack:
+        samples = _take_turns(blocks.start_sides(stack, NOW), TURNS)
+    yield from _rows("atomic() blocks a second", samples, "at least 1.3")
 
 
 def _take_turns(sides: Mapping[str, Callable[[], Sample]], turns: int) -> dict[str, list[Sample]]:

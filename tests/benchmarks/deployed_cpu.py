@@ -29,6 +29,11 @@ def cpu_ms(machines: Machines, *, is_plain: bool = False) -> Counter[str]:
     return plain if is_plain else _by_kind(cgroups) - plain
 
 
+def process_ms(pid: int) -> int:
+    clock = ~pid << 3 | 2  # as clock_getcpuclockid(3), which Python lacks
+    return time.clock_gettime_ns(clock) // 10**6
+
+
 def _by_kind(cgroups: list[Path]) -> Counter[str]:
     """The kind "other" includes the processes that have ended."""
     used = Counter[str]()
@@ -44,10 +49,10 @@ def _by_kind(cgroups: list[Path]) -> Counter[str]:
 def _of_process(pid: int) -> dict[str, int]:
     try:
         command = Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " ")
-        nanoseconds = time.clock_gettime_ns(~pid << 3 | 2)  # as clock_getcpuclockid(3), which Python lacks
+        milliseconds = process_ms(pid)
     except OSError:  # it has ended
         return {}
     for kind, part in _COMMANDS.items():
         if part in command:
-            return {kind: nanoseconds // 10**6}
+            return {kind: milliseconds}
     return {}
