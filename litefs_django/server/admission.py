@@ -10,6 +10,7 @@ from collections.abc import Callable
 from math import inf
 
 from litefs_django._litefs.system.threads import Loop
+from litefs_django.server.pace import TURN, Pace
 from litefs_django.server.queues import Queue
 from litefs_django.server.routes import PROBE, View
 from litefs_django.server.ticket import Ticket
@@ -22,7 +23,7 @@ _IDLE_LOAD = 0.1  # of a processor, divided by the places; a request that uses l
 _PERIOD = 1.0  # seconds for one measurement of a request's load
 _PAUSE = 0.002  # seconds between two additional starts, in which the main thread accepts connections
 _SAMPLE = 0.02  # seconds between two looks at the kernel's queue
-_CHEAP = 0.005  # seconds of CPU time, below which only the requests of a crowd are timed
+_CHEAP = 0.005  # seconds of CPU time, below which a request is timed only beside many active ones
 _PROCESSORS = os.cpu_count() or 1
 
 
@@ -41,6 +42,7 @@ class Gate:
         self._max_waiting = max_waiting
         self._max_transfers = max_transfers
         self._is_behind = is_behind
+        self._pace = Pace()
         self._next_sample = 0.0
         self._is_refusing = False
         self._last_deadline = inf
@@ -97,7 +99,8 @@ class Gate:
             queue = self._queues[ticket.view]
             if not queue.waiting and queue.active < _MANY and ticket.arrived > queue.last_refusal + _CALM:
                 queue.since = ticket.arrived
-                ticket.is_timed = not 0 < queue.cost < _CHEAP
+            is_cheap = 0 < queue.cost < _CHEAP
+            ticket.is_timed = not is_cheap or queue.active >= min(_MANY, self.places)
             queue.add(ticket)
             if _is_long(queue) and not self._places_by_path[ticket.path]:
                 queue.renew(ticket.path)
@@ -167,8 +170,7 @@ class Gate:
     def _advance(self) -> None:
         """Start one request for each that arrives or ends. The dispatcher starts any further ones."""
         has_more = self._start_next()
-        is_idle = self._dispatcher.interval == _PERIOD
-        if has_more or (self._turns and is_idle):
+        if has_more or (self._turns and self._dispatcher.interval > self._interval()):
             self._dispatcher.wake()
 
     def _dispatch(self) -> None:
@@ -178,12 +180,18 @@ class Gate:
             self._review()
             if not self._start_next():
                 break
-        self._dispatcher.interval = _PERIOD / 10 if self._turns or self._running else _PERIOD
+        self._dispatcher.interval = self._interval()
+
+    def _interval(self) -> float:
+        if not self._turns and not self._running:
+            return _PERIOD
+        return TURN if self._pace.is_on and self._turns else _PERIOD / 10
 
     def _start_next(self) -> bool:
         """Start a request if one may start. Return True if there is room for a further one that waits."""
-        if not self._turns:
-            return False
+        with self._lock:
+            if not self._turns or self._pace.must_wait(time.monotonic()):
+                return False
         # Outside the lock, because a system call gives up the GIL.
         is_behind = self._is_refusing or self._look_behind()
         with self._lock:
@@ -191,7 +199,7 @@ class Gate:
             if ticket is None:
                 return False
             self._admit(ticket)
-            has_more = self._find_next(is_behind=is_behind) is not None
+            has_more = not self._pace.must_wait(ticket.began) and self._find_next(is_behind=is_behind) is not None
         ticket.decide(True)
         return has_more
 
@@ -238,6 +246,7 @@ class Gate:
         queue.end_turn(ticket.path, newest_first=_is_long(queue))
         self._dequeue(ticket)
         ticket.began = time.monotonic()
+        self._pace.note_start(ticket)
         self._admitted.add(ticket)
         self._running.add(ticket)
         self._activate(ticket)
@@ -248,7 +257,9 @@ class Gate:
         if ticket not in self._running:
             return False
         self._running.remove(ticket)
-        self._seconds.update({ticket.view.name: time.monotonic() - ticket.began})
+        now = time.monotonic()
+        self._pace.note_end(ticket, now)
+        self._seconds.update({ticket.view.name: now - ticket.began})
         self._deactivate(ticket)
         self._free_place(ticket)
         return True

@@ -79,6 +79,8 @@ class Guard:
             raise Abort(error_pages.HANGING)
         view = PROBE if is_probe else find_view(head.method, head.path, self._is_asgi)
         ticket = Ticket(view, f"{head.method} {head.path}", _parse_waited(head.waited), self._held_until(head))
+        # Concurrent writes share a commit. Under ASGI, the event loop's own work hides that pages wait.
+        ticket.may_run_alone = head.method == "GET" and not self._is_asgi
         if not self.gate.open(ticket):
             raise Abort(error_pages.OVERLOADED)
         return ticket

@@ -25,6 +25,7 @@ class Ticket:
     - `waited_before`: the seconds that a forwarded request has waited on the first node
     - `held_until`: the later deadline of a request that has waited for the start of this process
     - `began`: 0 until the request may run
+    - `may_run_alone`: True if other requests may wait for it (`pace.py`)
     - `is_timed`: True if its CPU time counts for the cost of its view
     - `is_upgrade`: True if the site may take over the connection, as for a WebSocket under WSGI
     - `is_download`: True once the response is larger than the socket's buffer
@@ -38,6 +39,7 @@ class Ticket:
     arrived: float = 0.0
     began: float = 0.0
     has_place: bool = False
+    may_run_alone: bool = False
     is_timed: bool = True
     is_upgrade: bool = False
     is_download: bool = False

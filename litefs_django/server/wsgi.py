@@ -30,7 +30,8 @@ from litefs_django.server.wsgi_application import Application
 
 _SOCKET_BUFFER = 8 << 10  # bytes that a socket takes without waiting
 _SIGN_OF_LIFE = 0.05  # seconds between two
-_FIRST_BYTES = 0.1  # seconds; a proxy sends its request right after it has connected, or keeps the connection for later
+_FIRST_BYTES = 1.0  # seconds; a proxy usually sends its request right after it has connected
+_POLL = 0.02  # seconds, after which a silent connection lets the next one use the thread
 
 
 class Worker(gthread.ThreadWorker):
@@ -67,12 +68,7 @@ class Worker(gthread.ThreadWorker):
         if connection.parser is None or gunicorn.version_info < (24,):
             timeout = struct.pack("ll", int(DOWNLOAD_TIMEOUT), 0)
             connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, timeout)
-        keeps_connection = super().handle(connection)
-        if keeps_connection is False:
-            _discard_unread(connection.sock)
-            # Otherwise gunicorn's main thread waits for the proxy to close, and so for a slow visitor.
-            raise ConnectionAbortedError
-        return keeps_connection
+        return super().handle(connection)
 
     def notify(self) -> None:
         """gunicorn would touch its file several times for each request."""
@@ -138,15 +134,19 @@ class _Scheduler(Executor):
         if not job.can_peek():
             self._receive(job)
         elif not self._enqueue(job):
-            with suppress(RuntimeError):  # no further thread can start, but the pool has queued the job
-                self._polling_threads.submit(self._await_first_bytes, job, time.monotonic() + _FIRST_BYTES)
+            self._await_first_bytes(job, time.monotonic() + _FIRST_BYTES)
         return job.result
 
     def _await_first_bytes(self, job: _Job, deadline: float) -> None:
+        with suppress(RuntimeError):  # no further thread can start, but the pool has queued the job
+            self._polling_threads.submit(self._poll, job, deadline)
+
+    def _poll(self, job: _Job, deadline: float) -> None:
         poll = select.poll()
         poll.register(job.socket, select.POLLIN)
-        poll.poll(1000 * max(0.0, deadline - time.monotonic()))
-        if not self._enqueue(job):
+        if time.monotonic() < deadline and not poll.poll(1000 * _POLL):
+            self._await_first_bytes(job, deadline)
+        elif not self._enqueue(job):
             self._receive(job)
 
     def _receive(self, job: _Job) -> None:
@@ -246,5 +246,10 @@ class _Job:
             result = self._handle(self._connection)
         except BaseException as error:
             self.result.set_exception(error)
+            return
+        if result is False:
+            # gunicorn's main thread would wait for the proxy to close, and so for a slow visitor.
+            _discard_unread(self._connection.sock)
+            self.close()
         else:
             self.result.set_result(result)

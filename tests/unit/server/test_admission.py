@@ -33,7 +33,7 @@ class Site:
     def visit(self, path: str, count: int = 1) -> None:
         """The first letter of the path is the view."""
         for _ in range(count):
-            self.enqueue(Ticket(View(path[0]), path))
+            self.enqueue(Ticket(View(path[0]), path, may_run_alone=path.startswith("GET ")))
 
     def enqueue(self, ticket: Ticket) -> Ticket:
         def decide(may_run: bool) -> None:
