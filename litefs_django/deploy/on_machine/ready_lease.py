@@ -20,9 +20,10 @@ from litefs_django._litefs.system.threads import Loop, run_in_thread
 _INTERVAL = 0.5  # between the starts of two checks
 _PROMPT = 0.1  # a slower check continues in its own thread
 _SILENCE = 2.0  # without an answer, after which the next check ends the lease
+_AHEAD = 2.5  # for which the lease can outlast this process; the other Caddys need 0.5 more
+_LONGEST = _SILENCE + 1  # for which it can outlast an answer, because each file covers a whole second
 _TIMEOUT = 10.0
 
-_FILES = 3  # for this second and the next ones, so the lease also ends without this process
 _REQUEST = b"GET /litefs/readiness HTTP/1.1\r\nHost: localhost\r\nPrefer: return=minimal\r\nConnection: close\r\n\r\n"
 
 
@@ -33,21 +34,22 @@ class ReadyLease:
         self._directory = directory
         self._server = server
         self._has_server = has_server
-        self._answered_at = -math.inf
+        self._ready_at = -math.inf  # the time of the last answer, if that was a 200
         self._seconds: range | None = None  # that have a file
-        self._lock = threading.RLock()
+        self._lock = threading.Lock()
         self._loop = Loop("ready-lease", self.check, _INTERVAL)
 
     def start(self) -> Loop:
         return self._loop.start()
 
     def check(self) -> None:
-        """Checks overlap, so a slow one does not delay the next. A check without an answer changes nothing."""
+        """Checks overlap, so a slow one does not delay the next. Without a server, the lease ends."""
         began = time.monotonic()
         has_server = self._has_server()
         with self._lock:
-            if not has_server or began > self._answered_at + _SILENCE:
-                self._set(is_ready=False)
+            if not has_server:
+                self._ready_at = -math.inf
+            self._write_files()
         connection = self._send() if has_server else None
         if connection is not None:
             if _ends_promptly(connection):
@@ -72,14 +74,21 @@ class ReadyLease:
                 return
             is_ready = response.startswith((b"HTTP/1.1 200 ", b"HTTP/1.0 200 "))
             with self._lock:
-                self._answered_at = time.monotonic()
-                self._set(is_ready=is_ready and self._has_server())
+                self._ready_at = time.monotonic() if is_ready and self._has_server() else -math.inf
+                self._write_files()
             while _read(connection):
                 pass  # a server may log a response that it cannot finish
 
-    def _set(self, *, is_ready: bool) -> None:
-        now = int(time.time())
-        seconds = range(now, now + _FILES if is_ready else now)
+    def _leased_seconds(self) -> range:
+        silence = time.monotonic() - self._ready_at
+        if silence > _SILENCE:
+            return range(0)
+        now = time.time()
+        end = now + min(_AHEAD, _LONGEST - silence)
+        return range(int(now), int(end))
+
+    def _write_files(self) -> None:
+        seconds = self._leased_seconds()
         if seconds == self._seconds:
             return
         self._seconds = None  # unknown after an error
@@ -88,8 +97,8 @@ class ReadyLease:
         os.chmod(self._directory, 0o755)  # for Caddy
         present = set(os.listdir(self._directory))
         wanted = set(map(str, seconds))
-        if is_ready:
-            present.discard(str(now - 1))  # Caddy may have read its clock a moment ago
+        if seconds:
+            present.discard(str(seconds.start - 1))  # Caddy may have read its clock a moment ago
         for name in wanted - present:
             os.close(os.open(f"{self._directory}/{name}", os.O_CREAT, 0o644))
         for name in present - wanted:

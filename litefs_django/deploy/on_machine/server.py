@@ -273,11 +273,13 @@ def main() -> None:
     for number in (signal.SIGTERM, *FORWARDED):
         signal.signal(number, runner.on_signal)
     peers.start()
-    ReadyLease(layout.READY_SECONDS, layout.SERVER_SOCKET, runner.has_server).start()
+    lease = ReadyLease(layout.READY_SECONDS, layout.SERVER_SOCKET, runner.has_server)
+    lease.start()
     reporter.start()
     serve_status(layout.STATUS_SOCKET, config)
     runner.run()
     room.close()
+    lease.check()  # a stop can fit between two checks, and all Caddys would still find this machine ready
 
 
 if __name__ == "__main__":

@@ -9,6 +9,7 @@ import pytest
 
 from litefs_django._litefs.system import unix_socket
 from litefs_django.deploy.on_machine import ready_lease
+from litefs_django.deploy.on_machine import server as program
 from tests.support.machine import wait_until
 
 
@@ -50,7 +51,7 @@ def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
 def test_slow_check_does_not_end_the_lease(server: Server) -> None:
     server.answer(200, 100, 101, 102)
     with server.next_check():
-        server.now = 102.0
+        server.now = 102.5
         server.answer(200, 101, 102, 103, 104)
 
 
@@ -67,6 +68,33 @@ def test_lease_ends_after_two_seconds_without_an_answer(server: Server) -> None:
     server.now = 102.6
     with server.next_check():
         assert server.leased() == []
+
+
+def test_lease_outlasts_a_frozen_prober_by_at_most_two_and_a_half_seconds(server: Server) -> None:
+    server.now = 100.25
+    server.answer(200, 100, 101)
+    server.listener.close()
+    for now in (100.75, 101.75):  # a running prober gives a slow server its two seconds
+        server.now = now
+        server.lease.check()
+        assert server.leased() == [100, 101, 102]
+
+
+def test_lease_ends_with_the_program(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The other parts are fakes, so that the stop falls between two checks."""
+
+    def run() -> None:
+        server.answer(200, 100, 101, 102)
+        server.exists = False
+
+    parts = ("SupervisorConfig", "Changes", "Peers", "Reporter", "WaitingRoom", "serve_status", "_listen")
+    for name in (*parts, "logging", "signal", "socket"):
+        monkeypatch.setattr(program, name, Mock())
+    monkeypatch.setattr(program, "sys", Mock(argv=["server", "run"]))
+    monkeypatch.setattr(program, "ServerRunner", Mock(return_value=Mock(run=run)))
+    monkeypatch.setattr(program, "ReadyLease", Mock(return_value=Mock(check=server.lease.check)))
+    program.main()
+    assert server.leased() == []
 
 
 def test_lease_ends_at_once_if_the_server_is_not_ready_or_has_ended(server: Server) -> None:
