@@ -137,7 +137,7 @@ def without_forwarding() -> Iterator[None]:
 
 
 def run_without_forwarding(work: Callable[[], object]) -> None:
-    """Do the same in a copy of the context. A signal's exception could keep a `with` block from ending."""
+    """Like `without_forwarding`, but in a copy of the context: a signal's exception could skip the reset."""
     context = copy_context()
     context.run(_handles_errors.set, True)
     context.run(work)

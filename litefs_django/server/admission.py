@@ -23,7 +23,7 @@ _IDLE_LOAD = 0.1  # of a processor, divided by the places; a request that uses l
 _PERIOD = 1.0  # seconds for one measurement of a request's load
 _PAUSE = 0.002  # seconds between two additional starts, in which the main thread accepts connections
 _SAMPLE = 0.02  # seconds between two looks at the kernel's queue
-_CHEAP = 0.005  # seconds of CPU time, below which a request is timed only beside many active ones
+_CHEAP = 0.005  # seconds of CPU time; a cheaper view is timed only while many of its requests are active
 _PROCESSORS = os.cpu_count() or 1
 
 

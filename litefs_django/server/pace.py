@@ -8,16 +8,16 @@ from litefs_django.server.ticket import Ticket
 
 TURN = 0.025  # seconds without a start or an end, after which the others stop waiting
 
-# Shares of a processor. Below them, requests wait for something. Above them, they compute without the GIL.
+# In processors. With a lower load, requests wait for something. With a higher one, they compute without the GIL.
 _MIN_LOAD = 0.6
 _MAX_LOAD = 1.2
 
 # Seconds.
 _WINDOW = 0.08  # for one measurement of the load
 _QUIET = 2 * _WINDOW  # a window only lasts this long if no request waits
-_MIN_RETRY = 0.2  # after a failure; each failure doubles it, and each good window halves it
+_MIN_RETRY = 0.2  # of concurrency after `_give_up`; each call doubles it, and each busy window halves it
 _MAX_RETRY = 5.0
-_MAX_RUN = 2.0  # after which one window shows the load of concurrent requests
+_MAX_RUN = 2.0  # after which requests run concurrently for one window, to measure their load
 
 
 class Pace:

@@ -1,4 +1,4 @@
-"""Lets Caddy reuse a connection for pages, without ever repeating one that has run (DESIGN.md, "Connections")."""
+"""Lets Caddy reuse a connection for pages, without ever running a page twice (DESIGN.md, "Connections")."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Socket(socket.socket):
         self.settimeout(None if flag else 0.0)
 
     def settimeout(self, value: float | None, /) -> None:
-        """gunicorn sets the same mode several times, and each system call gives up the GIL."""
+        """Skip a call that changes nothing. gunicorn makes several, and each one gives up the GIL."""
         if value != self.gettimeout():
             super().settimeout(value)
 
@@ -92,7 +92,7 @@ class Reuse:
                 self._loop.wake()
 
     def _close_blocked(self) -> None:
-        """The site may work on after its response. Caddy then sends the waiting request on another connection."""
+        """Close connections whose next request waits for code that runs after a response. Caddy then repeats it."""
         with self._lock:
             recently = time.monotonic() - _INTERVAL
             if not self._began and self._last_request < recently:
@@ -105,7 +105,7 @@ class Reuse:
 
 
 def _with_next_request(connections: list[Socket]) -> list[Socket]:
-    """Return those that are readable. Caddy sends a request only after it has the whole response before it."""
+    """Return the readable connections. Caddy sends a request only after it has the whole previous response."""
     by_descriptor = {connection.fileno(): connection for connection in connections}
     by_descriptor.pop(-1, None)  # closed ones
     if not by_descriptor:

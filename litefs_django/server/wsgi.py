@@ -29,7 +29,7 @@ from litefs_django.server.ticket import Ticket
 from litefs_django.server.wsgi_application import Application
 
 _SOCKET_BUFFER = 8 << 10  # bytes that a socket takes without waiting
-_SIGN_OF_LIFE = 0.05  # seconds between two
+_SIGN_OF_LIFE = 0.05  # seconds between two updates of gunicorn's heartbeat file
 _FIRST_BYTES = 1.0  # seconds; a proxy usually sends its request right after it has connected
 _POLL = 0.02  # seconds, after which a silent connection lets the next one use the thread
 
@@ -71,7 +71,7 @@ class Worker(gthread.ThreadWorker):
         return super().handle(connection)
 
     def notify(self) -> None:
-        """gunicorn would touch its file several times for each request."""
+        """Limit the updates of the heartbeat file. gunicorn would touch it several times for each request."""
         now = time.monotonic()
         if now >= self._next_sign_of_life:
             self._next_sign_of_life = now + _SIGN_OF_LIFE

@@ -202,7 +202,7 @@ class _Services:
                 self._start(stack, self._standby.run())
             if self._litefs is not None:
                 self._start(stack, self._activate_saver())
-            self._beat()  # even if a task has failed already: without one, the supervisor would not restart it
+            self._beat()  # even if a task has failed: the supervisor restarts this process only after a heartbeat
             await asyncio.wait([self._ended])
             if not self._ended.exception():
                 await hand_over_leadership(self._member)
@@ -239,7 +239,7 @@ class _Services:
             self._stay_connected_to_far_nodes()
 
     def _beat_early(self) -> None:
-        """Beat if that is due soon. Raft's heartbeats wake the process anyway, so the timer rarely has to."""
+        """Update the node file if that is due soon. Raft has woken the process anyway, so this saves a wake-up."""
         if self._next_beat.when() < self._loop.time() + LEASE_HEARTBEAT / 3 and not self._ended.done():
             self._next_beat.cancel()
             self._beat()

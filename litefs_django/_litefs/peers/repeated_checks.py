@@ -1,4 +1,4 @@
-"""Regular requests to a node's URL, without a TLS handshake for each: it costs more than the request."""
+"""Regular requests to a node's URL. They reuse connections, because a TLS handshake costs more than a request."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from litefs_django._litefs.system import host_names
 # A deployed Caddy sends this header. Elsewhere, an open connection may always lead to the same worker.
 MAY_KEEP = "Litefs-Django-May-Keep"
 
-_LIFETIME = 60.0  # seconds of a connection, because a node's name can get another address
+_LIFETIME = 60.0  # seconds for which a connection is reused, because a node's name can get another address
 _MAX_CONTENT = 1 << 20  # bytes
 
 
@@ -74,7 +74,7 @@ class RepeatedChecks:
 
 
 def _check_port(host: str, port: int, timeout: float) -> None:
-    """Raise OSError. A new firewall rule, or a proxy without descriptors, spares the open connections."""
+    """Raise OSError if a new connection fails. Open ones hide a new firewall rule, or a proxy out of descriptors."""
     with host_names.create_connection((host, port), timeout) as connection:
         connection.shutdown(socket.SHUT_WR)
         connection.recv(1)  # the proxy has accepted it, and closed it

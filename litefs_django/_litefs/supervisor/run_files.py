@@ -18,7 +18,7 @@ from litefs_django._litefs.health.rules import Problem, Rule
 logger = logging.getLogger(__name__)
 
 _MAX_SIZE = 1 << 20  # bytes; the node's own files are smaller
-# How long a changed directory is searched. A second change in the same tick of the clock keeps its time.
+# How long the files are checked after their directory has changed. A quick second change may leave the same mtime.
 _SEARCH_TIME = 2.0  # seconds
 
 

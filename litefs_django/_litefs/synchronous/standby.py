@@ -185,7 +185,7 @@ class Standby:
                 self._member.set_unawaited(self._find_unawaited())
 
     def _find_unawaited(self) -> tuple[str, ...]:
-        """Return the replicas that may confirm rarely. Taking that back would cost a far one a round trip."""
+        """Return the replicas that may confirm rarely. Far ones may not: asking them to hurry takes too long."""
         if not self._has_best_standbys:
             return ()
         layout = self._member.layout

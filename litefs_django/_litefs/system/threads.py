@@ -37,7 +37,7 @@ class Loop:
         self.interval = interval
         self._step = step
         self._is_stopped = False
-        # Released to end a pause. Waiting for an Event would cost more than many a step.
+        # Released to end a pause. Waiting for an Event would often cost more than the step itself.
         self._pause = threading.Lock()
         self._pause.acquire()
         self._thread = threading.Thread(target=self._run, name=f"litefs-{name}", daemon=True)

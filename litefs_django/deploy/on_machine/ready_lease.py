@@ -35,7 +35,7 @@ class ReadyLease:
         self._server = server
         self._has_server = has_server
         self._ready_at = -math.inf  # the time of the last answer, if that was a 200
-        self._seconds: range | None = None  # that have a file
+        self._seconds: range | None = None  # the Unix times that have a file
         self._lock = threading.Lock()
         self._loop = Loop("ready-lease", self.check, _INTERVAL)
 

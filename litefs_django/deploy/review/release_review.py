@@ -67,7 +67,7 @@ class ReleaseReview:
             visit = run_in_thread(lambda: visit_release(project, loader, shipped, self._temporary))
             try:
                 found = self._describe(loader, shipped, has_several_processes)
-                if requirements is not None:  # here, because the visit takes longer
+                if requirements is not None:  # uses the time while the visit still runs
                     lacking = requirements.lacking(found["modules"])
             finally:
                 visited = visit.result()

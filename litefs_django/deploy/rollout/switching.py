@@ -83,7 +83,7 @@ class Switch:
     ) -> None:
         """Switch without a pause. For some seconds, both releases serve.
 
-        The trial has found all migrations on the `migrated` machines. The primary migrates anyway, for post_migrate.
+        The `migrated` machines had no unapplied migration in the trial. The primary migrates anyway, for post_migrate.
         """
         primary_first = primary_first or not can_forward_page(self._cluster, self._release)
         for machine in reversed(self._running) if primary_first else self._running:

@@ -117,7 +117,7 @@ class MountWatch(Watch):
             self._on_change()
 
     def _is_still_replica(self, now: float) -> bool:
-        """Return True if that is known without a request to LiteFS. Linux caches the attributes of the mount's root."""
+        """Return True if the node is a replica, without asking LiteFS. Linux caches a stat of the mount's root."""
         if self.report.is_primary or not self._is_settled(self.report, now) or not self._is_lease_elsewhere():
             return False
         self.blocked_since = now  # the cache expires once a minute

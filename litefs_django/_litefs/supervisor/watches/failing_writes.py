@@ -21,7 +21,7 @@ from litefs_django._litefs.system.write_counters import WriteCounts
 
 logger = logging.getLogger(__name__)
 
-_API_INTERVAL = 3.0  # seconds, of requests to LiteFS
+_API_INTERVAL = 3.0  # seconds between two requests to LiteFS
 _API_TIMEOUT = 1.0
 _LITEFS_SHARE = 16  # divides LiteFS's bytes before they count as progress, because it also serves reads
 
