@@ -106,6 +106,17 @@ class DeployedStorage(DatabaseStorage):
         finally:
             used_names.expect_no_replacement()
 
+    def get_available_name(self, name: str, max_length: int | None = None) -> str:
+        """Shorten a long name like "Dr. Smith ... .pdf", too. Django cuts only the part before the first dot."""
+        try:
+            return super().get_available_name(name, max_length)
+        except SuspiciousFileOperation:
+            path = PurePosixPath(name)
+            if not max_length or len(str(name)) <= max_length or len(path.suffixes) < 2:
+                raise
+        # The new name is just as long, so Django cuts it, and adds a random suffix.
+        return super().get_available_name(str(path.with_stem(path.stem.replace(".", "_"))), max_length)
+
     def is_name_available(self, name: str, max_length: int | None = None) -> bool:
         if max_length and len(name) > max_length:
             return False

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import tempfile
@@ -64,6 +65,13 @@ def test_no_upload_gets_the_name_of_a_deleted_one(tmp_path: Path) -> None:
     call_command("litefs_files", "export", tmp_path / "copy", stdout=StringIO())
     assert os.listdir(tmp_path / "copy") == ["a"]
     assert storage.save("a/passport.tar.gz", ContentFile(b"")) != "a/passport.tar.gz"
+
+
+@pytest.mark.parametrize("start", ["a/report", "a/Dr._Smith", "a/1.2.2027"])
+def test_a_long_name_makes_room_for_its_suffix(start: str) -> None:
+    given = start.ljust(95, "n") + ".pdf"
+    name = storage.save(storage.generate_filename(given), ContentFile(b""), max_length=100)
+    assert re.fullmatch(r"a/\w{85}n_\w{7}\.pdf", name)
 
 
 def test_a_form_cannot_name_an_upload() -> None:

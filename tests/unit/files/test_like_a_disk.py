@@ -107,6 +107,10 @@ class Comparison(RuleBasedStateMachine):
         if found != expected:  # a random suffix
             assert expected != ERROR
             assert expected in self.saved or is_field
+            if found == ERROR:  # the suffix does not fit
+                assert len(expected) - len(Path(expected).stem) + len("a_1234567") > 100
+                (self.root / expected).unlink()
+                return
             assert os.path.dirname(found) == os.path.dirname(expected)
             assert re.search(r"_\d{7}", found)
             (self.root / expected).rename(self.root / found)
@@ -204,3 +208,12 @@ def test_same_results(tmp_path: Path, examples: int) -> None:
     options = settings(max_examples=examples, stateful_step_count=25, deadline=None, phases=[Phase.generate])
     with deployed(tmp_path):
         run_state_machine_as_test(Comparison, settings=options)
+
+
+@pytest.mark.django_db
+def test_no_upload_is_saved_without_its_suffix(tmp_path: Path) -> None:
+    with deployed(tmp_path):
+        comparison = Comparison()
+        comparison.upload("a", "n" * 95 + "/a", b"text", in_form=False)
+        assert not comparison.saved
+        comparison.same_files()
