@@ -123,9 +123,11 @@ class Comparison(RuleBasedStateMachine):
 
     @rule(which=targets, spelling=spellings, content=contents, max_length=st.sampled_from([None, 100]))
     def save(self, which: int | str, spelling: str, content: bytes, max_length: int | None) -> None:
-        self.compare_new_names(
-            *self.call(which, spelling, lambda storage, name: storage.save(name, ContentFile(content), max_length))
-        )
+        def store(storage: Storage, name: str) -> str:
+            is_normalized = os.path.normpath(name) == str(name)  # only a disk counts "./" towards the length
+            return storage.save(name, ContentFile(content), max_length if is_normalized else None)
+
+        self.compare_new_names(*self.call(which, spelling, store))
 
     @rule(upload_to=st.sampled_from(["", "a", "a//%Y/", "./a"]), name=names, content=contents, in_form=st.booleans())
     def upload(self, upload_to: str, name: str, content: bytes, in_form: bool) -> None:
