@@ -28,7 +28,7 @@ class Response(HTTPResponse):
         self._outgoing = outgoing
 
     def begin(self) -> None:
-        """Read the head. Python would use its parser for mails, which is slow."""
+        """Read the head. http.client would use the email parser, which is slow."""
         head, separator, rest = self._wait().partition(b"\r\n\r\n")
         has_head = bool(separator) and not head.startswith(b"HTTP/1.1 1")
         if not has_head:

@@ -164,7 +164,7 @@ def _mac_of(key: bytes, message: bytes) -> bytes:
 
 @lru_cache(maxsize=16)
 def _prepared_mac(key: bytes) -> hmac.HMAC:
-    """hmac.digest() would look up the algorithm and prepare the key each time, and give up the GIL."""
+    """Return an HMAC to copy. hmac.digest() would prepare the algorithm and the key each time, and give up the GIL."""
     return hmac.new(key, digestmod="sha256")
 
 

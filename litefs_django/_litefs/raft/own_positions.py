@@ -29,7 +29,7 @@ class OwnPositions:
         self._asked_at = 0.0
 
     def read(self) -> Positions | None:
-        """Blocks."""
+        """Return the positions; None if LiteFS does not answer. Blocks."""
         if monotonic() > self._asked_at + _MAX_AGE or not self._is_current():
             self._asked_at = monotonic()
             self._positions = self._ask()

@@ -50,7 +50,7 @@ class StepRunner:
             call_soon(self.step_now)
 
     def step_now(self) -> None:
-        """Run a step, or another one after the one that is in the thread. Call this in the event loop."""
+        """Run a step now, or after the step that is running in a thread. Call this in the event loop."""
         if self._ended is None or self._ended.done():
             return
         self._has_missed_event = self.is_in_thread

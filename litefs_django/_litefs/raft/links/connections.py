@@ -125,7 +125,7 @@ class NodeConnections:
             self._write(node, b"".join(messages))
 
     def send_now(self, node: str, message: Message) -> None:
-        """Do the same as `send`, before the messages that wait for `flush`."""
+        """Send a message at once, ahead of the messages that wait for `flush`."""
         self._write(node, encode(message))
 
     def _write(self, node: str, data: bytes) -> None:

@@ -21,8 +21,8 @@ from litefs_django.db.backends.sqlite3.connection import GuardedConnection
 from litefs_django.db.backends.sqlite3.reading.read_lock import is_serving
 from litefs_django.db.backends.sqlite3.writing.transaction import State
 
-_MAX_UNUSED = 10  # connections per database, once there are _MANY: each needs several file descriptors
-_MANY = 48  # unused connections in all; with fewer than the server has threads, a busy site would keep opening some
+_MAX_UNUSED = 10  # per database, once the pool has _MANY connections: each needs several file descriptors
+_MANY = 48  # unused connections in all; a busy server needs one for each thread, or it keeps opening new ones
 _MAX_DATABASES = 50  # with unused connections: a site may have a file for each of many tenants
 _MAX_IDLE = 60.0  # seconds after which only one unused connection to a database stays open
 _ROLE_INTERVAL = 0.05  # seconds in which one answer of LiteFS about its role serves all requests
@@ -141,7 +141,7 @@ def _read_schema(connection: GuardedConnection, has_statistics: bool | None = No
 
 
 def close_surplus() -> None:
-    """Close the connections that a past crowd of requests has left. The watcher checks each open one every second."""
+    """Close connections unused for _MAX_IDLE, except one per database. Each costs the watcher a check per second."""
     before = time.monotonic() - _MAX_IDLE
     for (process, _), entries in _unused.copy().items():
         for entry in entries[:-1]:

@@ -48,7 +48,7 @@ def has_led_to(file: DatabaseFile, txid: int, state: IndexState) -> bool:
 
 
 def forget(file: DatabaseFile) -> None:
-    """Call this after a wrong guess. There is no further one until the next `find_last`."""
+    """Call this after a wrong guess. `guess_txid` then returns None until the next `find_last`."""
     _matches.pop(file.path, None)
 
 
