@@ -2,11 +2,20 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from http.server import ThreadingHTTPServer
 from socketserver import BaseRequestHandler
+from typing import Any
 
 from tests.support.machine import CleanedUp
+
+
+class _Server(ThreadingHTTPServer):
+    def handle_error(self, request: Any, client_address: Any) -> None:
+        """A client may close a connection that it has kept."""
+        if not isinstance(sys.exception(), ConnectionError):
+            super().handle_error(request, client_address)
 
 
 class LocalServer(CleanedUp):
@@ -14,7 +23,7 @@ class LocalServer(CleanedUp):
 
     def __init__(self, handler: type[BaseRequestHandler]) -> None:
         quiet_handler = type("Handler", (handler,), {"log_message": lambda *args: None})
-        self._server = ThreadingHTTPServer(("127.0.0.1", 0), quiet_handler)
+        self._server = _Server(("127.0.0.1", 0), quiet_handler)
         self._thread = threading.Thread(target=self._server.serve_forever, args=(0.01,))
         self.url = f"http://127.0.0.1:{self._server.server_port}"
 
