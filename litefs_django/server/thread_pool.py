@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
 
@@ -21,7 +22,7 @@ class ThreadPool:
         try:
             return self._idle.pop()
         except IndexError:
-            return ThreadPoolExecutor(1)
+            return _new_thread()
 
     def give_back(self, thread: Executor) -> None:
         if len(self._idle) < self._max_idle:
@@ -42,3 +43,13 @@ class ThreadPool:
                     then()
 
         thread.submit(run_and_return)
+
+
+def _new_thread() -> Executor:
+    """Return one that is no daemon. The threads that a view starts inherit this, and so finish at the exit."""
+    thread = ThreadPoolExecutor(1)
+    if threading.current_thread().daemon:
+        starter = threading.Thread(target=thread.submit, args=[lambda: None], daemon=False)
+        starter.start()
+        starter.join()
+    return thread

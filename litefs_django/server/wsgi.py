@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import resource
-import select
 import socket
 import struct
 import time
 from collections.abc import Callable
-from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from concurrent.futures import Executor, Future
 from contextlib import suppress
 from functools import cache, partial
 from typing import Any
@@ -21,6 +20,7 @@ from gunicorn.workers import gthread
 
 from litefs_django.forwarding.error_pages import OVERLOADED, Abort, ErrorPage
 from litefs_django.forwarding.log import warn_rarely
+from litefs_django.server.first_bytes import FirstBytes
 from litefs_django.server.guard import DOWNLOAD_TIMEOUT, Guard, Refusal, record_wait
 from litefs_django.server.request_head import MAX_PEEK, Head, peek
 from litefs_django.server.reuse import Reuse, Socket, is_offered
@@ -30,8 +30,6 @@ from litefs_django.server.wsgi_application import Application
 
 _SOCKET_BUFFER = 8 << 10  # bytes that a socket takes without waiting
 _SIGN_OF_LIFE = 0.05  # seconds between two updates of gunicorn's heartbeat file
-_FIRST_BYTES = 1.0  # seconds; a proxy usually sends its request right after it has connected
-_POLL = 0.02  # seconds, after which a silent connection lets the next one use the thread
 
 
 class Worker(gthread.ThreadWorker):
@@ -56,7 +54,7 @@ class Worker(gthread.ThreadWorker):
         self._gate = guard.gate
         # Earlier versions may send a body after a 204, or leave open connections unanswered while they stop.
         self._reuse = Reuse(may_keep=gunicorn.version_info >= (27,))
-        self.tpool = _Scheduler(self.wsgi, guard)
+        self.tpool = _Scheduler(self.wsgi, guard, FirstBytes(lambda: not self.alive))
         self.wsgi = self.tpool.application
         super().run()
 
@@ -122,11 +120,11 @@ class _Scheduler(Executor):
     A request that has arrived as a whole waits in its queue without a thread. Any other gets a thread to receive it.
     """
 
-    def __init__(self, site: Callable[..., Any], guard: Guard) -> None:
+    def __init__(self, site: Callable[..., Any], guard: Guard, first_bytes: FirstBytes) -> None:
         self._guard = guard
         self._site_threads = ThreadPool(max_idle=2 * guard.gate.places)
         self._other_threads = ThreadPool(max_idle=guard.gate.places)
-        self._polling_threads = ThreadPoolExecutor(guard.gate.places)
+        self._first_bytes = first_bytes
         self.application = Application(site, guard, self._site_threads)
 
     def submit(self, handle: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
@@ -134,19 +132,11 @@ class _Scheduler(Executor):
         if not job.can_peek():
             self._receive(job)
         elif not self._enqueue(job):
-            self._await_first_bytes(job, time.monotonic() + _FIRST_BYTES)
+            self._first_bytes.wait_for(job.socket, partial(self._enqueue_or_receive, job))
         return job.result
 
-    def _await_first_bytes(self, job: _Job, deadline: float) -> None:
-        with suppress(RuntimeError):  # no further thread can start, but the pool has queued the job
-            self._polling_threads.submit(self._poll, job, deadline)
-
-    def _poll(self, job: _Job, deadline: float) -> None:
-        poll = select.poll()
-        poll.register(job.socket, select.POLLIN)
-        if time.monotonic() < deadline and not poll.poll(1000 * _POLL):
-            self._await_first_bytes(job, deadline)
-        elif not self._enqueue(job):
+    def _enqueue_or_receive(self, job: _Job) -> None:
+        if not self._enqueue(job):
             self._receive(job)
 
     def _receive(self, job: _Job) -> None:

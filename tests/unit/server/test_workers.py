@@ -8,9 +8,11 @@ import json
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import time
+from contextlib import ExitStack
 from http.client import IncompleteRead
 from pathlib import Path
 
@@ -386,6 +388,21 @@ def test_threads(start: Start) -> None:
     assert server.response(last).status == 200
     assert server.process.wait() == 0
     assert server.count("began a") == PLACES + 1, "the view has run for a visitor who has left"
+
+
+@pytest.mark.parametrize("start", ["wsgi"], indirect=True)
+def test_silent_connections_need_no_thread(start: Start) -> None:
+    server = start("admission.BURST = 600\nwatchdog.SLOW = 1.5")
+    worker = server.worker
+    with ExitStack() as stack:
+        silent = [stack.enter_context(socket.create_connection(("127.0.0.1", server.port), 30)) for _ in range(40)]
+        hang(server, "/wait/a/")  # these take the threads that exist
+        server.wait_for(lambda: "in wait_for_gate" in server.log, "the later requests count as slow")
+        assert worker.num_threads() < len(silent)
+        for connection in silent:
+            connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
+            with connection.makefile("rb") as response:
+                assert response.read().endswith(b"False"), "the site runs in a daemon thread"
 
 
 @pytest.mark.parametrize("start", ["asgi"], indirect=True)
