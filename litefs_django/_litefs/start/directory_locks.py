@@ -28,7 +28,8 @@ _FILES = {
         "node.json",
         re.compile(
             r"\..+|.+_lock|.+\.writes|backup\.json|backup_status|bin|control|forwarded|lease(\.json)?|metrics|node"
-            r"|(litefs|replica)\.yml|overload|received|signals|tmp|unfinished_requests|lost\+found"
+            r"|health-settings\.json|(litefs|replica)\.yml|overload|received|signals|tmp|unfinished_requests"
+            r"|lost\+found"
         ),
     ),
 }
