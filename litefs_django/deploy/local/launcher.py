@@ -116,8 +116,8 @@ class Launcher:
             )
         if conf.is_enabled():
             raise DeployError(
-                f"{settings.SETTINGS_MODULE} has the settings of a node. Choose those for development with --settings, "
-                'or set LITEFS["ENABLED"] to False.'
+                f"{settings.SETTINGS_MODULE} turns LiteFS on with the setting LITEFS, as on a node. "
+                'Choose the settings for development with --settings, or set LITEFS["ENABLED"] to False.'
             )
         if missing := requirements.missing_requirements(os.geteuid() == 0, allow_other=False):
             lines = "".join(f"\n- {each.missing}: {each.command}" for each in missing)
