@@ -37,8 +37,11 @@ def test_last_owner_returns_last(start_cluster: MakeCluster, tmp_path: Path) -> 
         shutil.copytree(node.data / "dbs", tmp_path / "before" / node.name)
     add_names(owner, "lost")
     wait_until_stored(owner)
+    # After the first node has gone, the owner would record that the second one has the row.
+    with owner.paused("lease"):
+        for node in others:
+            node.clean_up()
     for node in others:
-        node.clean_up()
         shutil.rmtree(node.data / "dbs")
         (tmp_path / "before" / node.name).rename(node.data / "dbs")
     owner.stop()

@@ -243,7 +243,7 @@ def test_the_supervisor_survives_without_file_descriptors(running: Node) -> None
     supervisor, application = psutil.Process(running.pid), running.application_process()
     limits = supervisor.rlimit(resource.RLIMIT_NOFILE)
     supervisor.rlimit(resource.RLIMIT_NOFILE, (3, limits[1]))
-    running.wait_for_line("thread observer failed, retrying: OSError: [Errno 24]")
+    running.wait_for_line("thread write-watch failed, retrying: OSError: [Errno 24]")
     with running.remounting():
         running.litefs_process().kill()
         running.wait_for(lambda: not running.is_up(), "the supervisor has noticed it")
