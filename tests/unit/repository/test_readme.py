@@ -70,10 +70,10 @@ def cells(text: str, label: str) -> list[str]:
 @pytest.mark.parametrize(
     ("label", "page", "source", "columns"),
     [
-        ("Writes per second", "performance", "A write, on the primary", [1, 0]),
-        ("Pages of 19 kB", "performance", "A page of 19 kB, on the primary", [1, 0]),
+        ("Writes per second", "performance", "A write and a read, on the primary", [0, 1]),
+        ("Pages of 19 kB", "performance", "A page of 19 kB, on the primary", [0, 1]),
         ("Pause in writes", "guarantees", "Its machine dies", [0]),
-        ("Deploy of changed code", "performance", "Changed code", [0]),
+        ("Deploy of changed code", "performance", "The whole deploy", [0]),
     ],
 )
 def test_figures_equal_those_of_the_manual(label: str, page: str, source: str, columns: list[int]) -> None:
