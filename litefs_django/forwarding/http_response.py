@@ -70,7 +70,7 @@ class Response(HTTPResponse):
             self.fp = self._sock.makefile("rb")
 
     def _find_end_of_body(self) -> None:
-        """Set the attributes by which HTTPResponse reads the body (RFC 9112, 6.3 and 9.3)."""
+        """Set the attributes that HTTPResponse needs to read the body (RFC 9112, 6.3 and 9.3)."""
         has_body = self.status not in _WITHOUT_BODY and self._outgoing.method != "HEAD"
         self.chunked = has_body and self.by_name.get("transfer-encoding", "").lower().endswith("chunked")
         self.chunk_left = None

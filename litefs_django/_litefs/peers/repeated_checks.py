@@ -16,7 +16,7 @@ from litefs_django._litefs.system import host_names
 # A deployed Caddy sends this header. Elsewhere, an open connection may always lead to the same worker.
 MAY_KEEP = "Litefs-Django-May-Keep"
 
-_LIFETIME = 60.0  # seconds for which a connection is reused, because a node's name can get another address
+_LIFETIME = 60.0  # seconds until a connection is replaced, because a node's name can get another address
 _MAX_CONTENT = 1 << 20  # bytes
 
 

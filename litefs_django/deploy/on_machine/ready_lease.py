@@ -19,9 +19,9 @@ from litefs_django._litefs.system.threads import Loop, run_in_thread
 # Seconds.
 _INTERVAL = 0.5  # between the starts of two checks
 _PROMPT = 0.1  # a slower check continues in its own thread
-_SILENCE = 2.0  # without an answer, after which the next check ends the lease
-_AHEAD = 2.5  # for which the lease can outlast this process; the other Caddys need 0.5 more
-_LONGEST = _SILENCE + 1  # for which it can outlast an answer, because each file covers a whole second
+_SILENCE = 2.0  # the next check ends the lease after this long without an answer
+_AHEAD = 2.5  # the lease can outlast this process by this much; the other Caddys need 0.5 more
+_LONGEST = _SILENCE + 1  # the lease can outlast an answer by this much, because each file covers a whole second
 _TIMEOUT = 10.0
 
 _REQUEST = b"GET /litefs/readiness HTTP/1.1\r\nHost: localhost\r\nPrefer: return=minimal\r\nConnection: close\r\n\r\n"

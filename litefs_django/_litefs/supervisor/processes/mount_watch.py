@@ -25,7 +25,7 @@ _SILENCE = 2.0  # seconds; a primary sends a message every second
 _INTERVAL = 0.2  # seconds
 _INTERVAL_UNTIL_MOUNTED = 0.01
 _FILES_INTERVAL = 1.0  # on a replica, while the primary stays the same
-_NEW_MESSAGE = 0.5  # seconds by which the time of the last message must change; reading it is not exact
+_NEW_MESSAGE = 0.5  # seconds; a smaller change in the last message's time is only an inexact reading
 _SIGNALS = signal.valid_signals()
 
 

@@ -40,7 +40,7 @@ _RECOVERY_LOCK = 122
 LOCK = struct.Struct("hhqqi4x")  # struct flock
 _PAUSE = 0.01  # seconds between two checks of a lock
 
-# The log of each database for which `_prepare_log` has last run. All connections of a process share one mapping.
+# The last log that `_prepare_log` has handled, by database. All connections of a process share one mapping.
 _prepared_logs: dict[Path, object] = {}
 
 
