@@ -11,14 +11,16 @@ from pathlib import Path
 import psutil
 import pytest
 
+from litefs_django.deploy.packing.own_package import make_wheel
 from tests.support.requirements import require, require_program
 from tests.system.deploy import saved_site
+from tests.system.deploy.cache import built_today
 from tests.system.deploy.machines import (
     FOR_A_SITE,
     PROGRAMS,
     Machines,
+    cached_wheels,
     debian_mirror,
-    fill_with_wheels,
     image,
     image_with_packages,
     run,
@@ -61,12 +63,10 @@ def more_debs() -> list[str]:
     return []
 
 
-@pytest.fixture(scope="session")
-def wheels(can_boot: None, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """For both versions of Debian. A test adds its own with fill_with_wheels(machines.wheels, ..., debian=debian)."""
-    packages = ("django~=5.2.0", "gunicorn", "uvicorn[standard]", "uvicorn-worker")
-    fill_with_wheels(path := tmp_path_factory.mktemp("wheels"), *packages, debian=13)
-    return path
+@pytest.fixture
+def wheels(can_boot: None) -> Path:
+    """For both versions of Debian. A test copies its own to `machines.wheels`."""
+    return cached_wheels("django~=5.2.0", "gunicorn", "uvicorn[standard]", "uvicorn-worker", debian=13)
 
 
 @contextmanager
@@ -79,6 +79,9 @@ def new_machines(debian: int, memory: int | None = None, *more_debs: str) -> Ite
             run("mount", "-t", "tmpfs", "-o", "size=8G,mode=700", "tmpfs", directory)
             stack.callback(run, "umount", "--lazy", directory)
         machines = stack.enter_context(Machines(Path(directory), debs, image(debian)))
+        with (machines.directory / "ssh_config").open("a") as configuration:
+            # The tests make many connections, and the default key exchange is the slowest part of each.
+            configuration.write("KexAlgorithms curve25519-sha256\n")
         machines.memory_limit = memory
         machines.later_system = image_with_packages(debian)  # the first machine shows that a deploy installs them
         try:
@@ -107,21 +110,28 @@ def start_services(machines: Machines, wheels: Path) -> None:
 def project(machines: Machines, wheels: Path) -> Project:
     """A project that was never deployed."""
     start_services(machines, wheels)
-    (created := Project(machines)).create()
+    created = Project(machines)
+    created.create()
     return created
 
 
-@pytest.fixture(scope="session")
-def saved_disks(wheels: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    archive = tmp_path_factory.mktemp("saved") / "disks.tar"
-    with new_machines(13) as machines:
-        start_services(machines, wheels)
-        (project := Project(machines)).create()
-        machines.boot(1, 2, 3)
-        saved_site.add_data_and_secrets(project)
-        saved_site.deploy_first(project, machines, *saved_site.FIRST)
-        saved_site.save(machines, archive)
-    return archive
+@pytest.fixture
+def saved_disks(wheels: Path) -> Path:
+    """The site is deployed again after each change of the package, or of the code that sets the site up."""
+
+    def deploy_and_save(directory: Path) -> None:
+        with new_machines(13) as machines:
+            start_services(machines, wheels)
+            project = Project(machines)
+            project.create()
+            machines.boot(1, 2, 3)
+            saved_site.add_data_and_secrets(project)
+            saved_site.deploy_first(project, machines, *saved_site.FIRST)
+            saved_site.save(machines, directory / "disks.tar")
+
+    modules = ("conftest.py", "machines.py", "project.py", "saved_site.py")
+    sources = [Path(__file__).with_name(name).read_text() for name in modules]
+    return built_today("site", (make_wheel(), wheels, sources), deploy_and_save) / "disks.tar"
 
 
 @pytest.fixture

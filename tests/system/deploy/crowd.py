@@ -148,7 +148,8 @@ class Crowd(CleanedUp):
 
         async def rate() -> float:
             await self._visit(number, path)  # opens the connection
-            began, count = time.monotonic(), 0
+            began = time.monotonic()
+            count = 0
             while time.monotonic() < began + seconds:
                 count += (await self._visit(number, path)).status == 200
             return count / (time.monotonic() - began)
@@ -159,7 +160,9 @@ class Crowd(CleanedUp):
         return self._run(total())
 
     async def _visit(self, number: int, path: str, text: str | None = None) -> Visit:
-        visit, idle, writer = Visit(number, text), self._idle[number], None
+        visit = Visit(number, text)
+        idle = self._idle[number]
+        writer = None
         while idle and (idle[-1][0].at_eof() or idle[-1][1].is_closing()):
             idle.pop()[1].transport.abort()
         body = f"text={text}" if text else ""
@@ -170,12 +173,14 @@ class Crowd(CleanedUp):
                     request_head(path, len(body), "Content-Type: application/x-www-form-urlencoded\r\n") + body.encode()
                 )
                 status, visit.head = await read_head(reader)
-                visit.body, visit.status = await read_body(reader, visit.head), status
+                visit.body = await read_body(reader, visit.head)
+                visit.status = status
                 if "\nconnection: close" not in visit.head:
                     idle.append((reader, writer))
                     writer = None
         except _ERRORS as error:
-            visit.status, visit.body = GAVE_UP if isinstance(error, TimeoutError) else BROKEN, repr(error).encode()
+            visit.status = GAVE_UP if isinstance(error, TimeoutError) else BROKEN
+            visit.body = repr(error).encode()
         if writer:
             writer.transport.abort()
         visit.ended = time.monotonic()
@@ -203,7 +208,8 @@ class Crowd(CleanedUp):
         transfers = Transfers()
 
         async def transfer(index: int, ending: asyncio.Event) -> None:
-            kind, finishes = (upload, download)[index % 2], index // 2 < finishing
+            kind = download if index % 2 else upload
+            finishes = index // 2 < finishing
             slow = asyncio.ensure_future(self._transfer(number, kind, index, ending, transfers))
             await ending.wait()
             with suppress(TimeoutError):

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.machine import ROOT, CleanedUp, built_once, wait_until
+from tests.system.deploy.cache import built_today
 from tests.system.deploy.memory import SMALL_BUFFERS, Memory, separate_cgroups
 
 COMPUTER = "10.0.0.100"
@@ -65,13 +66,18 @@ def image(debian: int = 12) -> Path:
     return built_once(f"debian-{debian}", build)
 
 
+def _with_time_zones(packages: Sequence[str], debian: int) -> Sequence[str]:
+    """Since Debian 13, names like US/Eastern are in a package of their own."""
+    return [*packages, "tzdata-legacy"] if debian >= 13 else packages
+
+
 def image_with_packages(debian: int) -> Path:
     """Return an image with the packages that a deploy would install. Its Caddy does not start."""
 
     def build(root: Path) -> None:
         run("cp", "--archive", image(debian), root)
         shutil.copytree(debian_mirror("site", *FOR_A_SITE, debian=debian), root / "mirror/debs")
-        packages = " ".join(FOR_A_SITE + ("tzdata-legacy",) * (debian > 12))
+        packages = " ".join(_with_time_zones(FOR_A_SITE, debian))
         install = f"apt-get install --yes --no-install-recommends -o DPkg::Options::=--force-unsafe-io {packages}"
         script = f"apt-get update; {install}; systemctl disable caddy; rm -r /mirror"
         # litefs-site gets the next free system id. For a backup in /shared, it must be the same as in image().
@@ -84,7 +90,7 @@ def image_with_packages(debian: int) -> Path:
 
 def debian_mirror(name: str, *packages: str, debian: int = 12) -> Path:
     """Return a repository with these packages, and with what they need."""
-    include = f"--include={','.join(packages + ('tzdata-legacy',) * (debian > 12))}"
+    include = f"--include={','.join(_with_time_zones(packages, debian))}"
 
     def build(directory: Path) -> None:
         directory.mkdir()
@@ -112,6 +118,12 @@ def fill_with_wheels(directory: Path, *requirements: str, debian: int = 12) -> N
     run(*pip, "download", "--no-cache-dir", "--no-binary=pysyncobj", f"--dest={directory}", *as_published, env=limited)
     native = {"==".join(path.name.split("-")[:2]) for path in directory.glob("*-cp3*-cp3*.whl")}
     run(*pip, "download", "--no-deps", f"--python-version={_PYTHONS[debian]}", f"--dest={directory}", *native)
+
+
+def cached_wheels(*requirements: str, debian: int) -> Path:
+    """Return a directory that `fill_with_wheels` has filled today. Do not change it."""
+    inputs = (requirements, debian, metadata.requires("litefs-django"), STRICT_SETUPTOOLS)
+    return built_today("wheels", inputs, lambda directory: fill_with_wheels(directory, *requirements, debian=debian))
 
 
 def address(number: int) -> str:
@@ -202,6 +214,11 @@ class Machines(CleanedUp):
         lines = [f"{address(number)} {name}\n" for name, numbers in records.items() for number in numbers]
         (self.directory / "hosts").write_text("".join(["127.0.0.1 localhost\n", *lines]))
 
+    def preinstall(self) -> None:
+        """Give the first machine Debian's packages and a wheel of PySyncObj, like the others. Call it before `boot`."""
+        self._system = self.later_system
+        self.builders.clear()
+
     def boot(self, *numbers: int) -> None:
         """Turn machines on. One that had lost power keeps its disk."""
         for number in numbers:
@@ -211,7 +228,8 @@ class Machines(CleanedUp):
             wait_until(lambda n=number: self.ssh(n, "true").returncode == 0, "it has booted", context=log.read_text)  # type: ignore[misc]
 
     def _turn_on(self, number: int) -> None:
-        disk, name = self.directory / f"machine{number}", f"litefs-test-{self.computer}-{number}"
+        disk = self.directory / f"machine{number}"
+        name = f"litefs-test-{self.computer}-{number}"
         system = (number > 1 and self.later_system) or self._system or image()
         if not disk.exists():
             self._install(number, disk, system)
@@ -250,7 +268,8 @@ class Machines(CleanedUp):
         stack.callback(_kill_cgroup, cgroups[0])
 
     def _create_cgroups(self, number: int, name: str) -> list[Path]:
-        stack, cgroups = self.running[number], [root / name for root in _cgroup_roots()]
+        stack = self.running[number]
+        cgroups = [root / name for root in _cgroup_roots()]
         separate = separate_cgroups(name) if self.memory_limit else []
         for cgroup in cgroups + separate:
             cgroup.mkdir()
@@ -261,7 +280,8 @@ class Machines(CleanedUp):
         return cgroups + separate
 
     def _install(self, number: int, disk: Path, system: Path) -> None:
-        etc, key = disk / "changes" / "etc", (self.directory / "key.pub").read_text()
+        etc = disk / "changes" / "etc"
+        key = (self.directory / "key.pub").read_text()
         for directory in (
             etc / "ssh" / "sshd_config.d",
             etc / "sudoers.d",
@@ -271,7 +291,7 @@ class Machines(CleanedUp):
             disk / "docker",
         ):
             directory.mkdir(parents=True)
-        links = "/mirror/wheels" + " /mirror/wheels/built" * (number not in self.builders)
+        links = "/mirror/wheels" if number in self.builders else "/mirror/wheels /mirror/wheels/built"
         files = {
             "hostname": f"machine{number}\n",
             "hosts": f"127.0.0.1 localhost\n127.0.1.1 machine{number}\n",

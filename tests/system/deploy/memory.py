@@ -35,7 +35,8 @@ class Memory(CleanedUp):
 
     def __init__(self, cgroup: Path, limit: int) -> None:
         self.peak = 0
-        self._cgroup, self._limit = cgroup, limit
+        self._cgroup = cgroup
+        self._limit = limit
         self._is_version_1 = cgroup.is_relative_to(_VERSION_1)
         self._has_ended = threading.Event()
         self._thread = threading.Thread(target=self._watch, daemon=True)

@@ -81,7 +81,8 @@ _FILES = {
 
 def start_pebble(machines: Machines) -> None:
     """Start an ACME server on the computer. It really validates each challenge."""
-    directory, certificate = machines.directory, machines.wheels / "pebble.pem"
+    directory = machines.directory
+    certificate = machines.wheels / "pebble.pem"
     name = ["-subj", "/CN=pebble", "-addext", f"subjectAltName=IP:{COMPUTER}"]
     run(
         "openssl",
@@ -193,7 +194,8 @@ class Project:
 
     def manage(self, *arguments: str, answers: str = "", code: int | None = 0) -> str:
         """Run a command, which must exit with `code`, if any. Return its output, and print it with its time."""
-        began, output = time.monotonic(), ""
+        began = time.monotonic()
+        output = ""
         with self.start(*arguments) as process:
             try:
                 assert process.stdin is not None
@@ -283,14 +285,17 @@ class Visits:
 @contextmanager
 def visitors(machines: Machines, *numbers: int) -> Iterator[Visits]:
     """Write and read through each of these machines, all the while. At the end, check that no write is lost."""
-    visits, stop = Visits(), threading.Event()
+    visits = Visits()
+    stop = threading.Event()
 
     def visit(number: int, writes: bool) -> None:
-        ticks, first_try = itertools.count(), None
+        ticks = itertools.count()
+        first_try = None
         while not stop.wait(random.uniform(0.5, 1.5)):
             if machines.is_preparing and next(ticks) % 3:  # visits use much of the test's CPU time
                 continue
-            text, began = f"{number}-{time.monotonic_ns()}" if writes else None, time.monotonic()
+            text = f"{number}-{time.monotonic_ns()}" if writes else None
+            began = time.monotonic()
             status, body = request(machines, number, text=text)
             if writes:
                 visits.longest_write = max(visits.longest_write, time.monotonic() - (first_try or began))

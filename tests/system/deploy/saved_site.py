@@ -1,4 +1,4 @@
-"""A site on three machines, which is deployed once in a run. Tests start from copies of its disks."""
+"""A site on three machines, which is deployed once. Tests start from copies of its disks."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import Any
 from tests.support.machine import wait_until
 from tests.system.deploy.machines import Machines, run
 from tests.system.deploy.project import (
+    BY_NAME,
     DOMAIN,
     Project,
     alert_variables,
@@ -20,7 +21,8 @@ from tests.system.deploy.project import (
 
 SECRET = """$(touch /tmp/run) `id` "a" \\n #b"""
 METRICS_TOKEN = "t" * 40
-MODELS, URLS = "guestbook/models.py", "mysite/urls.py"
+MODELS = "guestbook/models.py"
+URLS = "mysite/urls.py"
 MANAGE = "/srv/litefs-site/current/run python manage.py"
 FIRST = (DOMAIN, "root@10.0.0.1", "admin@10.0.0.2", "root@10.0.0.3")
 
@@ -41,6 +43,16 @@ def page(machines: Machines, number: int) -> dict[str, Any]:
     return dict(json.loads(body))
 
 
+def texts(machines: Machines, number: int = BY_NAME) -> list[str]:
+    status, body = request(machines, number, "/texts/")
+    assert status == 200, body
+    return list(json.loads(body))
+
+
+def database_size(machines: Machines, number: int) -> int:
+    return int(machines.run(number, "stat --format=%s /var/lib/litefs-site/litefs/dbs/db.sqlite3/database"))
+
+
 def node_process(machines: Machines, number: int) -> str:
     return machines.run(number, "systemctl show --property=MainPID litefs-site")
 
@@ -55,8 +67,8 @@ def wait_for_problems(machines: Machines, number: int, *ids: str) -> None:
     def status() -> str:
         return machines.ssh(number, f"sleep 1; {MANAGE} litefs_status").stdout
 
-    texts = [f"Fix ({id})" for id in ids] or ["Healthy."]
-    wait_until(lambda: all(map(status().count, texts)), f"the status has {texts}", context=status)
+    wanted = [f"Fix ({id})" for id in ids] or ["Healthy."]
+    wait_until(lambda: all(map(status().count, wanted)), f"the status has {wanted}", context=status)
 
 
 def add_data_and_secrets(project: Project) -> None:

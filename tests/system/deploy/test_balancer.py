@@ -16,14 +16,16 @@ from tests.system.deploy.saved_site import FIRST, METRICS_TOKEN, page, primary, 
 pytestmark = pytest.mark.exhaustive
 
 # The first connects to port 443 without a name in the handshake, the second to port 80.
-ENCRYPTING, PLAIN = 101, 102
+ENCRYPTING = 101
+PLAIN = 102
 SETTINGS = "litefs_settings.py"
 
 
 def start_haproxy(machines: Machines) -> None:
     """Like a provider's, it has its own certificate, and its health checks name no domain."""
     require_program("haproxy")
-    directory, computer = machines.directory, machines.enter(machines.computer)
+    directory = machines.directory
+    computer = machines.enter(machines.computer)
     names = ["-subj", f"/CN={DOMAIN}", "-addext", f"subjectAltName=DNS:{DOMAIN}"]
     files = ["-keyout", f"{directory}/balancer.pem.key", "-out", f"{directory}/balancer.pem"]
     run("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", *names, *files)
@@ -45,7 +47,8 @@ def start_haproxy(machines: Machines) -> None:
 
 def start_prometheus(machines: Machines) -> None:
     require_program("prometheus")
-    directory, text = machines.directory, (ROOT / "docs/monitoring/deployed.yml").read_text()
+    directory = machines.directory
+    text = (ROOT / "docs/monitoring/deployed.yml").read_text()
     (directory / "token").write_text(METRICS_TOKEN)
     text = text.replace("www.example.com", f"{DOMAIN}\n      ca_file: root.pem").replace("203.0.113.", "10.0.0.")
     (directory / "prometheus.yml").write_text(f"global: {{scrape_interval: 2s}}\n{text.replace('alerts.yml', '')}")
@@ -61,6 +64,7 @@ def scraped(machines: Machines, metric: str) -> dict[int, str]:
 
 def test_first_deploy(project: Project, machines: Machines) -> None:
     """The authority's challenges pass through the balancer."""
+    machines.preinstall()
     machines.boot(1, 2, 3)
     machines.set_hosts({DOMAIN: [ENCRYPTING]})
     start_haproxy(machines)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -15,6 +17,7 @@ import pytest
 from litefs_django.deploy.packing.own_package import WHEEL_NAME, make_wheel
 from tests.support.machine import ROOT, built_once, conda_package, wait_until
 from tests.support.markdown import code_after
+from tests.system.deploy.cache import built_today
 from tests.system.deploy.machines import COMPUTER, Machines, debian_mirror, run
 
 pytestmark = pytest.mark.exhaustive
@@ -61,17 +64,24 @@ def python_image(target: Path) -> None:
         run("tar", "--create", f"--file={target}", f"--directory={root}", ".")
 
 
+def download_wheels(directory: Path) -> None:
+    own = [each.partition(";")[0] for each in metadata.requires("litefs-django") or ()]
+    pip = [sys.executable, "-m", "pip", "--quiet"]
+    limited = os.environ | {"PIP_BUILD_CONSTRAINT": str(ROOT / "tests/build-constraints.txt")}
+    run(*pip, "wheel", f"--wheel-dir={directory}", "pysyncobj", env=limited)
+    platforms = [f"--platform=manylinux{each}_x86_64" for each in ("2014", "_2_17", "_2_28", "_2_34")]
+    options = [f"--dest={directory}", f"--find-links={directory}", "--python-version=3.13", "--only-binary=:all:"]
+    run(*pip, "download", *options, *platforms, *own, "gunicorn", "setuptools", "setuptools-scm", "whitenoise")
+
+
 @pytest.fixture
 def docker(can_boot: None) -> Iterator[Machines]:
     """Machine 1, with Docker and Compose."""
     packages = debian_mirror("docker", "curl", "docker.io", "iptables", "openssl")
     with tempfile.TemporaryDirectory(dir="/var/tmp") as directory, Machines(Path(directory), packages) as machines:
-        own = [each.partition(";")[0] for each in metadata.requires("litefs-django") or ()]
-        mirror, pip = machines.wheels, [sys.executable, "-m", "pip", "--quiet"]
-        run(*pip, "wheel", f"--wheel-dir={mirror}", "pysyncobj")
-        platforms = [f"--platform=manylinux{each}_x86_64" for each in ("2014", "_2_17", "_2_28", "_2_34")]
-        options = [f"--dest={mirror}", f"--find-links={mirror}", "--python-version=3.13", "--only-binary=:all:"]
-        run(*pip, "download", *options, *platforms, *own, "gunicorn", "setuptools", "setuptools-scm", "whitenoise")
+        mirror = machines.wheels
+        wheels = built_today("docker", metadata.requires("litefs-django"), download_wheels)
+        shutil.copytree(wheels, mirror, dirs_exist_ok=True)
         (mirror / "go").symlink_to(Path(run("go", "env", "GOMODCACHE").strip(), "cache", "download"))
         (mirror / "python.tar").symlink_to(built_once("python-3.13-slim.tar", python_image))
         (mirror / "compose").symlink_to(conda_package("docker-compose=2") / "docker-compose")

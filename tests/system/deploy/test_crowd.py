@@ -26,10 +26,12 @@ SECONDS = 2  # of the page: it takes few visitors, and so little CPU time, to fi
 @pytest.mark.parametrize("memory", [GIGABYTE], ids=["1GB"])
 @pytest.mark.parametrize("server", PLACES)
 def test_busiest_day(project: Project, machines: Machines, server: str) -> None:
+    machines.preinstall()
     machines.boot(*ALL)
     add_pages(project)
     # Each overload and each new worker would otherwise begin with 30 s in which visitors give up.
-    project.append("mysite/crowd.py", "from litefs_django.server import admission\nadmission.BURST = 1")
+    project.append("mysite/crowd.py", "from litefs_django.server import admission")
+    project.append("mysite/crowd.py", "assert admission.BURST > 1\nadmission.BURST = 1")
     project.write(".env.production", f"WEB_CONCURRENCY=1\n{alert_variables('busy')}")
     if server == "asgi":
         project.append("mysite/settings.py", 'ASGI_APPLICATION = "mysite.asgi.application"')
@@ -49,7 +51,8 @@ def overload(machines: Machines, *numbers: int) -> Iterator[list[Visit]]:
 
     At the end, check that each write is saved or not, as its response says.
     """
-    capacity, path = PLACES["wsgi"] / SECONDS, f"{WAITS}?seconds={SECONDS}"
+    capacity = PLACES["wsgi"] / SECONDS
+    path = f"{WAITS}?seconds={SECONDS}"
     with Crowd(machines) as crowd:
         crowd.open_connections(80, *numbers)
         with crowd.arriving(2 * capacity, path, *numbers, writes=0.25) as visits:
@@ -138,7 +141,8 @@ def serve_slow_visitors(machines: Machines) -> None:
 
 
 def deploy_and_alert(project: Project, machines: Machines) -> None:
-    first, release = primary(machines), project.next_release()
+    first = primary(machines)
+    release = project.next_release()
     with visitors(machines, *ALL) as others, overload(machines, *ALL) as visits:
         project.deploy()
         assert [page(machines, number)["release"] for number in ALL] == [release] * 3

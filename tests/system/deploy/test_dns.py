@@ -92,6 +92,7 @@ def test_first_deploy_and_further_failures(project: Project, machines: Machines)
 
 
 def deploy_first(project: Project, machines: Machines) -> None:
+    machines.preinstall()
     machines.boot(1, 2, 3)
     variables = f"LITEFS_DNS_DDNS_SERVER={COMPUTER}\n{alert_variables('dns')}"
     project.write(".env.production", f"LITEFS_DNS_AUTH_TOKEN={TOKEN.replace('site', 'typo')}\n{variables}")
@@ -127,7 +128,8 @@ def hand_over(project: Project, machines: Machines, *options: str) -> None:
 
 
 def lose_the_primary(machines: Machines) -> int:
-    lost, began = primary(machines), time.monotonic()
+    lost = primary(machines)
+    began = time.monotonic()
     machines.cut_power(lost)
     wait_for_records(machines, *machines.running)
     print(f"The records changed {time.monotonic() - began:.1f} s after the power cut.")

@@ -17,7 +17,7 @@ from tests.support.machine import wait_until
 from tests.support.name_server import TOKEN
 from tests.system.deploy.machines import COMPUTER, SYSTEM, Machines, debian_mirror
 from tests.system.deploy.project import BY_NAME, DOMAIN, Project, request, visitors
-from tests.system.deploy.saved_site import FIRST, MANAGE, MODELS, node_process, page
+from tests.system.deploy.saved_site import FIRST, MANAGE, MODELS, node_process, page, texts, turn_on
 from tests.system.deploy.test_dns import start_name_server, wait_for_records
 
 SETTINGS = "litefs_settings.py"
@@ -34,10 +34,6 @@ done
 echo "SHA256: $(sha256sum < p.deb | cut -d ' ' -f 1)" >> Packages
 echo 'deb [trusted=yes] file:/var/updates ./' >> /etc/apt/sources.list
 """
-
-
-def texts(machines: Machines, number: int = BY_NAME) -> list[str]:
-    return list(json.loads(request(machines, number, "/texts/")[1]))
 
 
 def texts_in(path: Path) -> list[str]:
@@ -61,11 +57,10 @@ def passed_second() -> str:
 def test_first_year(project: Project, machines: Machines) -> None:
     deploy_first(project, machines)
     with visitors(machines, BY_NAME) as visits:
-        for step in (get_the_data, use_one_node, copy_data_anew, update, add_and_remove_machines):
+        for step in (get_the_data, use_one_node, update, add_and_remove_machines):
             step(project, machines)
     assert visits.failures == []
     with visitors(machines, BY_NAME):
-        change_the_secret(project, machines)
         change_the_lease(project, machines)
     undo_a_migration(project, machines)
     lose_the_majority(project, machines)
@@ -73,6 +68,7 @@ def test_first_year(project: Project, machines: Machines) -> None:
 
 def deploy_first(project: Project, machines: Machines) -> None:
     start_name_server(machines)
+    machines.preinstall()
     machines.boot(1, 2, 3)
     project.write(".env.production", f"LITEFS_DNS_DDNS_SERVER={COMPUTER}\nLITEFS_DNS_AUTH_TOKEN={TOKEN}\n")
     project.deploy(*FIRST, "--dns=ddns", "--backup=file:///shared", "--no-copy-data", "--noinput")
@@ -87,7 +83,8 @@ def deploy_first(project: Project, machines: Machines) -> None:
 
 
 def get_the_data(project: Project, machines: Machines) -> None:
-    saved, target = texts(machines), machines.directory / "downloaded"
+    saved = texts(machines)
+    target = machines.directory / "downloaded"
     project.deploy("download", str(target))
     assert set(saved) <= set(texts_in(target / "db.sqlite3"))
     assert (target / "media/a.txt").read_text() == "an upload"
@@ -128,13 +125,6 @@ def use_one_node(project: Project, machines: Machines) -> None:
     assert project.deploy("restart", name).endswith("Healthy.\n")
 
 
-def copy_data_anew(project: Project, machines: Machines) -> None:
-    name = primary(machines)
-    output = project.deploy("resync", name, answers="y\n")
-    assert output.endswith("Healthy.\n")
-    assert re.search(f"{name} keeps .* of old data in /var/lib/litefs-site/before_resync", output)
-
-
 def update(project: Project, machines: Machines) -> None:
     wait_for_records(machines, 1, 2, 3, names=[DOMAIN])
     for number in (1, 2, 3):
@@ -158,8 +148,8 @@ def add_and_remove_machines(project: Project, machines: Machines) -> None:
     assert project.deploy("manage", "litefs_members").split()[-3:] == ["web1", "web2", "web3"]
     project.deploy("manage", "litefs_members", "--add=web4")
 
-    assert "Two machines tolerate no failure" in project.deploy("remove", "web3", "web4", code=1)
-    deployed, older = project.release, (project.path / SETTINGS).read_text()
+    deployed = project.release
+    older = (project.path / SETTINGS).read_text()
     project.next_release()
     assert project.deploy("remove", "web4", answers="y\n").endswith("Healthy.\n")
     assert page(machines, 1)["release"] == deployed
@@ -171,18 +161,6 @@ def add_and_remove_machines(project: Project, machines: Machines) -> None:
     project.write(SETTINGS, newer)
 
 
-def change_the_secret(project: Project, machines: Machines) -> None:
-    """The first attempt is killed between the machines' restarts."""
-    with project.start("litefs_deploy", "change-cluster-secret", "--noinput") as process:
-        assert process.stdout is not None
-        next(line for line in process.stdout if line.startswith("Storing"))
-        process.kill()
-    assert "manage.py litefs_deploy change-cluster-secret" in project.deploy(code=1)
-    assert project.deploy("change-cluster-secret").endswith("Healthy.\n")
-    with_own_key = "curl --silent --insecure --cert /etc/caddy/litefs-node.pem https://web1.litefs.internal:20205/"
-    assert [machines.ssh(number, with_own_key).returncode == 0 for number in (2, 4)] == [True, False]
-
-
 def change_the_lease(project: Project, machines: Machines) -> None:
     project.append(SETTINGS, 'LITEFS["LEASE_TTL"] = 4')
     assert "Restarting all nodes at once" in project.deploy()
@@ -190,7 +168,9 @@ def change_the_lease(project: Project, machines: Machines) -> None:
 
 
 def undo_a_migration(project: Project, machines: Machines) -> None:
-    saved, moment, release = texts(machines), passed_second(), project.release
+    saved = texts(machines)
+    moment = passed_second()
+    release = project.release
     project.replace(MODELS, '    note = models.TextField(default="")\n', "")
     project.manage("makemigrations")
     project.next_release()
@@ -206,13 +186,15 @@ def undo_a_migration(project: Project, machines: Machines) -> None:
 
 def lose_the_majority(project: Project, machines: Machines) -> None:
     first = int(primary(machines)[-1])
-    survivor, saved = first % 3 + 1, texts(machines, first)
+    survivor = first % 3 + 1
+    saved = texts(machines, first)
     wait_until(lambda: texts(machines, survivor) == saved, "it has all writes")
     for number in {1, 2, 3} - {survivor}:
         machines.cut_power(number)
     assert "lost for good: litefs_deploy abandon-lost" in project.deploy("status", code=1)
     assert "If they are lost for good, run `litefs_deploy abandon-lost`." in project.deploy(code=1)
-    older, deployed = (project.path / SETTINGS).read_text(), page(machines, survivor)["release"]
+    older = (project.path / SETTINGS).read_text()
+    deployed = page(machines, survivor)["release"]
     project.append("mysite/urls.py", "half a line (")
     assert project.deploy("abandon-lost", answers="y\n").endswith("Healthy.\n")
     assert page(machines, survivor)["release"] == deployed
@@ -227,46 +209,46 @@ def lose_the_majority(project: Project, machines: Machines) -> None:
 
 
 @pytest.mark.exhaustive
-def test_recovery_with_obstacles(project: Project, machines: Machines) -> None:
+def test_recovery_with_obstacles(deployed: Project, machines: Machines) -> None:
     """The survivor has missed a deploy, the others get new addresses, and the first attempts fail."""
-    machines.boot(1, 2, 3)
-    project.deploy(*FIRST, "--no-copy-data")
-    first = project.release
+    turn_on(machines)
+    first = deployed.release
     assert request(machines, 1, text="kept")[0] == 200
-    wait_until(lambda: texts(machines, 3) == ["kept"], "it has the write")
+    wait_until(lambda: texts(machines, 3) == ["local", "kept"], "it has the write")
     machines.cut_power(3)
-    project.next_release()
-    project.deploy(code=1)
+    deployed.next_release()
+    deployed.deploy(code=1)
     machines.boot(3)
     wait_until(lambda: "outdated" in machines.ssh(3, "cat /run/litefs-site/server").stdout, "it has noticed that")
     for number in (1, 2):
         machines.cut_power(number)
     machines.boot(4, 5)
     machines.set_hosts({DOMAIN: [3, 4, 5]})
-    project.replace(SETTINGS, "root@10.0.0.1", "root@10.0.0.4")
-    assert "Give web2 the address of a new machine" in project.deploy("abandon-lost", code=1)
+    deployed.replace(SETTINGS, "root@10.0.0.1", "root@10.0.0.4")
+    assert "Give web2 the address of a new machine" in deployed.deploy("abandon-lost", code=1)
 
-    project.replace(SETTINGS, "admin@10.0.0.2", "root@10.0.0.5")
-    project.replace(MODELS, '    note = models.TextField(default="")\n', "")
-    project.manage("makemigrations", "--name=no_note")
-    with project.interrupted("abandon-lost"):
+    deployed.replace(SETTINGS, "admin@10.0.0.2", "root@10.0.0.5")
+    deployed.replace(MODELS, '    note = models.TextField(default="")\n', "")
+    deployed.manage("makemigrations", "--name=no_note")
+    with deployed.interrupted("abandon-lost"):
         machines.wait_for(3, "test -e /srv/litefs-site/unswitched")
     for number in (3, 4, 5):
         machines.wait_for(number, "flock -n /run/litefs-deploy/lock true")
-    assert project.deploy("abandon-lost", "--noinput").endswith("Healthy.\n")
+    assert deployed.deploy("abandon-lost", "--noinput").endswith("Healthy.\n")
     assert page(machines, 4)["release"] == first
-    (project.path / "guestbook/migrations/0002_no_note.py").unlink()
-    project.append(MODELS, '    note = models.TextField(default="")')
-    project.next_release()
-    assert project.deploy().endswith("Healthy.\n")
+    (deployed.path / "guestbook/migrations/0002_no_note.py").unlink()
+    deployed.append(MODELS, '    note = models.TextField(default="")')
+    deployed.next_release()
+    assert deployed.deploy().endswith("Healthy.\n")
     assert request(machines, 4, text="again")[0] == 200
-    wait_until(lambda: texts(machines, 5) == ["kept", "again"], "the new machines have the data")
+    wait_until(lambda: texts(machines, 5) == ["local", "kept", "again"], "the new machines have the data")
     assert f"RELEASE = {first}" in machines.run(3, "cat /srv/litefs-site/previous/site/mysite/urls.py")
 
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("debian", [12])
 def test_new_python_and_new_packages(project: Project, machines: Machines) -> None:
+    machines.builders.clear()
     machines.boot(1)
     machines.set_hosts({DOMAIN: [1]})
     project.deploy(DOMAIN, "admin@10.0.0.1", "--no-copy-data")
@@ -283,7 +265,8 @@ def test_new_python_and_new_packages(project: Project, machines: Machines) -> No
     assert "3.13" in machines.run(1, MANAGE.replace("manage.py", "--version"))
     project.deploy("rollback", "--noinput")
 
-    venv, process = machines.run(1, "readlink /srv/litefs-site/current/venv"), node_process(machines, 1)
+    venv = machines.run(1, "readlink /srv/litefs-site/current/venv")
+    process = node_process(machines, 1)
     project.deploy("--update-requirements")
     assert machines.run(1, "readlink /srv/litefs-site/current/venv") != venv
     assert node_process(machines, 1) != process

@@ -66,7 +66,7 @@ def check_firewall(machines: Machines) -> None:
 @pytest.mark.parametrize("release", since(FOURTH))
 def test_a_release_of_an_earlier_version_is_installed_again(project: Project, machines: Machines, release: str) -> None:
     machines.set_hosts({DOMAIN: [1]})
-    machines.builders.clear()
+    machines.preinstall()
     machines.boot(1)
     project.variables = {"PYTHONPATH": str(unpack(release, machines.directory / "released"))}
     project.deploy(*FIRST)

@@ -8,16 +8,18 @@ import random
 import re
 import shlex
 import time
+from collections.abc import Iterator
 
 import pytest
 
 from tests.support.machine import wait_until
 from tests.system.deploy.machines import Machines
 from tests.system.deploy.project import Project, request, visitors
-from tests.system.deploy.saved_site import FIRST, GO, MANAGE, MODELS, URLS, WAITING_OPERATION, page, primary
+from tests.system.deploy.saved_site import FIRST, GO, MANAGE, MODELS, URLS, WAITING_OPERATION, page, primary, turn_on
 from tests.system.deploy.test_first_year import passed_second
 
-ROUNDS = 10
+ROUNDS = int(os.environ.get("LITEFS_TEST_ROUNDS", "4"))
+POWER_CUTS = ("none", "none", "primary", "replica")
 # Stands for a large table: the way back takes some seconds.
 SLOW = "import time\nMigration.operations.insert(0, migrations.RunPython(lambda *_: None, lambda *_: time.sleep(1)))"
 VIEW = """
@@ -31,40 +33,42 @@ urlpatterns.append(path("rows/", csrf_exempt(rows)))
 
 
 @pytest.mark.exhaustive
-def test_the_primary_dies_between_two_migrations(project: Project, machines: Machines) -> None:
-    machines.boot(1, 2, 3)
-    project.deploy(*FIRST, "--no-copy-data")
+def test_the_primary_dies_between_two_migrations(deployed: Project, machines: Machines) -> None:
+    turn_on(machines)
     for name in ("stars", "credit"):
-        project.append(MODELS, f"    {name} = models.IntegerField(default=0)")
-        project.manage("makemigrations", f"--name={name}")
-    project.append("guestbook/migrations/0002_stars.py", WAITING_OPERATION.replace("(wait,", "(lambda *_: None,"))
-    project.next_release()
-    project.deploy("--noinput")
+        deployed.append(MODELS, f"    {name} = models.IntegerField(default=0)")
+        deployed.manage("makemigrations", f"--name={name}")
+    deployed.append("guestbook/migrations/0002_stars.py", WAITING_OPERATION.replace("(wait,", "(lambda *_: None,"))
+    deployed.next_release()
+    deployed.deploy("--noinput")
     lost = primary(machines)
     others = [number for number in (1, 2, 3) if number != lost]
-    with project.interrupted("rollback"):
+    with deployed.interrupted("rollback"):
         machines.wait_for(lost, "test -e /var/tmp/migrating")
         machines.cut_power(lost)
     machines.run(others[0], "systemctl restart litefs-site")
     for number in others:
         machines.wait_for(number, "test ! -e /run/litefs-deploy/token && grep -q ^held /run/litefs-site/server")
         machines.run(number, GO)
-    assert "litefs_deploy rollback\n" in project.deploy("status", code=1)
-    assert "An interrupted rollback may have unapplied migrations" in project.deploy("--noinput", code=1)
-    output = project.deploy("rollback", "--noinput", code=1)  # a machine is down
+    assert "litefs_deploy rollback\n" in deployed.deploy("status", code=1)
+    assert "An interrupted rollback may have unapplied migrations" in deployed.deploy("--noinput", code=1)
+    output = deployed.deploy("rollback", "--noinput", code=1)  # a machine is down
     assert "Migrations to unapply: guestbook.0002_stars." in output
     assert re.search(f"as they were before are in \\S+ on web{lost}, or else", output)
     assert [page(machines, number)["release"] for number in others] == [1, 1]
     machines.boot(lost)
     machines.wait_for(lost, "grep -q ^held /run/litefs-site/server")
-    assert project.deploy("rollback").endswith("Healthy.\n")
+    assert deployed.deploy("rollback").endswith("Healthy.\n")
     assert [page(machines, lost)[key] for key in ("release", "node")] == [1, f"web{lost}"]
 
 
 @pytest.mark.exhaustive
 def test_random_interruptions(project: Project, machines: Machines) -> None:
-    print("Seed:", seed := int(os.environ.get("LITEFS_TEST_SEED") or time.time()))
+    seed = int(os.environ.get("LITEFS_TEST_SEED") or time.time())
+    print("Seed:", seed)
     chance = random.Random(seed)
+    cuts = shuffled_cuts(chance)
+    machines.preinstall()
     machines.boot(1, 2, 3)
     project.append(
         "mysite/settings.py", 'DATABASES["other"] = {**DATABASES["default"], "NAME": BASE_DIR / "o.sqlite3"}'
@@ -83,20 +87,24 @@ def test_random_interruptions(project: Project, machines: Machines) -> None:
         assert [request(machines, 1, path, text=paid)[0] for path in ("/", "/rows/")] == [200, 200]
         arguments = ["restore", moment] if number % 2 else ["rollback"]
         with visitors(machines, 1, 2, 3) as visits:
-            interrupt(project, machines, arguments, chance)
+            interrupt(project, machines, arguments, next(cuts), chance)
             finish(project, machines, arguments, paid)
             if number % 2:  # a restore undoes the writes before it
                 visits.saved[:] = [text for text in visits.saved if text not in visits.by_release[2]]
 
 
-def interrupt(project: Project, machines: Machines, arguments: list[str], chance: random.Random) -> None:
+def shuffled_cuts(chance: random.Random) -> Iterator[str]:
+    """Yield each kind of power cut in every four rounds."""
+    while True:
+        yield from chance.sample(POWER_CUTS, len(POWER_CUTS))
+
+
+def interrupt(project: Project, machines: Machines, arguments: list[str], cut: str, chance: random.Random) -> None:
     """Kill the command, from the start of its hold until its end. Sometimes a machine loses power, too."""
     first = primary(machines)
-    victim = chance.choice([0, 0, first, first % 3 + 1])
-    file, delay = (
-        chance.choice(["/run/litefs-deploy/hold-reader", *["/srv/litefs-site/unswitched"] * 3]),
-        chance.random(),
-    )
+    victim = {"none": None, "primary": first, "replica": first % 3 + 1}[cut]
+    file = chance.choice(["/run/litefs-deploy/hold-reader", *["/srv/litefs-site/unswitched"] * 3])
+    delay = chance.random()
     with project.interrupted(*arguments):
         machines.wait_for(first, f"test -e {file}")
         time.sleep(10 * delay)

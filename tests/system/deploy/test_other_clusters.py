@@ -11,6 +11,7 @@ import pytest
 from tests.support.machine import wait_until
 from tests.system.deploy.machines import Machines
 from tests.system.deploy.project import DOMAIN, Project, alert_variables, received, request, visitors
+from tests.system.deploy.saved_site import texts
 from tests.system.deploy.test_first_year import passed_second, texts_in
 from tests.unit.deploy.test_commits import commit_all
 
@@ -43,12 +44,9 @@ urlpatterns.append(path("upload/", upload))
 """
 
 
-def texts(machines: Machines, number: int) -> list[str]:
-    return list(json.loads(request(machines, number, "/texts/")[1]))
-
-
 @pytest.mark.exhaustive
 def test_asgi_from_one_machine_to_three(project: Project, machines: Machines) -> None:
+    machines.preinstall()
     machines.boot(1, 2, 3)
     machines.set_hosts({DOMAIN: [1]})
     project.append("mysite/settings.py", 'ASGI_APPLICATION = "mysite.asgi.application"')
@@ -132,6 +130,7 @@ def undo_a_mistake(project: Project, machines: Machines) -> None:
 
 
 def test_loss_of_all_machines(project: Project, machines: Machines) -> None:
+    machines.preinstall()
     machines.boot(1, 2)
     machines.set_hosts({DOMAIN: [1]})
     machines.run(1, "install -d -m 777 /backup")
@@ -169,8 +168,10 @@ def test_loss_of_all_machines(project: Project, machines: Machines) -> None:
 
 @pytest.mark.exhaustive
 def test_witness_and_mistakes_around_the_loss_of_all_machines(project: Project, machines: Machines) -> None:
-    machines.later_system = None  # it has Caddy
-    machines.boot(1, 2, 3, 4)
+    machines.builders.clear()
+    machines.boot(1, 2, 3)
+    machines.later_system = None  # it has Caddy, which a witness must not get
+    machines.boot(4)
     machines.set_hosts({DOMAIN: [1]})
     machines.run(1, "install -d -m 777 /backup")
     project.replace("mysite/urls.py", "    last =", "    if 'LITEFS_OFFLINE_PATH' not in os.environ: 1 / 0\n    last =")

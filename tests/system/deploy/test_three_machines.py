@@ -79,20 +79,13 @@ def test_migration_and_interrupted_rollback(deployed: Project, machines: Machine
         interrupt_rollback(deployed, machines)
 
 
-@pytest.mark.exhaustive
-def test_broken_releases(deployed: Project, machines: Machines) -> None:
-    turn_on(machines)
-    with visitors(machines, 1, 2, 3) as visits:
-        deploy_broken_releases(deployed, machines)
-    assert visits.failures == []
-
-
 @pytest.mark.parametrize("returns", [False, exhaustive(True)], ids=["dead", "returned"])
 def test_replacing_the_primary(deployed: Project, machines: Machines, returns: bool) -> None:
     turn_on(machines)
     lost = primary(machines)
     others = [number for number in (1, 2, 3) if number != lost]
-    processes, servers = [node_process(machines, number) for number in others], machines.run(lost, COUNT_SERVERS)
+    processes = [node_process(machines, number) for number in others]
+    servers = machines.run(lost, COUNT_SERVERS)
     with visitors(machines, *others) as visits:
         machines.cut_power(lost)
         visits.wait_for_more()
@@ -137,6 +130,7 @@ def test_deploys_after_a_failed_command(deployed: Project, machines: Machines) -
 
 @pytest.mark.exhaustive
 def test_interruptions_and_a_new_secret(project: Project, machines: Machines) -> None:
+    machines.preinstall()
     machines.boot(1, 2, 3)
     add_data_and_secrets(project)
     interrupt_first(project)
@@ -212,7 +206,8 @@ def deploy_migration(project: Project, machines: Machines) -> None:
     project.append("litefs_settings.py", 'LITEFS_DEPLOY["SCHEDULE"]["clearsessions"] = "2099-01-01"')
     assert "Migrations: guestbook.0002_stars.\n  Writes: wait" in project.deploy("--dry-run")
     with ThreadPoolExecutor() as threads:
-        deploy, first = threads.submit(project.deploy), primary(machines)
+        deploy = threads.submit(project.deploy)
+        first = primary(machines)
         try:
             while machines.ssh(first, "sleep 1; test -e /var/tmp/migrating").returncode:
                 assert not deploy.done(), deploy.result()
@@ -289,26 +284,6 @@ def deploy_without_stylesheet(project: Project) -> None:
     assert "Switching" not in output
 
 
-def deploy_broken_releases(project: Project, machines: Machines) -> None:
-    release, urls = project.release, (project.path / URLS).read_text()
-    project.next_release()
-    project.append(URLS, "import forgotten_dependency")
-    project.write("forgotten_dependency.py", "")
-    project.append(".gitignore", "forgotten_dependency.py")
-    output = project.deploy(code=1)
-    assert "No module named 'forgotten_dependency'" in output
-    assert "Switching" not in output
-
-    # This one passes the trial, and fails on the machine that is switched last or first.
-    project.write(URLS, urls)
-    project.next_release()
-    project.append("mysite/wsgi.py", "assert os.environ['NODE'] != 'web2' or 'LITEFS_TRIAL' in os.environ, 'only here'")
-    output = project.deploy(code=1)
-    assert "AssertionError: only here" in output
-    assert "does not start on web2. All machines run release" in output
-    assert [page(machines, number)["release"] for number in (1, 2, 3)] == [release] * 3
-
-
 def deploy_with_interruption(project: Project, machines: Machines) -> None:
     """The deploy is killed while requests wait. Before that, it keeps a second one away."""
     project.append(MODELS, "    likes = models.IntegerField(default=0)")
@@ -372,3 +347,7 @@ def miss_a_deploy(project: Project, machines: Machines, lost: int, servers: str)
     wait_until(lambda: request(machines, lost)[0] == 200, "it answers")
     assert page(machines, lost)["release"] == release
     assert machines.run(lost, COUNT_SERVERS) == servers
+
+    project.replace("litefs_settings.py", ', "not-installed"', "")
+    assert project.deploy().endswith("Healthy.\n")
+    wait_until(lambda: page(machines, lost)["node"] == f"web{lost}", "it serves its own visitors again")

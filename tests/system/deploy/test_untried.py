@@ -27,6 +27,7 @@ Migration.operations.append(migrations.RunPython(count, count))
 
 @pytest.mark.exhaustive
 def test_a_migration_that_writes_a_file(project: Project, machines: Machines) -> None:
+    machines.preinstall()
     machines.boot(1)
     machines.set_hosts({DOMAIN: [1]})
     project.deploy(DOMAIN, "root@10.0.0.1", "--no-copy-data")

@@ -41,7 +41,7 @@ def current(machines: Machines) -> str:
 def deploy_with(release: str, project: Project, *numbers: int) -> None:
     """The project keeps that version until its `variables` are reset."""
     project.machines.set_hosts({DOMAIN: numbers})
-    project.machines.builders.clear()
+    project.machines.preinstall()
     project.machines.boot(*numbers)
     project.variables = {"PYTHONPATH": str(unpack(release, project.machines.directory / "released"))}
     project.deploy(DOMAIN, *(f"root@10.0.0.{number}" for number in numbers), "--no-copy-data")
@@ -75,7 +75,8 @@ def test_upgrade_and_rollback(project: Project, machines: Machines, release: str
 @pytest.mark.parametrize("debian", [12])
 @pytest.mark.parametrize("numbers", [[1], [1, 2, 3]], ids=["one", "three"])
 def test_files_are_rescued(project: Project, machines: Machines, numbers: list[int]) -> None:
-    middle, last = numbers[len(numbers) // 2], numbers[-1]
+    middle = numbers[len(numbers) // 2]
+    last = numbers[-1]
     deploy_without_list_of_files(project, *numbers)
     older = current(machines)
     as_site(machines, 1, "printf earlier > note.txt")
@@ -86,7 +87,8 @@ def test_files_are_rescued(project: Project, machines: Machines, numbers: list[i
     advice = re.findall(r"\t    (.*LITEFS_(?:ALERT|HEARTBEAT)_URL.*)", project.deploy("--dry-run"))
     project.append("litefs_settings.py", "\n".join(advice))
     project.write(".env.production", f"LITEFS_ALERT_URLS='json://{COMPUTER}/new typo://hunter2'\n")
-    old, settings = current(machines), (project.path / "litefs_settings.py").read_text()
+    old = current(machines)
+    settings = (project.path / "litefs_settings.py").read_text()
     for number in numbers:
         as_site(machines, number, "mkdir invoices; printf $NODE > invoices/1.pdf; touch -d 2001-01-01 invoices/1.pdf")
 
@@ -139,17 +141,16 @@ def test_deploy_repairs_a_caddy_that_systemd_has_given_up(project: Project, mach
 @pytest.mark.parametrize("release", since(FOURTH))
 def test_two_versions_take_turns(project: Project, machines: Machines, release: str) -> None:
     """This version finishes an interrupted rollback, also if the machines' version stores no intent."""
-    machines.builders.clear()
-    machines.boot(1, 2, 3)
-    project.variables = old = {"PYTHONPATH": str(unpack(release, machines.directory / "released"))}
-    project.deploy(DOMAIN, "root@10.0.0.1", "root@10.0.0.2", "root@10.0.0.3", "--no-copy-data")
+    deploy_with(release, project, 1, 2, 3)
+    old = project.variables
     project.append(MODELS, "    stars = models.IntegerField(default=3)")
     project.manage("makemigrations", "--name=stars")
     project.append("guestbook/migrations/0002_stars.py", WAITING_OPERATION.replace("(wait,", "(lambda *_: None,"))
     project.next_release()
     project.deploy("--noinput")
     with visitors(machines, 1, 2, 3) as visits:
-        project.variables, first = {}, primary(machines)
+        project.variables = {}
+        first = primary(machines)
         with project.interrupted("rollback"):
             machines.wait_for(first, "test -e /var/tmp/migrating")
         machines.run(first, GO)
@@ -199,6 +200,7 @@ def test_files_return_to_the_site(project: Project, machines: Machines) -> None:
 @pytest.mark.exhaustive
 def test_directories_are_copied_without_a_database(project: Project, machines: Machines) -> None:
     machines.set_hosts({DOMAIN: [1]})
+    machines.preinstall()
     machines.boot(1)
     printed = project.deploy(DOMAIN, "root@10.0.0.1", "--dry-run")
     project.write("litefs_settings.py", printed.split("==> litefs_settings.py <==\n")[1].split("\n==> ")[0])

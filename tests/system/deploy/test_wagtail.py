@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.deploy.machines import Machines, fill_with_wheels, run
+from tests.system.deploy.machines import Machines, cached_wheels, run
 from tests.system.deploy.project import DOMAIN, Project, request
 
 CACHES = {"default": {"BACKEND": "django.core.cache.backends.db.DatabaseCache", "LOCATION": "cache"}}
@@ -41,7 +41,7 @@ print(json.dumps({public.url: 200, private.url: 302} | dict.fromkeys(unsigned, 4
 @pytest.mark.exhaustive
 def test_shown_images_are_readable_and_documents_private(project: Project, machines: Machines, debian: int) -> None:
     requirements = [f"{name}=={metadata.version(name)}" for name in ("django", "wagtail")]
-    fill_with_wheels(machines.wheels, *requirements, debian=debian)
+    shutil.copytree(cached_wheels(*requirements, debian=debian), machines.wheels, dirs_exist_ok=True)
     site = Project(machines, "cms")
     run(
         "env",
@@ -59,6 +59,7 @@ def test_shown_images_are_readable_and_documents_private(project: Project, machi
     site.manage("migrate", "--verbosity=0")
     statuses = json.loads(site.manage("shell", f"--command={CONTENT}").splitlines()[-1])
     machines.set_hosts({DOMAIN: [1]})
+    machines.preinstall()
     machines.boot(1)
 
     output = site.deploy(DOMAIN, "root@10.0.0.1", answers="y\n")
