@@ -1,16 +1,19 @@
 """A plugin of pytest that decides which test may run again, and which may be left out.
 
 Only a test that has raised MachineTooSlow, and nothing else, runs again (`only_rerun` in pyproject.toml). With
-LITEFS_TEST_NO_SKIPS=1, a skipped test fails.
+LITEFS_TEST_NO_SKIPS=1, a skipped test fails. The summary names the versions for which the verdicts hold.
 """
 
 from __future__ import annotations
 
 import os
+import platform
+import sqlite3
 import sys
 from collections.abc import Generator
 from typing import TypeVar
 
+import django
 import pytest
 
 Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
@@ -62,6 +65,14 @@ def _without_skip(report: Report) -> Report:
         report.outcome = "failed"
         report.longrepr = f"LITEFS_TEST_NO_SKIPS=1 allows no skip. {report.longrepr[2]}"
     return report
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    terminalreporter.write_line(
+        f"Tested with Python {platform.python_version()}, Django {django.get_version()} "
+        f"and SQLite {sqlite3.sqlite_version}."
+    )
 
 
 @pytest.hookimpl(optionalhook=True, wrapper=True)

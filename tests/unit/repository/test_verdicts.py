@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import platform
 import subprocess
 import sys
 from pathlib import Path
 
+import django
 import pytest
 
 from tests.support.machine import ROOT
@@ -76,6 +78,12 @@ def passed(directory: Path, *options: str, no_skips: str) -> tuple[set[str], str
 def test_only_a_late_result_gets_a_second_chance(tmp_path: Path) -> None:
     names, output = passed(tmp_path, "-n", "1", no_skips="")
     assert names == {"test_late", "test_skipped", "test_module.py"}, output
+
+
+@pytest.mark.slow
+def test_the_summary_names_the_versions(tmp_path: Path) -> None:
+    _, output = passed(tmp_path, "-k", "skipped", no_skips="")
+    assert f"Tested with Python {platform.python_version()}, Django {django.get_version()} and SQLite 3." in output
 
 
 @pytest.mark.slow

@@ -1,0 +1,113 @@
+"""The tests that CI leaves out, in parts of at most 30 minutes on two cores.
+
+`.ci/run exhaustive` asks this program for the arguments of tox. It runs outside tox's environments, so it uses only
+Python's standard library.
+"""
+
+from __future__ import annotations
+
+import argparse
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class Tests:
+    """One run of pytest. It runs the tests in `paths` that are marked as exhaustive."""
+
+    environment: str
+    paths: list[str]
+    without: tuple[str, ...] = ()
+    workers: int = 1
+
+    @property
+    def arguments(self) -> list[str]:
+        arguments = ["-m", "exhaustive", *self.paths]
+        arguments += [f"--deselect={path}" for path in self.without]
+        if self.workers > 1:
+            arguments += ["-n", str(self.workers), "--dist", "worksteal"]
+        return arguments
+
+
+@dataclass(frozen=True)
+class Program:
+    """One run of an environment that has its own test runner."""
+
+    environment: str
+    arguments: list[str]
+
+
+def on_machines(*names: str, without: tuple[str, ...] = ()) -> Tests:
+    folder = "tests/system/deploy/"
+    return Tests("deploy", [folder + name for name in names], tuple(folder + name for name in without))
+
+
+# These keep the disk or the processor so busy that the leases of other tests would expire.
+HEAVY_FAULTS = (
+    "tests/faults/test_clock.py::test_the_primary_keeps_its_role_on_a_busy_machine",
+    "tests/faults/test_large.py",
+    "tests/faults/test_soak.py",
+)
+LONG_UPGRADES = ("test_upgrade.py::test_two_versions_take_turns", "test_upgrade.py::test_files_are_rescued")
+
+PARTS: dict[str, list[Tests | Program]] = {
+    "nodes, other programs and the package": [
+        Tests("tests", ["tests/unit", "tests/mount", "tests/cluster", "tests/system/programs"], workers=3),
+        Tests("third_party", ["tests/system/third_party"]),
+        Tests("package", ["tests/system/package"]),
+    ],
+    "faults": [
+        Tests("tests", ["tests/faults"], without=HEAVY_FAULTS, workers=2),
+    ],
+    "heavy faults and the soak test": [
+        Tests("tests", list(HEAVY_FAULTS)),
+        Program("soak", ["--minutes=5"]),
+    ],
+    "Django's own test suite": [
+        Program("django-suite", []),
+    ],
+    "machines: releases and operations": [
+        on_machines(
+            "test_three_machines.py", "test_operations.py", "test_untried.py", "test_refusals.py", "test_leaving.py"
+        ),
+    ],
+    "machines: interruptions and a large database": [
+        on_machines("test_interruptions.py", "test_large.py"),
+    ],
+    "machines: upgrades and installing": [
+        on_machines("test_upgrade.py", "test_installing.py", without=LONG_UPGRADES),
+    ],
+    "machines: two versions and rescued files": [
+        on_machines(*LONG_UPGRADES),
+    ],
+    "machines: the first year": [
+        on_machines("test_first_year.py"),
+    ],
+    "machines: other setups": [
+        on_machines("test_other_clusters.py", "test_balancer.py", "test_dns.py"),
+    ],
+    "machines: containers and Wagtail": [
+        on_machines("test_containers.py", "test_wagtail.py"),
+    ],
+    "machines: crowds": [
+        on_machines("test_crowd.py"),
+    ],
+}
+
+
+def main() -> None:
+    """Print the arguments of tox, one line for each run."""
+    titles = {str(number): title for number, title in enumerate(PARTS, start=1)}
+    parser = argparse.ArgumentParser(prog=".ci/run exhaustive", add_help=False)
+    parser.add_argument("number", nargs="?", metavar="N")
+    chosen = parser.parse_args().number
+    if chosen is not None and chosen not in titles:
+        choices = "".join(f"\n{number:>4}  {title}" for number, title in titles.items())
+        parser.error(f"There is no part {chosen!r}. Choose from:{choices}")
+    for number, title in titles.items():
+        if chosen in (None, number):
+            for run in PARTS[title]:
+                print("run", "-e", run.environment, "--", *run.arguments)
+
+
+if __name__ == "__main__":
+    main()
