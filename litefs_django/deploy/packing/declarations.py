@@ -106,7 +106,8 @@ def _read_files(names: Iterable[str], directory: Path, seen: set[Path]) -> list[
 def read_setup(directory: Path, seen: set[Path]) -> list[str]:
     """Return install_requires of setup.cfg or setup.py, without running the project's code."""
     parser = ConfigParser(interpolation=None)
-    parser.read(directory / "setup.cfg", encoding="utf-8")
+    if (directory / "setup.cfg").is_file():
+        parser.read_string(read_text(directory / "setup.cfg"), "setup.cfg")
     if (text := parser.get("options", "install_requires", fallback="")).startswith("file:"):
         return _read_files(map(str.strip, text.removeprefix("file:").split(",")), directory, seen)
     if text:

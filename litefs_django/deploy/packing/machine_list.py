@@ -8,6 +8,7 @@ import json
 import re
 import tarfile
 from collections.abc import Collection, Iterator
+from itertools import accumulate
 from pathlib import Path, PurePosixPath
 
 from litefs_django.deploy import layout
@@ -16,6 +17,7 @@ from litefs_django.deploy.packing.release import MANIFEST, Release, digest
 
 # Other settings, such as STORAGES, may also have a key that equals the name of a machine.
 _KEYS_OF_NODES = ("MACHINES", "NODES", "PRIORITY", "PUBLIC_URL")
+_BYTE_ORDER_MARK = "\ufeff"
 _Span = tuple[ast.expr | ast.stmt, ast.expr | ast.stmt]  # the first and the last part
 
 
@@ -55,17 +57,34 @@ def copy_without_machines(archive: Path, target: Path, names: Collection[str]) -
 
 def without_machines(text: str, names: Collection[str]) -> str:
     """Remove their entries in MACHINES and WITNESSES, and lines like LITEFS["NODES"][NAME]["PRIORITY"] = 0."""
-    module, source = ast.parse(text), text.encode()  # ast counts bytes
-    starts = [0, *(match.end() for match in re.finditer(b"\n", source))]
-    spans = [
-        (starts[first.lineno - 1] + first.col_offset, starts[(last.end_lineno or 0) - 1] + (last.end_col_offset or 0))
-        for first, last in (*_assignments(module, names), *_entries(module, names))
-    ]
+    # ast counts bytes, and does not count a byte order mark.
+    mark = _BYTE_ORDER_MARK if text.startswith(_BYTE_ORDER_MARK) else ""
+    code = text.removeprefix(mark)
+    module = ast.parse(code)
+    source = code.encode()
+    line_starts = [0, *accumulate(len(line) for line in source.splitlines(keepends=True))]
+    spans = []
+    for first, last in (*_assignments(module, names), *_entries(module, names)):
+        assert last.end_lineno is not None
+        assert last.end_col_offset is not None
+        start = line_starts[first.lineno - 1] + first.col_offset
+        end = line_starts[last.end_lineno - 1] + last.end_col_offset
+        spans.append((start, end))
+    # Cutting from the end keeps the other offsets valid.
     for start, end in sorted(spans, reverse=True):
-        before, after = source[:start], re.sub(rb"\A\s*,[ \t]*", b"", source[end:])
-        line, rest = before.rpartition(b"\n")[2], re.match(rb"[ \t]*(#.*)?\n", after)
-        source = before.removesuffix(line) + after[rest.end() :] if rest and not line.strip() else before + after
-    return source.decode()
+        source = _cut(source, start, end)
+    return mark + source.decode()
+
+
+def _cut(source: bytes, start: int, end: int) -> bytes:
+    """Remove these bytes and their comma. If at most a comment remains on the line, remove the line."""
+    before = source[:start]
+    after = re.sub(rb"\A\s*,[ \t]*", b"", source[end:])
+    start_of_line = re.split(rb"[\r\n]", before)[-1]
+    end_of_line = re.match(rb"[ \t]*(#[^\r\n]*)?(\r\n?|\n)", after)
+    if end_of_line and not start_of_line.strip():
+        return before.removesuffix(start_of_line) + after[end_of_line.end() :]
+    return before + after
 
 
 def _assignments(module: ast.Module, names: Collection[str]) -> Iterator[_Span]:

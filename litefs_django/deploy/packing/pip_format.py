@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import os
 import re
 from collections.abc import Iterable, Iterator
@@ -37,21 +38,46 @@ _PARTS = re.compile(
     r"(?P<target>.*?)(?:#[^\s\[]*)?(?P<rest>(?:\[[^]]*\])?(?:\s*;.*|\s+--.*)?)"
 )
 _OWN_EDITABLE = re.compile(r"^# Editable .*\(litefs.django==.*\n(#.*\n)*-e .*", re.MULTILINE)  # from "pip freeze"
+_COMMENT = re.compile(r"(^|\s)#.*")
+_DECLARED_ENCODING = re.compile(rb"#.*?coding[:=]\s*([-\w.]+)")
 
 
 def read_text(path: Path) -> str:
+    """Return the text of a user's file, with Unix line ends. Raise DeployError."""
     try:
-        data = path.read_bytes()
-        # "pip freeze" in PowerShell writes UTF-16.
-        return data.decode("utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig").replace("\r\n", "\n")
-    except (OSError, UnicodeError) as error:
+        return path.read_text(_find_encoding(path.read_bytes()))
+    except (OSError, UnicodeError, LookupError) as error:
         raise DeployError(f"{path} cannot be read: {getattr(error, 'strerror', error)}.") from error
+
+
+def _find_encoding(data: bytes) -> str:
+    """Follow pip, but never guess from the locale. "pip freeze" in PowerShell writes UTF-16."""
+    # UTF-32 comes first, because its mark can begin with that of UTF-16.
+    if data.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
+        return "utf-32"
+    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return "utf-16"
+    if data.startswith(codecs.BOM_UTF8):
+        return "utf-8-sig"
+    for line in data.splitlines()[:2]:
+        if declared := _DECLARED_ENCODING.match(line):
+            return declared[1].decode()
+    return "utf-8"
 
 
 def split_lines(text: str) -> list[str]:
     """Return the logical lines, without comments. As in pip, a line with only a comment is never continued."""
-    text = re.sub(r"(?m)^[ \t]*#.*", "", _OWN_EDITABLE.sub("", text)).replace("\\\n", "")
-    return [line for raw in text.splitlines() if (line := re.sub(r"\s#.*", "", raw).strip())]
+    joined = [""]
+    for line in _OWN_EDITABLE.sub("", text).splitlines():
+        if line.lstrip().startswith("#"):
+            joined.append("")
+        elif line.endswith("\\"):
+            joined[-1] += line.strip("\\")
+        else:
+            joined[-1] += line
+            joined.append("")
+    lines = [_COMMENT.sub("", line).strip() for line in joined]
+    return [line for line in lines if line]
 
 
 def read_lines(path: Path, root: Path, seen: set[Path]) -> Iterator[str]:
