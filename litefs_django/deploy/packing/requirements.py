@@ -22,6 +22,10 @@ from litefs_django.deploy.packing.declarations import Pyproject
 from litefs_django.deploy.packing.lock_files import LEFT_OUT
 from litefs_django.deploy.packing.pip_format import PLATFORMS, applies, local_path, may_apply, package_name, parse
 
+# The first versions that the tests do not run. Our workers extend their internals (docs/reference/patches.md). Before
+# 1.0, each minor version counts as a major one: uvicorn 0.36 has removed a method that its worker called.
+SERVER_LIMITS = ("gunicorn<28", "uvicorn<0.59", "uvicorn-worker<0.5")
+
 _OWN_REPOSITORY = re.compile(r"(-e\s*)?git\+\S*/litefs[-_]django(\.git)?(@[^\s#]*)?")
 _INSTALLS = re.compile(r"[^-]|-[er]|--(edit|requirem)")  # other lines only set options
 _OLDEST_PYTHON = (3, 11)
@@ -91,6 +95,11 @@ class Requirements:
         # Older workers call a method that uvicorn 0.36 has removed, and do not declare that limit.
         limit = ",<0.36" if self._pins_against(Requirement("uvicorn-worker>=0.4")) else ""
         return ["gunicorn>=21.2", f"uvicorn[standard]>=0.23{limit}", "uvicorn-worker>=0.2"]
+
+    @property
+    def server_limits(self) -> list[str]:
+        """The limits that the site's pins allow. The script `install` handles the pins that only pip can see."""
+        return [limit for limit in SERVER_LIMITS if not self._pins_against(Requirement(limit))]
 
     def conflicts(self, extras: Collection[str], *, is_asgi: bool) -> list[str]:
         """Return a text for each pin that litefs_django, with these extras, or its server cannot work with."""
