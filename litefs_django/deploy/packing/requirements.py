@@ -16,6 +16,7 @@ import django
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from litefs_django._litefs.install.extras import REQUIREMENTS
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.packing import dependency_files, pip_format
 from litefs_django.deploy.packing.declarations import Pyproject
@@ -27,6 +28,7 @@ from litefs_django.deploy.packing.pip_format import PLATFORMS, applies, local_pa
 SERVER_LIMITS = ("gunicorn<28", "uvicorn<0.59", "uvicorn-worker<0.5")
 
 _OWN_REPOSITORY = re.compile(r"(-e\s*)?git\+\S*/litefs[-_]django(\.git)?(@[^\s#]*)?")
+_DJANGO_PROMETHEUS_EXTRA = re.compile(r"\[[^]]*django[-_.]prometheus[^]]*\]", re.IGNORECASE)
 _INSTALLS = re.compile(r"[^-]|-[er]|--(edit|requirem)")  # other lines only set options
 _OLDEST_PYTHON = (3, 11)
 _COMPILER = ("gcc", "libc6-dev", "python3-dev")
@@ -171,10 +173,23 @@ def find_requirements(project: Path) -> Requirements:
 def _read_for_machines(root: Path, path: Path, project_name: str, used: set[Path]) -> tuple[Path, list[str]]:
     """Return the directory to deploy, and the lines for pip in that directory."""
     base = root if path.is_relative_to(root) else path.parent
-    lines = [line for line in dependency_files.read(root, path, used) if not _is_left_out(line, base, project_name)]
-    if any((local := local_path(line, base)) and not local.is_relative_to(root) for line in lines):
-        root = base  # with the other members of the workspace
+    lines = _without_own_package(dependency_files.read(root, path, used), base, project_name)
+    local_paths = [local_path(line, base) for line in lines]
+    if any(each and not each.is_relative_to(root) for each in local_paths):
+        # The machines also need the other members of the workspace.
+        root = base
     return root, [pip_format.relocate(line, base, root) for line in lines]
+
+
+def _without_own_package(lines: list[str], directory: Path, project_name: str) -> list[str]:
+    """Remove what the release itself provides. The settings select our extras, except for django-prometheus."""
+    left_out = [line for line in lines if _is_left_out(line, directory, project_name)]
+    kept = [line for line in lines if line not in left_out]
+    has_extra = any(_DJANGO_PROMETHEUS_EXTRA.search(line) for line in left_out)
+    # A file with hashes lists the package already, and pip would refuse a line without one.
+    if has_extra and not any("--hash" in line for line in kept):
+        kept.append(REQUIREMENTS["django_prometheus"])
+    return kept
 
 
 def _advice(source: str, ignored: Path) -> str:

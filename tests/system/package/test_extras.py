@@ -95,7 +95,8 @@ def serving(site: Installation, *arguments: str | Path) -> Iterator[None]:
 def test_each_extra_has_a_test() -> None:
     config = ConfigParser()
     config.read(ROOT / "setup.cfg")
-    assert [extra for extra in config["options.extras_require"] if f"test_{extra}" not in globals()] == ["build"]
+    extras = [name.replace("-", "_") for name in config["options.extras_require"]]
+    assert [extra for extra in extras if f"test_{extra}" not in globals()] == ["build"]
 
 
 def test_local(alone: Installation) -> None:
@@ -170,6 +171,19 @@ def test_prometheus(alone: Installation) -> None:
     add(alone, "settings.py", 'LITEFS["METRICS"] = {}')
     code = "import django.test\nprint(django.test.Client().get('/litefs/metrics').text)"
     assert "# TYPE litefs_" in on_node(alone, code)
+
+
+def test_django_prometheus(alone: Installation) -> None:
+    add(alone, "settings.py", 'LITEFS["METRICS"] = {}\nINSTALLED_APPS += ["django_prometheus"]')
+    code = """
+        import django.db, django.test
+        django.db.connection.cursor().execute("SELECT 1")
+        print(django.test.Client().get("/litefs/metrics").text)
+    """
+    assert 'django_db_execute_total{alias="default"' in on_node(alone, code)
+    # pip keeps any installed Django if no package limits its version.
+    code = "from importlib.metadata import requires\nprint(requires('django-prometheus'))"
+    assert "django" not in run(alone.python, "-c", code).lower()
 
 
 def test_alerts(alone: Installation) -> None:

@@ -172,3 +172,9 @@ def test_conflicts(tmp_path: Path, text: str, needed: str | None) -> None:
 def test_lacking(tmp_path: Path, text: str, is_lacking: bool) -> None:
     lacking = read(tmp_path, text).lacking(["pytest", "django", "yaml", "litefs_django", "tests", "json", "missing"])
     assert lacking == ([f"pytest=={pytest.__version__}"] if is_lacking else [])
+
+
+@pytest.mark.parametrize("own", ["litefs-django[{}] @ git+https://example.com/r", f"-e {PACKAGE.parent}[{{}}]"])
+def test_the_extra_for_django_prometheus(tmp_path: Path, own: str) -> None:
+    assert read(tmp_path, own.format("local,django-prometheus")).lines == ["django-prometheus==2.4.0"]
+    assert read(tmp_path, own.format("local,prometheus")).lines == []

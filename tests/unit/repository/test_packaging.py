@@ -41,7 +41,7 @@ def test_messages_and_manual_have_the_declared_extras() -> None:
     required = set(config["options"]["install_requires"].split())
     assert set(REQUIREMENTS.values()) - required == set(" ".join(extras.values()).split())
     table = section((ROOT / "docs/howto/install.md").read_text(), "Extras")
-    assert set(re.findall(r"^\| `(\w+)`", table, re.MULTILINE)) == set(extras)
+    assert set(re.findall(r"^\| `([\w-]+)`", table, re.MULTILINE)) == set(extras)
 
 
 def test_links_for_pypi() -> None:
