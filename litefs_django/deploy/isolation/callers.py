@@ -1,14 +1,17 @@
-"""Finds out from the stack which part of the site is running."""
+"""Finds out which part of the site is running, mostly from the stack of the calling thread."""
 
 from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from types import FrameType
+from typing import Any
 
 _AWAITED = ("django.core.handlers", "concurrent.futures", "multiprocessing.pool")  # modules whose threads do work
-_SIGNALS = {"emit_pre_migrate_signal": "pre_migrate", "emit_post_migrate_signal": "post_migrate"}
+
+_running_migrations: list[str] = []
 
 
 def is_loading_settings() -> bool:
@@ -43,14 +46,34 @@ def is_called_by(module: str) -> bool:
 
 
 def running_migration() -> str:
-    """Return the name of the migration that the main thread is applying, or ""."""
-    for frame in _frames(sys._current_frames().get(threading.main_thread().ident or 0)):
-        function = frame.f_code.co_name
-        if function == "apply_migration" and "migration" in frame.f_locals:
-            return str(frame.f_locals["migration"])
-        if function in _SIGNALS:
-            return f"a receiver of {_SIGNALS[function]}"
-    return ""
+    """Return the name of the migration that this process is applying, or "". A migration may start threads."""
+    try:
+        return _running_migrations[-1]
+    except IndexError:
+        return ""
+
+
+def track_migrations() -> None:
+    """Let `running_migration` know each migration, and the receivers that run before and after them."""
+    from django.db.migrations.executor import MigrationExecutor
+    from django.db.models.signals import post_migrate, pre_migrate
+
+    apply = MigrationExecutor.apply_migration
+
+    def apply_migration(self: MigrationExecutor, state: Any, migration: Any, *args: Any, **kwargs: Any) -> Any:
+        return _run_as(str(migration), apply, self, state, migration, *args, **kwargs)
+
+    MigrationExecutor.apply_migration = apply_migration  # type: ignore[method-assign]
+    pre_migrate.send = partial(_run_as, "a receiver of pre_migrate", pre_migrate.send)  # type: ignore[method-assign]
+    post_migrate.send = partial(_run_as, "a receiver of post_migrate", post_migrate.send)  # type: ignore[method-assign]
+
+
+def _run_as(name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    _running_migrations.append(name)
+    try:
+        return function(*args, **kwargs)
+    finally:
+        _running_migrations.remove(name)
 
 
 def _frames(frame: FrameType | None) -> Iterator[FrameType]:

@@ -65,6 +65,8 @@ def load_settings(isolation: Isolation, module: str, *, may_mount: bool = False)
         services.skip_log_servers()
         services.refuse_database_servers(isolation)
         libraries.explain_failed_migrations(isolation)
+    # This wrapper must be the outer one, because the explanation of a failure names its migration.
+    callers.track_migrations()
     return settings
 
 

@@ -36,7 +36,6 @@ def explain_failed_migrations(isolation: Isolation) -> None:
 
     apply = MigrationExecutor.apply_migration
 
-    # callers.running_migration() looks for these names.
     def apply_migration(self: MigrationExecutor, state: Any, migration: Any, *args: Any, **kwargs: Any) -> Any:
         with explaining_failure(isolation):
             return apply(self, state, migration, *args, **kwargs)

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import logging
 import re
-import sys
 import threading
 import time
-from types import ModuleType
 from typing import Any
 
 import pytest
@@ -190,18 +188,6 @@ for _ in range(100):
 """
     process = start_python(pair.replica, code)
     assert (process.communicate(timeout=60)[1], process.returncode) == ("", 0)
-
-
-def test_the_place_is_unknown_under_uwsgi(replica: DatabaseWrapper, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Uses a fake `uwsgi` module. sys._current_frames() can crash uWSGI's workers."""
-    monkeypatch.setitem(sys.modules, "uwsgi", ModuleType("uwsgi"))
-    connection: Any = raw(replica)
-    _cursor = connection.execute("SELECT 1")
-    connection.reads.cursors = dict.fromkeys(connection.reads.cursors, 0.0)
-    assert (
-        connection.reads.long_read()
-        == "The query was outside of a transaction, and the thread was at an unknown place."
-    )
 
 
 def test_a_cursor_ends_while_the_thread_looks_at_it(replica: DatabaseWrapper) -> None:

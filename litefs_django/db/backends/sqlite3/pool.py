@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import sqlite3
 import sys
-import threading
 import time
 from collections.abc import Hashable
 from contextlib import suppress
@@ -91,7 +90,6 @@ def take(key: Hashable) -> Entry | None:
             entry = entries.pop()
             with suppress(sqlite3.Error):
                 if run_locked(entry.connection.reads.statement_lock, _is_like_new, entry):
-                    entry.connection.reads.thread = threading.get_ident()
                     return entry
             entry.connection.close()
     return None

@@ -142,3 +142,18 @@ def test_a_refused_error_report_excuses_no_fault(site: Oracle, migration: str, e
     site.add_page(f"{report}; 1 / 0")
     found = rehearse(site)
     assert error in found["error"]
+
+
+def test_a_thread_belongs_to_the_part_that_has_started_it(site: Oracle) -> None:
+    receiver = f"""
+        from concurrent.futures import ThreadPoolExecutor
+        from django.db.models.signals import post_migrate
+        from shop import ways
+        def notify(**details):
+            ThreadPoolExecutor().submit(ways.attempt, ["tcp"], "", {site.port}).result()
+        post_migrate.connect(notify)
+    """
+    site.checkout.add({"shop/models.py": receiver})
+    site.add_migration("from shop import models; models.notify()")
+    parts = ["shop.0001_change", "a receiver of post_migrate"]
+    assert rehearse(site)["untried"] == [f"{part} was not tried, because {REASON}" for part in parts]

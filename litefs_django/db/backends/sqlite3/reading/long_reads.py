@@ -45,7 +45,6 @@ _LIBRARIES = tuple(
 class OpenReads:
     """The reads of a connection, which the watcher's thread can cancel.
 
-    - `thread`: the thread that uses the connection
     - `statement_lock`: held while SQLite runs a statement or fetches rows; take it with `run_locked`
     - `cursors`: the time of each cursor's last statement
     - `last_transaction`: time and place (file and line) of its BEGIN
@@ -68,7 +67,6 @@ class OpenReads:
         # For a cursor that is deleted. It can be closed already: a copy of `cursors` keeps its reference alive.
         cursors = self.cursors
         self.forget_cursor: Callable[[ref[Any]], object] = lambda cursor: cursors.pop(cursor, None)
-        self.thread = threading.get_ident()
 
     def begin_transaction(self) -> None:
         self.last_transaction = time.monotonic(), _place(sys._getframe(1))
@@ -102,12 +100,13 @@ class OpenReads:
         if self.was_in_transaction and self.canceled_transaction is not self.last_transaction:
             began, place = self.last_transaction
             return f"The transaction began at {place}." if began < before else None
-        for each, executed in self.cursors.copy().items():  # in Python 3.11, garbage collection can change it here
-            if executed < before and (cursor := each()) is not None and not cursor.is_canceled:
-                # sys._current_frames() can crash a uWSGI worker if a thread was started while the project was imported.
-                frames = {} if "uwsgi" in sys.modules else sys._current_frames()
-                place = _place(frames.get(self.thread))
-                return f"The query was outside of a transaction, and the thread was at {place}."
+        # In Python 3.11, garbage collection can change the dictionary during the loop.
+        for reference, executed in self.cursors.copy().items():
+            if executed >= before:
+                continue
+            cursor = reference()
+            if cursor is not None and not cursor.is_canceled:
+                return "The query was outside of a transaction."
         return None
 
     def cancel_reads(self) -> None:
@@ -151,14 +150,12 @@ class OpenReads:
             cursor.is_canceled = True
 
 
-def _place(frame: FrameType | None) -> str:
+def _place(frame: FrameType) -> str:
     """Return file and line of the innermost call in the project's own code."""
-    if not isinstance(frame, FrameType):
-        return "an unknown place"
     # Each BEGIN gets here, and each use of `f_code` calls the audit hooks.
     while str(frame.f_globals.get("__file__")).startswith(_LIBRARIES):
         caller = frame.f_back
-        if not isinstance(caller, FrameType):  # in Python 3.11, that of a running thread can be another object
+        if caller is None:
             break
         frame = caller
     return f"{frame.f_code.co_filename}:{frame.f_lineno}"
