@@ -103,25 +103,45 @@ def observe_duration(histogram: Histogram, began: float, *labels: str) -> None:
 
 
 def observe(histogram: Histogram, value: float, *labels: str) -> None:
-    update(lambda: (histogram.labels(*labels) if labels else histogram).observe(value))
+    if labels:
+        update(lambda: histogram.labels(*labels).observe(value))
+    else:
+        update(lambda: histogram.observe(value))
 
 
 def update(change: Callable[[], None]) -> None:
     try:
         change()
     except BaseException as error:
-        # In Python 3.14, a signal's exception can leave a lock of prometheus_client taken. Each write would then hang.
-        is_signal = sys.version_info >= (3, 14) and (isinstance(error, TimeoutError) or not isinstance(error, OSError))
-        for frame, _ in walk_tb(error.__traceback__) if is_signal else ():
-            names = frame.f_locals if frame.f_globals.get("__package__") == "prometheus_client" else {}
-            if lock := names.get("lock") or getattr(names.get("self"), "_lock", None):
-                try:
-                    lock.acquire(timeout=_ABANDONED)
-                finally:  # a second signal may end this wait
-                    with suppress(RuntimeError):
-                        lock.release()
+        # An OSError comes from the metric's file. Any other error may come from a signal handler.
+        may_be_signal = isinstance(error, TimeoutError) or not isinstance(error, OSError)
+        if sys.version_info >= (3, 14) and may_be_signal:
+            _release_abandoned_locks(error)
         if not isinstance(error, Exception):
             raise
+
+
+def _release_abandoned_locks(error: BaseException) -> None:
+    """Release the locks of prometheus_client that this exception has left taken. Each write would hang on them.
+
+    Python 3.14 can raise a signal's exception after `with lock` has taken the lock, and before the block begins.
+    """
+    for frame, _ in walk_tb(error.__traceback__):
+        if frame.f_globals.get("__package__") != "prometheus_client":
+            continue
+        # In multiprocess mode, all values share the variable `lock`.
+        lock = frame.f_locals.get("lock")
+        if lock is None:
+            lock = getattr(frame.f_locals.get("self"), "_lock", None)
+        if lock is None:
+            continue
+        try:
+            # Another thread may hold it rightly, but only for a moment.
+            lock.acquire(timeout=_ABANDONED)
+        finally:
+            # The lock may be free if a second signal has ended the wait.
+            with suppress(RuntimeError):
+                lock.release()
 
 
 def create_series(aliases: Iterable[str]) -> None:

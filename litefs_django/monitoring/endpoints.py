@@ -160,8 +160,9 @@ def access_problem(request: HttpRequest, settings: LiteFSSettings) -> str:
     if scheme.lower() == "bearer":
         is_valid = any(constant_time_compare(token.strip(), valid) for valid in settings.metrics.tokens)
         return "" if is_valid else 'The token is not the one in LITEFS["METRICS"]["TOKEN"].'
-    if header := next((name for name in _PROXY_HEADERS if name in request.headers), None):
-        return f"The request came through a proxy (header {header}). Send {_TOKEN}."
+    for header in _PROXY_HEADERS:
+        if header in request.headers:
+            return f"The request came through a proxy (header {header}). Send {_TOKEN}."
     address = _parse_address(request.META.get("REMOTE_ADDR") or "")
     if address is None:
         return f"The client's address is unknown, because the server listens on a Unix socket. Send {_TOKEN}."

@@ -54,7 +54,9 @@ def render(settings: LiteFSSettings) -> bytes:
     status = run_in_thread(node.status)
     answer = run_in_thread(LiteFSClient(ConfigGenerator(settings).local_url, _API_TIMEOUT).metrics)
     facts = gather_facts(settings, _API_TIMEOUT)
-    found, litefs = None, b""
+    # Without an answer of LiteFS, the other metrics are still served.
+    found = None
+    litefs = b""
     with suppress(LiteFSError, TimeoutError):
         found = status.result(_API_TIMEOUT)
     with suppress(LiteFSError, TimeoutError):
@@ -73,7 +75,8 @@ class NodeCollector(Collector):
         self._aliases = {database.name: database.alias for database in facts.settings.databases}
 
     def collect(self) -> Iterator[Metric]:
-        status, supervisor = self._status, self._facts.own
+        status = self._status
+        supervisor = self._facts.own
         yield _gauge("up", "1 if LiteFS responds on this node.", not status.error)
         yield _gauge("is_primary", "1 if this node is the primary.", status.is_primary)
         yield _gauge("lag_seconds", "Time since the last message from the primary.", status.lag)
@@ -81,7 +84,7 @@ class NodeCollector(Collector):
         yield _gauges("position", "Number of the last transaction (TXID) of each database.", "alias", txids)
         yield _gauge("free_disk_bytes", "Free space for LITEFS[DATA_PATH].", status.free_space)
         text = "Minimum difference between another node's clock and this node's, negative if the other one is behind."
-        clocks = {name: max(least, 0.0) + min(most, 0.0) for name, (least, most) in self._facts.clocks.items()}
+        clocks = {name: _nearest_to_zero(least, most) for name, (least, most) in self._facts.clocks.items()}
         yield _gauges("clock_offset_seconds", text, "node", clocks)
         yield from self._collect_problems()
         yield from self._collect_in_sync()
@@ -96,7 +99,10 @@ class NodeCollector(Collector):
             "Time without a primary. A replica counts it from 2 s after the last message from the primary.",
             supervisor.seconds_without_primary,
         )
-        own = [report for report in backup_reports(self._facts) if report.node == status.name]
+        yield from self._collect_backup()
+
+    def _collect_backup(self) -> Iterator[Metric]:
+        own = [report for report in backup_reports(self._facts) if report.node == self._status.name]
         reports = {self._aliases.get(report.database, report.database): report for report in own}
         for name, text, value in _BACKUP_METRICS:
             yield _gauges(f"backup_{name}", text, "alias", {alias: value(each) for alias, each in reports.items()})
@@ -127,6 +133,10 @@ class NodeCollector(Collector):
             if each.name in reasons:
                 family.add_metric([each.name, reasons[each.name].name.lower()], 1)
         yield family
+
+
+def _nearest_to_zero(least: float, most: float) -> float:
+    return max(least, 0.0) + min(most, 0.0)
 
 
 def _gauges(name: str, text: str, label: str, values: Mapping[str, float]) -> Metric:

@@ -86,7 +86,8 @@ def send_changes(
 
     `unhealthy_for` is how long the node has had problems, in seconds.
     """
-    primary, is_healthy = status.primary or sent.primary, sent.is_healthy
+    primary = status.primary or sent.primary
+    is_healthy = sent.is_healthy
     if not problems or unhealthy_for >= _PATIENCE:
         is_healthy = not problems
     if primary != sent.primary:
@@ -146,8 +147,12 @@ def _watch(settings: LiteFSSettings, path: Path) -> NoReturn:
         assert status is not None, "Django skips LiteFSMiddleware if LiteFS is disabled"
         problems = tuple(node_problems(settings, status))
         now = time.monotonic()
-        unhealthy_since = (unhealthy_since or now) if problems else None
-        state = send_changes(sent, status, problems, now - (unhealthy_since or now))
+        if not problems:
+            unhealthy_since = None
+        elif unhealthy_since is None:
+            unhealthy_since = now
+        unhealthy_for = 0.0 if unhealthy_since is None else now - unhealthy_since
+        state = send_changes(sent, status, problems, unhealthy_for)
         if state != sent:
             state.write(path)
             sent = state
@@ -176,7 +181,9 @@ def _after_fork_in_child() -> None:
 
 
 def _start_again(**kwargs: Any) -> None:
-    if request_started.disconnect(_start_again):
+    # Of several requests that start at once, only one disconnects the receiver.
+    is_first = request_started.disconnect(_start_again)
+    if is_first:
         _start_timer()
 
 

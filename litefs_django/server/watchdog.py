@@ -11,7 +11,6 @@ import time
 import traceback
 from collections import Counter, deque
 from contextlib import suppress
-from itertools import dropwhile, product
 from types import FrameType
 from typing import Any
 
@@ -39,8 +38,15 @@ _MANY_COMPUTING = 3
 _INTERVAL = 1.0
 _MEMORY = 60  # intervals
 _REPORT_EVERY = 5  # intervals
-# The functions that call the site's code in a thread.
-_ENTRIES = {("sync.py", "thread_handler"), *product(["wsgi_response.py"], ["_call", "_produce", "_close_result"])}
+# The files and functions that call the site's code in a thread. The first one is asgiref's.
+_ENTRIES = {
+    ("sync.py", "thread_handler"),
+    ("wsgi_response.py", "_call"),
+    ("wsgi_response.py", "_produce"),
+    ("wsgi_response.py", "_close_result"),
+}
+
+_Ages = dict[Ticket, float]
 
 
 class Watchdog:
@@ -54,13 +60,14 @@ class Watchdog:
         self._settings = settings
         self._checks = 0
         self._tuning = Tuning()
-        self._history = deque([(0, Counter[str]())], maxlen=_MEMORY)  # `refused`, and the time of each view
+        # For each check: `refused`, and the seconds that each view has used.
+        self._history = deque([(0, Counter[str]())], maxlen=_MEMORY)
         self._due_since: dict[Ticket, float] = {}
         self._next_log = 0.0
         self._logged: set[Ticket] = set()
 
     def start(self) -> None:
-        # gunicorn aborts a worker whose main thread hangs.
+        # gunicorn aborts a worker whose main thread hangs. faulthandler then prints the stacks, if stderr is open.
         with suppress(OSError, ValueError, RuntimeError):
             faulthandler.enable(sys.__stderr__ or 2)
         Loop("watchdog", self.check, _INTERVAL).start()
@@ -69,50 +76,83 @@ class Watchdog:
         now = time.monotonic()
         if not self._worker.alive:
             self._gate.stop_within(self._worker.cfg.graceful_timeout)
-        # The others may run forever, but not after their visitors have left.
-        self._due_since = {
-            ticket: ticket.began if _owes_response(ticket) else self._due_since.get(ticket, now)
-            for ticket in self._gate.admitted()
-            if _owes_response(ticket) or ticket.has_left()
-        }
-        ages = {ticket: now - since for ticket, since in self._due_since.items()}
-        slow = [it for it, age in ages.items() if age > SLOW]
-        hung = [it for it, age in ages.items() if age > HUNG]
-        # Requests that compute take long because they share the processor.
-        stuck = [it for it, age in ages.items() if age > STUCK and it.has_place and not self._gate.is_active(it)]
+        ages = self._update_ages(now)
         silence = now - self._gate.last_response
-        places = self._gate.places
-        views = {it.view.without_method for it in stuck}
-        is_blocked = len(stuck) >= places and (len(views) > 1 or places == 1)
         waits_for_primary = now < Extension.last_deadline
-        self.is_stuck = silence > STUCK and is_blocked and not waits_for_primary
-        self._report(ages, slow)
-        computing = [age for it, age in ages.items() if age > _MEASURED and self._gate.is_active(it)]
-        self._tuning.share_gil(len(computing))
-        self._tuning.save_memory(sum(ticket.is_download for ticket in self._gate.admitted()))
-        is_computing = any(age < SLOW for age in computing)
-        if self._settings is not None and (silence < 2 * _INTERVAL or is_computing):
+        self.is_stuck = silence > STUCK and self._is_blocked(ages) and not waits_for_primary
+        self._report_overload(ages)
+
+        computing = [ticket for ticket in _older_than(_MEASURED, ages) if self._gate.is_active(ticket)]
+        self._tune(computing)
+        has_just_responded = silence < 2 * _INTERVAL
+        if has_just_responded or any(ages[ticket] < SLOW for ticket in computing):
+            self._report_progress()
+
+        hung = _older_than(HUNG, ages)
+        if reason := self._reason_to_replace(hung):
+            self._replace_worker(reason, hung)
+        else:
+            self._log_slow(_older_than(SLOW, ages), now)
+
+    def _update_ages(self, now: float) -> _Ages:
+        """Return the seconds for which each request has been expected to end."""
+        due_since = {}
+        for ticket in self._gate.admitted():
+            if _owes_response(ticket):
+                due_since[ticket] = ticket.began
+            elif ticket.has_left():
+                # Such a request may run forever, but not after its visitor has left.
+                due_since[ticket] = self._due_since.get(ticket, now)
+        self._due_since = due_since
+        return {ticket: now - since for ticket, since in due_since.items()}
+
+    def _is_blocked(self, ages: _Ages) -> bool:
+        """Return True if stuck requests of several views have all places, or if one has the only place."""
+        # Requests that compute take long because they share the processor.
+        stuck = [ticket for ticket in _older_than(STUCK, ages) if ticket.has_place and not self._gate.is_active(ticket)]
+        if len(stuck) < self._gate.places:
+            return False
+        views = {ticket.view.without_method for ticket in stuck}
+        return len(views) > 1 or self._gate.places == 1
+
+    def _report_overload(self, ages: _Ages) -> None:
+        self._checks += 1
+        self._history.append((self.refused, self._gate.take_seconds()))
+        refused_before, _ = self._history[0]
+        refused = self.refused - refused_before
+        if not refused or self._settings is None or self._checks % _REPORT_EVERY != 0:
+            return
+        seconds = sum((each for _, each in self._history), Counter[str]())
+        for ticket, age in ages.items():
+            seconds.update({ticket.view.name: min(age, _MEMORY * _INTERVAL)})
+        slow_views = Counter(ticket.view.name for ticket in _older_than(SLOW, ages))
+        overload.record(self._settings.run_path, refused, seconds, slow_views)
+
+    def _report_progress(self) -> None:
+        """Let the supervisor count this server as busy if a health check times out."""
+        if self._settings is not None:
             overload.record_progress(self._settings.run_path)
-        if len(hung) >= min(MANY, places):
-            self._replace_worker("requests hang", hung)
-        elif sum(map(self._gate.is_active, hung)) >= _MANY_COMPUTING:
-            self._replace_worker("requests that hang keep the CPU busy", hung)
-        elif hung and longest_write() > HUNG:
-            self._replace_worker("a request that hangs blocks all writes", hung)
-        elif now >= self._next_log and not self._logged.issuperset(slow):
+
+    def _tune(self, computing: list[Ticket]) -> None:
+        self._tuning.share_gil(len(computing))
+        downloads = [ticket for ticket in self._gate.admitted() if ticket.is_download]
+        self._tuning.save_memory(len(downloads))
+
+    def _log_slow(self, slow: list[Ticket], now: float) -> None:
+        if now >= self._next_log and not self._logged.issuperset(slow):
             self._next_log = now + SLOW
             self._logged = set(slow)
             logger.warning("Requests have been running for more than %g s: %s", SLOW, _describe(slow))
 
-    def _report(self, ages: dict[Ticket, float], slow: list[Ticket]) -> None:
-        self._checks += 1
-        self._history.append((self.refused, self._gate.take_seconds()))
-        refused = self.refused - self._history[0][0]
-        if refused and self._settings is not None and self._checks % _REPORT_EVERY == 0:
-            seconds = sum((each for _, each in self._history), Counter[str]())
-            for ticket, age in ages.items():
-                seconds.update({ticket.view.name: min(age, _MEMORY * _INTERVAL)})
-            overload.record(self._settings.run_path, refused, seconds, Counter(it.view.name for it in slow))
+    def _reason_to_replace(self, hung: list[Ticket]) -> str | None:
+        if len(hung) >= min(MANY, self._gate.places):
+            return "requests hang"
+        computing = [ticket for ticket in hung if self._gate.is_active(ticket)]
+        if len(computing) >= _MANY_COMPUTING:
+            return "requests that hang keep the CPU busy"
+        if hung and longest_write() > HUNG:
+            return "a request that hangs blocks all writes"
+        return None
 
     def _replace_worker(self, reason: str, hung: list[Ticket]) -> None:
         """On SIGHUP, gunicorn starts new workers at once, and lets the old ones finish their requests."""
@@ -125,6 +165,10 @@ class Watchdog:
             os._exit(0)  # Python would wait for the threads
 
 
+def _older_than(seconds: float, ages: _Ages) -> list[Ticket]:
+    return [ticket for ticket, age in ages.items() if age > seconds]
+
+
 def _owes_response(ticket: Ticket) -> bool:
     """Return False for a stream, an async view, and an upgraded connection."""
     return ticket.has_place and not ticket.is_upgrade
@@ -133,14 +177,18 @@ def _owes_response(ticket: Ticket) -> bool:
 def _describe(tickets: list[Ticket]) -> str:
     """Return the views of these requests, and the stacks of all threads that run a request. Equal ones are joined."""
     views = Counter(ticket.view.name for ticket in tickets)
-    stacks = Counter(filter(None, map(_format_request_stack, sys._current_frames().values())))
+    # A thread that hangs cannot report its own place (docs/reference/patches.md).
+    formatted = [_format_request_stack(frame) for frame in sys._current_frames().values()]
+    stacks = Counter(stack for stack in formatted if stack)
     lines = [", ".join(f"{count} of {name}" for name, count in views.most_common())]
     lines += [f"Stack of {count} thread{pluralize(count)}:\n{stack}" for stack, count in stacks.most_common()]
     return "\n".join(lines)
 
 
 def _format_request_stack(frame: FrameType) -> str:
-    frames = dropwhile(
-        lambda it: (os.path.basename(it.filename), it.name) not in _ENTRIES, traceback.extract_stack(frame)
-    )
-    return "".join(traceback.format_list(list(frames)[1:])).rstrip()
+    """Return the site's part of a stack, or "" if this thread runs no request."""
+    calls = traceback.extract_stack(frame)
+    for index, call in enumerate(calls):
+        if (os.path.basename(call.filename), call.name) in _ENTRIES:
+            return "".join(traceback.format_list(calls[index + 1 :])).rstrip()
+    return ""

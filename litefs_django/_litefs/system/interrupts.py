@@ -41,14 +41,17 @@ def run_locked(lock: Any, work: Callable[..., T], *args: Any) -> T:
 
 
 def run_if_free(lock: Any, work: Callable[[], object]) -> bool:
-    """Do the same unless any thread, even this one, has the lock. Return True if `work` has run."""
+    """Call `work` with a threading.RLock, unless any thread, even this one, has it. Return True if `work` has run."""
 
     def run() -> bool:
-        if is_taken := bool(lock.acquire(blocking=False)):
+        is_taken: bool = lock.acquire(blocking=False)
+        if is_taken:
             work()
         return is_taken
 
-    return not lock._is_owned() and run_with_cleanup(lambda: _release(lock), run)
+    if lock._is_owned():
+        return False
+    return run_with_cleanup(lambda: _release(lock), run)
 
 
 def start_thread(thread: threading.Thread) -> None:
@@ -56,7 +59,8 @@ def start_thread(thread: threading.Thread) -> None:
     try:
         thread.start()
     except BaseException:
-        _release(threading._active_limbo_lock)  # type: ignore[attr-defined]  # each new thread needs it
+        # If start() has left this lock taken, no other thread could start or end.
+        _release(threading._active_limbo_lock)  # type: ignore[attr-defined]
         raise
 
 

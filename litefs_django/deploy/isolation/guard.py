@@ -144,7 +144,7 @@ class _Guard:
             raise _as_error(errno.EEXIST, path)
         if event == "os.remove" and not os.path.lexists(path):
             raise _as_error(errno.ENOENT, path)
-        if "/__pycache__" in path or path.startswith(sys.pycache_prefix or ()):
+        if "/__pycache__" in path or (sys.pycache_prefix and path.startswith(sys.pycache_prefix)):
             raise _as_error(errno.EACCES, path)  # Python continues without bytecode
         self._isolation.refuse("file", f"it changes {path}")
 

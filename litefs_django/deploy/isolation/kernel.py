@@ -46,7 +46,9 @@ def leave_network() -> bool:
     """Block the network for this thread and its descendants, or else at least TCP. Return True on success."""
     if sys.platform == "linux" and _enter_empty_network():
         return True
-    return _landlock_version() >= 4 and _restrict(struct.pack("QQ", 0, _CONNECT_TCP), {})
+    if _landlock_version() < 4:
+        return False
+    return _restrict(struct.pack("QQ", 0, _CONNECT_TCP), {})
 
 
 def count_refused_connections() -> int:
@@ -94,4 +96,5 @@ def _landlock_version() -> int:
 
 
 def _call(*arguments: int | bytes) -> int:
-    return int(ctypes.CDLL(None).syscall(*(ctypes.c_long(it) if isinstance(it, int) else it for it in arguments)))
+    values = [ctypes.c_long(each) if isinstance(each, int) else each for each in arguments]
+    return int(ctypes.CDLL(None).syscall(*values))

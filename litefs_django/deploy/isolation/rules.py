@@ -114,7 +114,10 @@ class Isolation:
         """Return a reason why failing settings might load with `has_online_settings`, or ""."""
         if self.has_online_settings:
             return ""
-        return next((it.reason for it in reversed(self.refusals()) if it.is_in_settings and it.kind != "file"), "")
+        for refusal in reversed(self.refusals()):
+            if refusal.is_in_settings and refusal.kind != "file":
+                return refusal.reason
+        return ""
 
     def attempts(self) -> list[Refusal]:
         """Return the refusals with their repetitions."""

@@ -7,7 +7,6 @@ import re
 import tomllib
 from collections.abc import Iterable, Iterator
 from configparser import ConfigParser
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -53,11 +52,15 @@ class Pyproject:
         return list(self._expand([*self.get("project.dependencies"), *own, *groups], []))
 
     def _expand(self, entries: Iterable[Any], seen: list[Any]) -> Iterator[str]:
-        for entry in (each for each in entries if each not in seen):
+        for entry in entries:
+            if entry in seen:
+                continue
             seen.append(entry)
             if isinstance(entry, dict):
                 yield from self._expand(self.get("dependency-groups")[entry["include-group"]], seen)
-            elif (requirement := parse(entry)) and requirement.name == self.name:
+                continue
+            requirement = parse(entry)
+            if requirement and requirement.name == self.name:
                 for extra in sorted(requirement.extras):
                     yield from self._expand(self.get("project.optional-dependencies")[extra], seen)
             else:
@@ -94,8 +97,10 @@ def from_table(table: dict[str, Any]) -> Iterator[str]:
     """Yield the unconditional requirements in a table of Poetry or Pipenv. ^ and ~ give only a lower bound."""
     for name, value in table.items():
         entry = value if isinstance(value, dict) else {"version": value}
-        if isinstance(version := entry.get("version"), str) and set(entry) <= {"version", "extras", "source", "index"}:
-            version = re.sub(r"^(?=\d)", "==", re.sub(r"^[~^](?=\d)", ">=", version))
+        version = entry.get("version")
+        if isinstance(version, str) and set(entry) <= {"version", "extras", "source", "index"}:
+            version = re.sub(r"^[~^](?=\d)", ">=", version)
+            version = re.sub(r"^(?=\d)", "==", version)
             yield name + version if parse(name + version) else name
 
 
@@ -108,18 +113,27 @@ def read_setup(directory: Path, seen: set[Path]) -> list[str]:
     parser = ConfigParser(interpolation=None)
     if (directory / "setup.cfg").is_file():
         parser.read_string(read_text(directory / "setup.cfg"), "setup.cfg")
-    if (text := parser.get("options", "install_requires", fallback="")).startswith("file:"):
+    text = parser.get("options", "install_requires", fallback="")
+    if text.startswith("file:"):
         return _read_files(map(str.strip, text.removeprefix("file:").split(",")), directory, seen)
     if text:
         extras = [parser.get("options.extras_require", name, fallback="") for name in PRODUCTION]
         return split_lines("\n".join([text, *extras]))
-    with suppress(DeployError, SyntaxError, ValueError, KeyError):
-        nodes = ast.walk(ast.parse(read_text(directory / "setup.py")))
-        arguments = {node.arg: node.value for node in nodes if isinstance(node, ast.keyword)}
-        optional = ast.literal_eval(arguments.get("extras_require", "{}"))
-        values = [ast.literal_eval(arguments["install_requires"]), *(optional.get(name, []) for name in PRODUCTION)]
-        return split_lines("\n".join(each if isinstance(each, str) else "\n".join(each) for each in values))
-    raise DeployError(
-        f"The dependencies of {directory} are computed when it is built. List them in requirements.txt there, "
-        'for example with "pip freeze --exclude-editable > requirements.txt".'
-    )
+    try:
+        return _read_setup_py(directory / "setup.py")
+    except (DeployError, SyntaxError, ValueError, KeyError):
+        raise DeployError(
+            f"The dependencies of {directory} are computed when it is built. List them in requirements.txt there, "
+            'for example with "pip freeze --exclude-editable > requirements.txt".'
+        ) from None
+
+
+def _read_setup_py(path: Path) -> list[str]:
+    nodes = ast.walk(ast.parse(read_text(path)))
+    arguments = {node.arg: node.value for node in nodes if isinstance(node, ast.keyword)}
+    extras = ast.literal_eval(arguments.get("extras_require", "{}"))
+    values = [ast.literal_eval(arguments["install_requires"])]
+    values += [extras.get(name, []) for name in PRODUCTION]
+    # setuptools accepts a text, or a list of lines.
+    texts = [value if isinstance(value, str) else "\n".join(value) for value in values]
+    return split_lines("\n".join(texts))

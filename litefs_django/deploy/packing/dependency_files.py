@@ -57,7 +57,9 @@ def _more_exact_files(path: Path) -> Iterator[Path]:
     """Yield the lock files of a pyproject.toml, or the files for production that include a requirements.txt."""
     directory = path.parent
     if path.name == "pyproject.toml":
-        yield from filter(None, [lock_files.workspace_lock(project := Pyproject(directory))])
+        project = Pyproject(directory)
+        if lock := lock_files.workspace_lock(project):
+            yield lock
         names = list(LOCKS)
         if not project.declared() and not project.poetry_table():
             names += _OTHERS
@@ -82,7 +84,9 @@ def read(directory: Path, path: Path, seen: set[Path]) -> list[str]:
             return LOCKS[path.name](path, Pyproject(directory))
         if path.name == "pyproject.toml":
             return Pyproject(directory).read_unlocked(seen)
-        return read_setup(directory, seen) if path.stem == "setup" else list(read_lines(path, directory, seen))
+        if path.stem == "setup":
+            return read_setup(directory, seen)
+        return list(read_lines(path, directory, seen))
     except (KeyError, TypeError, AttributeError, ValueError, configparser.Error) as error:
         raise DeployError(
             f"{path} cannot be read ({type(error).__name__}: {error}). Correct it, or replace it by a requirements.txt."

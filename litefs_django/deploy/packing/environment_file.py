@@ -7,7 +7,6 @@ import re
 import shlex
 import subprocess
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
 from pathlib import Path
 
 from litefs_django._litefs.system.paths import exists
@@ -51,14 +50,17 @@ def read_environment_file(
     variables = _all_variables(path)
     mistakes: list[str] = []
     for entry in _entries(path):
-        name, line = entry["name"], entry.string.count("\n", 0, entry.start()) + 1
+        name = entry["name"]
+        line = entry.string.count("\n", 0, entry.start()) + 1
+        doubt = _doubt(entry, variables) if name in variables else ""
         if entry["invalid"]:
             mistakes.append(f"{path}, line {line}: write NAME=value, NAME='value' or NAME=\"value\".")
         elif name in _RESERVED:
             mistakes.append(f"{path} sets {name}, which litefs_deploy sets itself. Remove that line.")
-        elif name and (doubt := _doubt(entry, variables)):
-            report = warn if (deployed or {}).get(name) == variables[name] else mistakes.append
-            report(f"{path}, line {line}: {name} {doubt}")
+        elif doubt and deployed and deployed.get(name) == variables[name]:
+            warn(f"{path}, line {line}: {name} {doubt}")
+        elif doubt:
+            mistakes.append(f"{path}, line {line}: {name} {doubt}")
         elif name and re.search(r"\$\{\w.*\}|\\\\", entry["single"] or ""):
             warn(f"{path}, line {line}: {name} keeps its ${{...}} and \\\\, which python-dotenv would replace.")
     if mistakes:
@@ -94,13 +96,16 @@ def _doubt(entry: re.Match[str], variables: Mapping[str, str]) -> str:
 
 def check_not_committed(path: Path) -> None:
     """Raise DeployError if the file is in a git repository that does not ignore it."""
-    with suppress(FileNotFoundError):  # there is no git
+    try:
         ended = subprocess.run(["git", "check-ignore", "--", path.name], cwd=path.parent, capture_output=True)
-        if ended.returncode == 1:
-            raise DeployError(
-                f"{path} contains secrets, but git does not ignore it. Add {path.name} to .gitignore. If it is "
-                f'committed, also run "git rm --cached {shlex.quote(path.name)}", and change the secrets.'
-            )
+    except FileNotFoundError:
+        # git is not installed.
+        return
+    if ended.returncode == 1:
+        raise DeployError(
+            f"{path} contains secrets, but git does not ignore it. Add {path.name} to .gitignore. If it is "
+            f'committed, also run "git rm --cached {shlex.quote(path.name)}", and change the secrets.'
+        )
 
 
 def create_environment_file(path: Path, variables: Mapping[str, str]) -> None:
@@ -127,7 +132,10 @@ def _as_line(name: str, variables: Mapping[str, str]) -> str:
     exact = [entry for entry in entries if entry and entry["name"] == name and _value(entry) == value]
     if not exact:
         raise DeployError(f"An environment file cannot hold the value of {name}. Nothing was written.")
-    return min(exact, key=lambda entry: bool(_doubt(entry, variables))).string
+    for entry in exact:
+        if not _doubt(entry, variables):
+            return entry.string
+    return exact[0].string
 
 
 def as_shell(variables: Mapping[str, str]) -> str:
@@ -136,4 +144,9 @@ def as_shell(variables: Mapping[str, str]) -> str:
 
 def from_shell(script: str) -> dict[str, str]:
     """Return the variables in a result of `as_shell`."""
-    return dict(word.partition("=")[::2] for word in shlex.split(script)[1::2])
+    variables = {}
+    # Every other word is "export".
+    for assignment in shlex.split(script)[1::2]:
+        name, _, value = assignment.partition("=")
+        variables[name] = value
+    return variables

@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator
 from importlib import metadata
 from pathlib import Path
+from types import ModuleType
 
 from django.conf import settings
 
@@ -34,7 +35,9 @@ def import_paths(project: Path, root: Path) -> list[str]:
 def _unsearched_directories(settings_package: str) -> Iterator[Path]:
     searched = {Path(each).resolve() for each in sys.path}
     for name, module in list(sys.modules.items()):
-        if "." not in name and type(module) is type(sys) and (file := vars(module).get("__file__")):
+        if "." in name or type(module) is not ModuleType:
+            continue
+        if file := vars(module).get("__file__"):
             package = Path(file).parent if Path(file).stem == "__init__" else Path(file).with_suffix("")
             # An import hook has found it, or the server needs it before any code of the site has run.
             if package.name == name and (package.parent.resolve() not in searched or name == settings_package):

@@ -35,17 +35,25 @@ def workspace_lock(member: Pyproject) -> Path | None:
     """Return the uv.lock of this project's workspace."""
     directory = member.path.parent
     for above in directory.parents:
-        if (lock := above / "uv.lock").is_file():
-            members, excluded = (
-                [path for pattern in Pyproject(above).get(key) if pattern != "." for path in above.glob(pattern)]
-                for key in ("tool.uv.workspace.members", "tool.uv.workspace.exclude")
-            )
+        lock = above / "uv.lock"
+        if lock.is_file():
+            members = _workspace_paths(above, "members")
+            excluded = _workspace_paths(above, "exclude")
             return lock if directory in members and directory not in excluded else None
     return None
 
 
+def _workspace_paths(workspace: Path, key: str) -> list[Path]:
+    paths: list[Path] = []
+    for pattern in Pyproject(workspace).get(f"tool.uv.workspace.{key}"):
+        if pattern != ".":
+            paths += workspace.glob(pattern)
+    return paths
+
+
 def read_uv(lock: Path, project: Pyproject) -> list[str]:
-    packages, workspace = read_toml(lock).get("package", []), Pyproject(lock.parent)
+    packages = read_toml(lock).get("package", [])
+    workspace = Pyproject(lock.parent)
     overridden = set(map(package_name, workspace.get("tool.uv.override-dependencies")))
     overridden |= set(map(package_name, map(str, workspace.get("tool.uv.exclude-dependencies"))))
     declared = [line for line in project.declared() if package_name(line) not in overridden]
@@ -61,8 +69,11 @@ def _export_uv(
 ) -> list[str]:
     command = ["uv", "export", "--frozen", "--no-default-groups", "--no-emit-project", "--no-editable", "--color=never"]
     command += [f"--extra={name}" for name in project.extras] + [f"--group={name}" for name in project.groups]
-    command += [] if project.path.parent == lock.parent else [f"--package={project.name}"]
-    lines = _export(lock, command if has_hashes else [*command, "--no-hashes"], 'Install uv, and run "uv lock".')
+    if project.path.parent != lock.parent:
+        command.append(f"--package={project.name}")
+    if not has_hashes:
+        command.append("--no-hashes")
+    lines = _export(lock, command, 'Install uv, and run "uv lock".')
     # The lock file may have a package only for development that the project now needs in production.
     exported = set(map(package_name, lines))
     selected = [each for each in packages if each["name"] in exported or "registry" not in each["source"]]
@@ -72,30 +83,37 @@ def _export_uv(
 
 def read_poetry(lock: Path, project: Pyproject) -> list[str]:
     """Poetry 2 cannot export without a plugin, but stores the groups and markers of each package."""
-    packages = [it for it in read_toml(lock).get("package", []) if {*it.get("groups", ["main"])} & {*_POETRY_GROUPS}]
+    locked = read_toml(lock).get("package", [])
+    packages = [each for each in locked if set(each.get("groups", ["main"])).intersection(_POETRY_GROUPS)]
     _check_current(lock, [*project.declared(), *from_table(project.poetry_table())], packages, "poetry lock")
-    indexed = [it | {"index": it["source"]["url"]} for it in packages if it.get("source", {}).get("type") == "legacy"]
+    # Poetry calls each index except PyPI "legacy".
+    private = [each for each in packages if each.get("source", {}).get("type") == "legacy"]
+    indexed = [each | {"index": each["source"]["url"]} for each in private]
     if any("groups" not in each for each in packages):
         return _export_poetry(lock, project, has_hashes=bool(indexed))
-    return _with_indexes(lock, [line for it in packages for line in _poetry_line(it, bool(indexed))], indexed)
+    lines = [line for each in packages for line in _poetry_line(each, has_hashes=bool(indexed))]
+    return _with_indexes(lock, lines, indexed)
 
 
 def _export_poetry(lock: Path, project: Pyproject, has_hashes: bool) -> list[str]:
-    command = ["poetry", "export", "--no-ansi", *([] if has_hashes else ["--without-hashes"])]
+    command = ["poetry", "export", "--no-ansi"]
+    if not has_hashes:
+        command.append("--without-hashes")
     command += [f"--with={name}" for name in PRODUCTION if name in project.get("tool.poetry.group")]
     command += [f"--extras={name}" for name in PRODUCTION if name in project.get("tool.poetry.extras")]
     return _export(lock, command, 'Run "poetry lock" with Poetry 2 or later, which keeps the locked versions.')
 
 
 def _poetry_line(package: _Table, has_hashes: bool) -> Iterator[str]:
-    source, marker = package.get("source", {}), package.get("markers", "")
+    source = package.get("source", {})
+    marker = package.get("markers", "")
     if isinstance(marker, dict):
         markers = [marker.get(group) for group in package["groups"] if group in _POETRY_GROUPS]
         marker = " or ".join(f"({each})" for each in markers) if all(markers) else ""
     place = source["url"] if source.get("type") in ("directory", "file", "url") else ""
     if source.get("type") == "git":
         place = _repository("git", source["url"], source["resolved_reference"])
-    hashes = [file["hash"] for file in package.get("files", ()) if has_hashes]
+    hashes = [file["hash"] for file in package.get("files", ())] if has_hashes else []
     return _line(_target(package, place, source.get("subdirectory")), marker, hashes)
 
 
@@ -111,12 +129,13 @@ def read_pipenv(lock: Path, project: Pyproject) -> list[str]:
     _check_current(lock, [*declared, *project.get("project.dependencies")], packages, "pipenv lock, or remove it")
     urls = [re.sub(r"\$(\w+)", r"${\1}", source["url"]) for source in content.get("_meta", {}).get("sources", ())]
     lines = [*_index_options("--index-url", urls[:1]), *_index_options("--extra-index-url", urls[1:])]
+    needs_hashes = len(urls) > 1
     for package in packages:
         place = package.get("path") or package.get("file", "")
         for system in {"git", "hg", "svn", "bzr"} & set(package):
             place = _repository(system, package[system], package["ref"])
-        hashes = package.get("hashes", ()) if urls[1:] else ()
-        if urls[1:] and not hashes and not place:
+        hashes = package.get("hashes", ()) if needs_hashes else ()
+        if needs_hashes and not hashes and not place:
             raise _as_missing_hash(lock, package["name"])
         if place != ".":
             lines += _line(_target(package, place, package.get("subdirectory")), package.get("markers", ""), hashes)
@@ -128,12 +147,15 @@ def read_pylock(lock: Path, project: Pyproject) -> list[str]:
     content = read_toml(lock)
     if not content["lock-version"].startswith("1."):
         raise ValueError(f"unknown lock-version {content['lock-version']}")
-    packages, groups = content["packages"], [*content.get("default-groups", ()), *PRODUCTION]
+    packages = content["packages"]
+    groups = [*content.get("default-groups", ()), *PRODUCTION]
     _check_current(lock, project.get("project.dependencies"), packages, "the tool that wrote it")
     indexed = [each for each in packages if "index" in each]
     is_private = _has_private_index(indexed)
-    # Without the name of its index, any package may be private.
-    lines = [line for it in packages for line in _pylock_line(it, groups, is_private or "index" not in it)]
+    lines: list[str] = []
+    for package in packages:
+        # Without the name of its index, any package may be private.
+        lines += _pylock_line(package, groups, has_hashes=is_private or "index" not in package)
     return _with_indexes(lock, lines, indexed) if is_private else lines
 
 
@@ -180,19 +202,25 @@ def _target(package: _Table, place: str, subdirectory: str | None) -> str:
     if not place:
         return f"{package['name']}=={package['version']}"
     url = place if ":" in place else f"file:{place}"
-    return f"{package['name']} @ {url}{f'#subdirectory={subdirectory}' if subdirectory else ''}"
+    if subdirectory:
+        url += f"#subdirectory={subdirectory}"
+    return f"{package['name']} @ {url}"
 
 
 def _line(target: str, marker: str, hashes: Iterable[str], selected: Collection[str] = PRODUCTION) -> Iterator[str]:
     """Yield the line if a machine may need it. `selected` has the names of the extras and groups to install."""
 
     def as_constant(test: re.Match[str]) -> str:
-        is_true = ((test["extra"] or test["name"]) in selected) != bool(test["sign"] == "!" or test["not"])
+        """Replace a test for an extra or a group, which pip cannot evaluate. Markers have no True and False."""
+        is_true = (test["extra"] or test["name"]) in selected
+        if test["sign"] == "!" or test["not"]:
+            is_true = not is_true
         return 'python_version >= "3"' if is_true else 'python_version < "3"'
 
     marker = _SELECTION.sub(as_constant, marker)
     if not marker or any(map(Marker(marker).evaluate, PLATFORMS)):
-        yield target + (f" ; {marker}" if marker else "") + "".join(f" --hash={each}" for each in hashes)
+        line = f"{target} ; {marker}" if marker else target
+        yield line + "".join(f" --hash={each}" for each in hashes)
 
 
 def _files(package: _Table) -> list[_Table]:
@@ -215,18 +243,27 @@ def _with_indexes(lock: Path, lines: list[str], packages: list[_Table]) -> list[
     result: list[str] = []
     for line in lines:
         wanted = parse(line)
-        if wanted and (package := by_pin.get((canonicalize_name(wanted.name), str(wanted.specifier)))):
-            if wanted.name in LEFT_OUT:
-                continue
+        package = by_pin.get((canonicalize_name(wanted.name), str(wanted.specifier))) if wanted else None
+        if wanted is None or package is None:
+            result.append(line)
+        elif wanted.name not in LEFT_OUT:
             urls.add(package["index"])
-            if "--hash=" not in line:
-                places = [file.get("url") or str(Path(package["index"], file["path"])) for file in _files(package)]
-                if not (portable := [each for each in places if each.endswith(("-none-any.whl", ".tar.gz"))]):
-                    raise _as_missing_hash(lock, wanted.name)
-                result += _line(_target(package, portable[0], None), str(wanted.marker or ""), ())
-                continue
-        result.append(line)
+            if "--hash=" in line:
+                result.append(line)
+            else:
+                # Without a hash, only the file's URL keeps a public package from replacing this one.
+                target = _target(package, _portable_file(lock, package), None)
+                result += _line(target, str(wanted.marker or ""), ())
     return [*_index_options("--extra-index-url", sorted(urls)), *result]
+
+
+def _portable_file(lock: Path, package: _Table) -> str:
+    """Return the URL or path of a file that each kind of machine can install."""
+    for file in _files(package):
+        place = file.get("url") or str(Path(package["index"], file["path"]))
+        if place.endswith(("-none-any.whl", ".tar.gz")):
+            return place
+    raise _as_missing_hash(lock, canonicalize_name(package["name"]))
 
 
 def _index_options(option: str, urls: list[str]) -> Iterator[str]:

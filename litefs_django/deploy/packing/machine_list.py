@@ -24,13 +24,15 @@ _Span = tuple[ast.expr | ast.stmt, ast.expr | ast.stmt]  # the first and the las
 def copy_without_machines(archive: Path, target: Path, names: Collection[str]) -> Release:
     """Write a release with the same code, packages and variables. Any version may have packed the `archive`."""
     old = Release.read(archive)
-    nodes, readers = ([name for name in each if name not in names] for each in (old.nodes, old.readers))
+    nodes = [name for name in old.nodes if name not in names]
+    readers = [name for name in old.readers if name not in names]
     fingerprint = digest(old.fingerprint, nodes)
     fields = {"id": digest(old.id, nodes), "fingerprint": fingerprint, "nodes": nodes, "readers": readers}
     has_new_settings = False
     with tarfile.open(archive) as source, tarfile.open(target, "w:gz", compresslevel=3) as tar:
         for entry in source:
-            path, file = PurePosixPath(entry.name), source.extractfile(entry)
+            path = PurePosixPath(entry.name)
+            file = source.extractfile(entry)
             assert file is not None
             if entry.name == MANIFEST:
                 text = json.dumps(json.load(file) | fields)
@@ -40,8 +42,10 @@ def copy_without_machines(archive: Path, target: Path, names: Collection[str]) -
                 peers = "|".join(re.escape(f"{name}{layout.HOST_SUFFIX}:{layout.PROXY_PORT}") for name in names)
                 text = re.sub(f" (?:{peers})", "", file.read().decode())
             elif path.name == layout.SETTINGS_FILE:
-                text = without_machines(before := file.read().decode(), names)
-                has_new_settings |= text != before
+                before = file.read().decode()
+                text = without_machines(before, names)
+                if text != before:
+                    has_new_settings = True
             else:
                 tar.addfile(entry, file)
                 continue

@@ -49,8 +49,10 @@ def make_wheel() -> bytes:
 def litefs_for(architecture: str) -> Path:
     """Return LiteFS for Linux on this processor ("x86_64"). Build it once if this computer has none."""
     if (sys.platform, platform.machine()) == ("linux", architecture):
+        # A missing or wrong program is built below.
         with suppress(BinaryError):
-            binary.verify(found := binary.find(None))
+            found = binary.find(None)
+            binary.verify(found)
             return found
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "litefs_django"
     target = cache / f"litefs-{binary.VERSION}-linux-{architecture}"

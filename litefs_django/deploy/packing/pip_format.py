@@ -6,7 +6,6 @@ import codecs
 import os
 import re
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from pathlib import Path
 from urllib.parse import unquote
 
@@ -94,17 +93,25 @@ def read_lines(path: Path, root: Path, seen: set[Path]) -> Iterator[str]:
                 yield f"-c site/{other.relative_to(root.resolve()).as_posix()}"  # relative to the file for pip
             else:
                 raise DeployError(f"{path} names {other}, which is outside of the project. Move it into {root}.")
-        elif (parts := _parts(line))["links"] and os.path.isdir(links := path.parent / parts["target"]):
-            yield line if os.path.isabs(parts["target"]) else f"--find-links {os.path.relpath(links, root)}"
         else:
-            yield line
+            yield _relocate_links(line, path.parent, root)
+
+
+def _relocate_links(line: str, directory: Path, root: Path) -> str:
+    """Make the path of --find-links relative to `root`. pip looks for it beside the requirements file first."""
+    parts = _parts(line)
+    links = directory / parts["target"]
+    if parts["links"] and os.path.isdir(links) and not os.path.isabs(parts["target"]):
+        return f"--find-links {os.path.relpath(links, root)}"
+    return line
 
 
 def read_constraints(lines: Iterable[str], root: Path, seen: set[Path]) -> Iterator[str]:
     """Yield the lines of the constraints files that these lines name."""
     for line in lines:
         if line.startswith("-c site/"):
-            yield from (found := list(read_lines(root / line.removeprefix("-c site/"), root, seen)))
+            found = list(read_lines(root / line.removeprefix("-c site/"), root, seen))
+            yield from found
             yield from read_constraints(found, root, seen)
 
 
@@ -131,14 +138,16 @@ def relocate(line: str, directory: Path, root: Path) -> str:
 
     The result is never editable: later releases share the environment, so it must not refer to the files of this one.
     """
-    path, parts = local_path(line, directory), _parts(line)
+    path = local_path(line, directory)
+    parts = _parts(line)
     if path is None:
         return line
     if not path.is_relative_to(root) and path.resolve().is_relative_to(root.resolve()):
         path = root / path.resolve().relative_to(root.resolve())
     if path.is_relative_to(root):
         name = "." if path == root else f"./{path.relative_to(root).as_posix()}"
-        return f"{'--find-links ' if parts['links'] else ''}{name}{parts['extras'] or ''}{parts['rest']}"
+        option = "--find-links " if parts["links"] else ""
+        return f"{option}{name}{parts['extras'] or ''}{parts['rest']}"
     exists = os.path.exists(path)
     if parts["target"].startswith("/") and (parts["links"] or (path.name.endswith(_ARCHIVES) and not exists)):
         return line  # may be on the machines
@@ -150,20 +159,26 @@ def relocate(line: str, directory: Path, root: Path) -> str:
 
 def parse(line: str) -> Requirement | None:
     """Return None for an option, and for a path or URL without a name."""
-    if local_path(line, Path()) is None:
-        with suppress(InvalidRequirement):
-            requirement = Requirement(re.split(r"\s+--", line)[0])
-            requirement.name = canonicalize_name(requirement.name)
-            return requirement
-    return None
+    if local_path(line, Path()) is not None:
+        return None
+    without_options = re.split(r"\s+--", line)[0]
+    try:
+        requirement = Requirement(without_options)
+    except InvalidRequirement:
+        return None
+    requirement.name = canonicalize_name(requirement.name)
+    return requirement
 
 
 def package_name(line: str) -> str:
     """Return the normalized name of the package, or "" if the line does not show it."""
     if requirement := parse(line):
         return requirement.name
-    found = re.search(r"[#&]egg=([\w.-]+)|([\w.]+)-\d[^/]*\.(?:whl|tar\.gz)\b", line)
-    return canonicalize_name(_parts(line)["name"] or (found[1] or found[2] if found else ""))
+    if name := _parts(line)["name"]:
+        return canonicalize_name(name)
+    if found := re.search(r"[#&]egg=(?P<egg>[\w.-]+)|(?P<file>[\w.]+)-\d[^/]*\.(?:whl|tar\.gz)\b", line):
+        return canonicalize_name(found["egg"] or found["file"])
+    return ""
 
 
 def applies(requirement: Requirement, platform: dict[str, str], extras: Iterable[str] = ()) -> bool:

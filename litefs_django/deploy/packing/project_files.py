@@ -62,7 +62,8 @@ class ProjectFiles:
             yield path
         elif os.path.isdir(path) and path.resolve() not in (self._uploads, *(it.resolve() for it in path.parents)):
             for each in sorted(path.glob("[!.]*")):
-                yield from () if each.name == "node_modules" else self.left_out(each)
+                if each.name != "node_modules":
+                    yield from self.left_out(each)
 
     def _is_never(self, path: Path) -> bool:
         is_environment = os.path.exists(path / "pyvenv.cfg") or os.path.exists(path / "conda-meta")
@@ -79,7 +80,8 @@ class ProjectFiles:
     def _walk(self, directory: Path, above: tuple[Path, ...], inherited: _Choice) -> Iterator[Path]:
         for path in filterfalse(self._is_never, directory.iterdir()):
             real = Path(os.path.realpath(path))
-            if (choice := self._choose(path, real, inherited)) == "left out" and path not in self._above_included:
+            choice = self._choose(path, real, inherited)
+            if choice == "left out" and path not in self._above_included:
                 continue
             if path.is_file():
                 yield path

@@ -8,6 +8,7 @@ import io
 import json
 import os
 import shlex
+import stat
 import tarfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -63,7 +64,7 @@ class Release:
     # These are not part of the id, so a new commit of the same files is the same release.
     commit: str = ""
     has_uncommitted_changes: bool = False
-    packed_at: int = 0  # a Unix time; 0 before format 9
+    packed_at: int = 0  # a Unix time; 5fa90df5 and older store none
 
     @classmethod
     def read(cls, archive: Path) -> Release:
@@ -88,12 +89,14 @@ class ReleaseBuilder:
         self.files = {f"site/{name}": path for name, path in files.items()}
 
     def _outermost_directories(self) -> list[str]:
-        site, root = self.site, self._requirements.root
+        site = self.site
+        root = self._requirements.root
         paths = {Path(os.path.relpath(site.project / it, root)) for it in site.deploy.directories}
         return sorted(str(path) for path in paths if paths.isdisjoint(path.parents))
 
     def _render(self) -> Iterator[tuple[str, str]]:
-        site, deploy = self.site, self.site.deploy
+        site = self.site
+        deploy = site.deploy
         wheel = f"{own_package.WHEEL_NAME}[{','.join(site.extras)}]"
         kind = "asgi" if site.is_asgi else "wsgi"
         values = {
@@ -142,7 +145,9 @@ class ReleaseBuilder:
         self, archive: Path, secret: str, replaced_secrets: Sequence[str], requirements_time: str = ""
     ) -> Release:
         """Write the archive. The id depends on `secret`, so it reveals nothing."""
-        site, wheel, environment = self.site, own_package.make_wheel(), as_shell(self.site.environment)
+        site = self.site
+        wheel = own_package.make_wheel()
+        environment = as_shell(site.environment)
         contents = {name: text.encode() for name, text in self.rendered.items()}
         contents |= {"environment": environment.encode(), own_package.WHEEL_NAME: wheel}
         code = digest(*((name, _is_executable(path), _file_digest(path)) for name, path in self.files.items()))
@@ -187,11 +192,17 @@ class ReleaseBuilder:
     def _write_archive(self, archive: Path, contents: Mapping[str, bytes]) -> None:
         with tarfile.open(archive, "w:gz", compresslevel=3) as tar:
             for name, data in contents.items():
-                mode = 0o755 if name in _SCRIPTS else 0o640 if name == "environment" else 0o644
-                tar.addfile(_entry(name, len(data), mode), io.BytesIO(data))
+                tar.addfile(_entry(name, len(data), _mode(name)), io.BytesIO(data))
             for name, path in self.files.items():
                 with path.open("rb") as file:
                     tar.addfile(_entry(name, path.stat().st_size, 0o755 if _is_executable(path) else 0o644), file)
+
+
+def _mode(name: str) -> int:
+    """Return the permissions of a generated file. Other users must not read the site's secrets."""
+    if name == "environment":
+        return 0o640
+    return 0o755 if name in _SCRIPTS else 0o644
 
 
 def _unit(command: str) -> str:
@@ -208,10 +219,11 @@ def _file_digest(path: Path) -> bytes:
 
 
 def _is_executable(path: Path) -> bool:
-    return bool(path.stat().st_mode & 0o100)
+    return bool(path.stat().st_mode & stat.S_IXUSR)
 
 
 def _entry(name: str, size: int, mode: int) -> tarfile.TarInfo:
     entry = tarfile.TarInfo(name)
-    entry.size, entry.mode = size, mode
+    entry.size = size
+    entry.mode = mode
     return entry

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Collection, Iterable, Iterator
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from importlib import metadata
@@ -15,6 +14,7 @@ from pathlib import Path
 import django
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
+from packaging.version import Version
 
 from litefs_django._litefs.install.extras import REQUIREMENTS
 from litefs_django.deploy.errors import DeployError
@@ -44,7 +44,9 @@ _SOURCE_ONLY = {
     "systemd-python": ["libsystemd-dev", "pkg-config"],
     "uwsgi": [],
 }
+# Requirements that depend on one of those packages.
 _BRINGS = {"psycopg[c]": "psycopg-c", "django-auth-ldap": "python-ldap", "django-heroku": "psycopg2"}
+_ADD_COMMANDS = {"uv.lock": "uv add", "poetry.lock": "poetry add", "Pipfile.lock": "pipenv install"}
 
 
 @dataclass(frozen=True)
@@ -80,7 +82,9 @@ class Requirements:
         names |= {f"{each.name}[{extra}]" for each in self._wanted for extra in each.extras}
         built = {_BRINGS.get(name, name) for name in names} & set(_SOURCE_ONLY)
         packages = {package for name in built for package in (*_COMPILER, *_SOURCE_ONLY[name])}
-        return sorted(packages | {"git" for line in self.lines if "git+" in line})
+        if any("git+" in line for line in self.lines):
+            packages.add("git")
+        return sorted(packages)
 
     @property
     def pysyncobj_lines(self) -> list[int]:
@@ -94,7 +98,7 @@ class Requirements:
         """Return the requirements of the application server. gunicorn 20 needs pkg_resources, which is gone."""
         if not is_asgi:
             return ["gunicorn>=21.2"]
-        # Older workers call a method that uvicorn 0.36 has removed, and do not declare that limit.
+        # uvicorn-worker before 0.4 calls a method that uvicorn 0.36 has removed, and does not declare that limit.
         limit = ",<0.36" if self._pins_against(Requirement("uvicorn-worker>=0.4")) else ""
         return ["gunicorn>=21.2", f"uvicorn[standard]>=0.23{limit}", "uvicorn-worker>=0.2"]
 
@@ -110,8 +114,7 @@ class Requirements:
         for each in needed:
             if pins := self._pins_against(each):
                 line = f"{each.name}{each.specifier}"
-                tool = {"uv.lock": "uv add", "poetry.lock": "poetry add", "Pipfile.lock": "pipenv install"}
-                command = tool.get(Path(self.source).name)
+                command = _ADD_COMMANDS.get(Path(self.source).name)
                 fix = f'Run: {command} "{line}"' if command else f'Write "{line}" instead, or pin such a version.'
                 texts.append(f"{self.source} requires {' and '.join(pins)}, but litefs_deploy needs {line}. {fix}")
         return list(dict.fromkeys(texts))
@@ -120,17 +123,24 @@ class Requirements:
         """Return the requirements that exclude `needed` on every kind of machine. pip finds the other conflicts."""
         wanted = (*self._wanted, *map(Requirement, self.constraints))
         pins = [each for each in wanted if each.name == needed.name and not _overlap(each, needed)]
-        platforms = [each for each in PLATFORMS if tuple(map(int, each["python_version"].split("."))) >= self.python]
-        is_certain = all(any(applies(pin, platform) for pin in pins) for platform in platforms)
-        return [f"{pin.name}{pin.specifier}" for pin in pins if is_certain]
+        for platform in PLATFORMS:
+            is_possible = Version(platform["python_version"]).release >= self.python
+            if is_possible and not any(applies(pin, platform) for pin in pins):
+                return []
+        return [f"{pin.name}{pin.specifier}" for pin in pins]
 
     def lacking(self, modules: Iterable[str]) -> list[str]:
         """Return "name==version" for the packages with these top-level modules that the machines certainly lack."""
         unnamed = [line for line in self.lines if not parse(line) and _INSTALLS.match(line)]
-        names, is_complete = ({each.name for each in self._wanted}, True) if self.is_locked else _closure(self._wanted)
-        if not is_complete or (unnamed and not self.is_locked):
-            return []
-        names |= _closure([*_own_requirements(["raft", "backup", "prometheus"]), Requirement("gunicorn")])[0]
+        if self.is_locked:
+            names = {each.name for each in self._wanted}
+        else:
+            names, is_complete = _with_dependencies(self._wanted)
+            if unnamed or not is_complete:
+                return []
+        added = [*_own_requirements(["raft", "backup", "prometheus"]), Requirement("gunicorn")]
+        added_names, _ = _with_dependencies(added)
+        names |= added_names
         names |= {*LEFT_OUT, Pyproject(self.root).name, *map(package_name, unnamed)}
         return sorted(set(_pins_outside(names, modules, has_unnamed=bool(unnamed))))
 
@@ -156,11 +166,7 @@ def find_requirements(project: Path) -> Requirements:
         if not parse(line) and not re.search(r"^[-./]|://|\$\{", line):
             raise DeployError(f'{path}: "{line}" is not a valid requirement. Write NAME==VERSION.')
     constraint_files: set[Path] = set()
-    constraints = [
-        f"{each.name}{each.specifier}{f' ; {each.marker}' if each.marker else ''}"
-        for each in map(parse, pip_format.read_constraints(lines, root, constraint_files))
-        if each and each.name not in LEFT_OUT
-    ]
+    constraints = _read_constraints(lines, root, constraint_files)
     source = os.path.relpath(path, root)
     warnings = [
         f"The machines get the dependencies in {source}, not those in {other.relative_to(root)}. "
@@ -168,6 +174,17 @@ def find_requirements(project: Path) -> Requirements:
         for other in dependency_files.ignored_files(project, root, {path.resolve(), *used, *constraint_files})
     ]
     return Requirements(root, source, lines, *_oldest_python(pyproject, source, lines), constraints, warnings)
+
+
+def _read_constraints(lines: list[str], root: Path, seen: set[Path]) -> list[str]:
+    """Return the constraints that these lines refer to, without hashes and URLs."""
+    constraints = []
+    for line in pip_format.read_constraints(lines, root, seen):
+        wanted = parse(line)
+        if wanted and wanted.name not in LEFT_OUT:
+            marker = f" ; {wanted.marker}" if wanted.marker else ""
+            constraints.append(f"{wanted.name}{wanted.specifier}{marker}")
+    return constraints
 
 
 def _read_for_machines(root: Path, path: Path, project_name: str, used: set[Path]) -> tuple[Path, list[str]]:
@@ -201,7 +218,8 @@ def _advice(source: str, ignored: Path) -> str:
 
 
 def _is_left_out(line: str, directory: Path, project_name: str) -> bool:
-    name, path = package_name(line), local_path(line, directory)
+    name = package_name(line)
+    path = local_path(line, directory)
     is_checkout = path is not None and os.path.isdir(path / "litefs_django/deploy")
     # "pip freeze" lists the site itself with the URL of its repository.
     is_site = bool(name) and name == project_name and "git+" in line
@@ -214,35 +232,46 @@ def own_pin(name: str, extras: Collection[str]) -> str:
 
 
 def _own_requirements(extras: Collection[str]) -> list[Requirement]:
-    with suppress(metadata.PackageNotFoundError):  # make_wheel() reports it
-        return [it for it in map(parse, metadata.requires("litefs-django") or ()) if it and may_apply(it, extras)]
-    return []
+    try:
+        lines = metadata.requires("litefs-django") or []
+    except metadata.PackageNotFoundError:
+        # make_wheel() reports it.
+        return []
+    return [each for each in map(parse, lines) if each and may_apply(each, extras)]
 
 
 def _overlap(first: Requirement, second: Requirement) -> bool:
     """Return True if some version meets both. Then there is one at a bound, or just above it."""
     both = first.specifier & second.specifier
     bounds = [each.version.removesuffix(".*") for each in both if re.match(r"v?\d", each.version)]
-    above = [f"{found[0]}.0.0.1" for bound in bounds if (found := re.search(r"\d+(\.\d+)*", bound))]
+    above = []
+    for bound in bounds:
+        if numbers := re.search(r"\d+(\.\d+)*", bound):
+            above.append(f"{numbers[0]}.0.0.1")
     return any(both.contains(version, prereleases=True) for version in ("0", "9999", *bounds, *above))
 
 
-def _closure(requirements: Iterable[Requirement]) -> tuple[set[str], bool]:
+def _with_dependencies(requirements: Iterable[Requirement]) -> tuple[set[str], bool]:
     """Return the names of these packages and of their dependencies, and whether all are installed as required."""
-    waiting, is_complete = list(requirements), True
+    waiting = list(requirements)
+    is_complete = True
     seen: set[tuple[str, str, frozenset[str]]] = set()
     while waiting:
         wanted = waiting.pop()
-        if (key := (wanted.name, str(wanted.specifier), frozenset(wanted.extras))) in seen:
+        key = (wanted.name, str(wanted.specifier), frozenset(wanted.extras))
+        if key in seen:
             continue
         seen.add(key)
         try:
             installed = metadata.metadata(wanted.name)
         except metadata.PackageNotFoundError:
             # Backports for other versions of Python, and packages that are only compiled in production, bring no apps.
-            is_complete &= wanted.name in {*_SOURCE_ONLY, "gunicorn"} or "python_" in str(wanted.marker)
+            is_backport = "python_" in str(wanted.marker)
+            if not is_backport and wanted.name not in {*_SOURCE_ONLY, "gunicorn"}:
+                is_complete = False
             continue
-        is_complete &= wanted.specifier.contains(installed["Version"], prereleases=True)
+        if not wanted.specifier.contains(installed["Version"], prereleases=True):
+            is_complete = False
         needs = map(parse, installed.get_all("Requires-Dist") or ())
         waiting += [each for each in needs if each and may_apply(each, wanted.extras)]
     return {name for name, *_ in seen}, is_complete
@@ -252,13 +281,17 @@ def _owners(modules: Iterable[str]) -> Iterator[list[metadata.Distribution]]:
     """Yield, for each module, the distributions that have installed the file from which it is imported."""
     records = [(each, f"\n{each.read_text('RECORD')}") for each in metadata.distributions()]
     for module in set(modules):
-        with suppress(ImportError, ValueError):
-            if (spec := find_spec(module)) and spec.origin:
-                yield [
-                    each
-                    for each, record in records
-                    if f"\n{Path(os.path.relpath(spec.origin, str(each.locate_file('')))).as_posix()}," in record
-                ]
+        try:
+            spec = find_spec(module)
+        except (ImportError, ValueError):
+            continue
+        if spec and spec.origin:
+            yield [each for each, record in records if _is_in_record(spec.origin, each, record)]
+
+
+def _is_in_record(file: str, distribution: metadata.Distribution, record: str) -> bool:
+    relative = Path(os.path.relpath(file, str(distribution.locate_file(""))))
+    return f"\n{relative.as_posix()}," in record
 
 
 def _oldest_python(project: Pyproject, source: str, lines: list[str]) -> tuple[tuple[int, ...], str]:
@@ -268,11 +301,14 @@ def _oldest_python(project: Pyproject, source: str, lines: list[str]) -> tuple[t
         specifiers["python in pyproject.toml"] = str(project.get("tool.poetry.dependencies.python"))
     for wanted in filter(None, map(parse, lines)):
         version = re.search(r"(?:==|~=|>=)(\d+\.\d+)", str(wanted.specifier))
-        with suppress(metadata.PackageNotFoundError):
-            if version and not wanted.marker:
-                installed = metadata.metadata(wanted.name)
-                if f"{installed['Version']}.".startswith(f"{version[1]}."):
-                    specifiers[f"{wanted.name} {version[1]}"] = str(installed.json.get("requires_python"))
+        if not version or wanted.marker:
+            continue
+        try:
+            installed = metadata.metadata(wanted.name)
+        except metadata.PackageNotFoundError:
+            continue
+        if f"{installed['Version']}.".startswith(f"{version[1]}."):
+            specifiers[f"{wanted.name} {version[1]}"] = str(installed.json.get("requires_python"))
     oldest = [(_OLDEST_PYTHON, "litefs_django")]
     for name, specifier in specifiers.items():
         if found := re.search(r"(?:>=|~=?|==|\^)\s*(\d+)\.(\d+)", specifier):

@@ -24,6 +24,7 @@ _MAX_UNUSED = 10  # per database, once the pool has _MANY connections: each need
 _MANY = 48  # unused connections in all; a busy server needs one for each thread, or it keeps opening new ones
 _MAX_DATABASES = 50  # with unused connections: a site may have a file for each of many tenants
 _MAX_IDLE = 60.0  # seconds after which only one unused connection to a database stays open
+_USUAL_REFERENCES = 3  # to a connection: from its entry, from Django, and as the argument of sys.getrefcount()
 _ROLE_INTERVAL = 0.05  # seconds in which one answer of LiteFS about its role serves all requests
 
 
@@ -48,17 +49,20 @@ _role_seen_at: dict[tuple[Path, bool], float] = {}
 
 def register(connection: GuardedConnection, key: Hashable) -> Entry | None:
     """Return the entry of a new connection, or None if it will not be reused."""
-    if is_serving() and connection.role.generation is not None and not connection.setup.is_custom:
-        with suppress(sqlite3.Error):
-            return Entry(connection, key, *run_locked(connection.reads.statement_lock, _read_schema, connection))
-    return None
+    if not is_serving() or connection.role.generation is None or connection.setup.is_custom:
+        return None
+    try:
+        has_statistics, schema = run_locked(connection.reads.statement_lock, _read_schema, connection)
+    except sqlite3.Error:
+        return None
+    return Entry(connection, key, has_statistics, schema)
 
 
 def keep(entry: Entry) -> bool:
     """Make the connection like a new one, and keep it for `take`. Return False if it must be closed."""
     # A site that keeps the connection, or a cursor, could use it during a later request. Only the reference count shows
-    # that, because Django gives out the connection itself. The entry, Django and the argument have a reference each.
-    is_held_by_site = sys.getrefcount(entry.connection) > entry.connection.own_references + 3
+    # that, because Django gives out the connection itself.
+    is_held_by_site = sys.getrefcount(entry.connection) > entry.connection.own_references + _USUAL_REFERENCES
     if is_held_by_site:
         return False
     connection = entry.connection
@@ -85,14 +89,17 @@ def keep(entry: Entry) -> bool:
 def take(key: Hashable) -> Entry | None:
     """Return an open connection of the node's current role, or None."""
     entries = _unused.get((os.getpid(), key), [])
-    with suppress(IndexError):  # there is none, or another thread has taken the last one
-        while True:
+    while True:
+        try:
             entry = entries.pop()
-            with suppress(sqlite3.Error):
-                if run_locked(entry.connection.reads.statement_lock, _is_like_new, entry):
-                    return entry
-            entry.connection.close()
-    return None
+        except IndexError:
+            # There is none, or another thread has just taken the last one.
+            return None
+        # A stale connection raises an error.
+        with suppress(sqlite3.Error):
+            if run_locked(entry.connection.reads.statement_lock, _is_like_new, entry):
+                return entry
+        entry.connection.close()
 
 
 def _is_like_new(entry: Entry) -> bool:
@@ -102,7 +109,8 @@ def _is_like_new(entry: Entry) -> bool:
     connection.prepare_read()
     last_commit = connection.role.changes.last_commit()
     if last_commit is None or last_commit != entry.last_commit:
-        if _read_schema(connection, entry.has_statistics)[1] != entry.schema:
+        _, schema = _read_schema(connection, entry.has_statistics)
+        if schema != entry.schema:
             return False
         entry.last_commit = last_commit
     connection.raise_if_replaced()
@@ -132,7 +140,7 @@ def _read_schema(connection: GuardedConnection, has_statistics: bool | None = No
         if has_statistics is None:
             has_statistics = bool(sqlite3.Cursor(connection).execute("PRAGMA table_info(sqlite_stat1)").fetchall())
         query = "SELECT group_concat(coalesce(idx, tbl) || ' ' || stat) FROM sqlite_stat1"
-        statistics = has_statistics and sqlite3.Cursor(connection).execute(query).fetchall()
+        statistics = sqlite3.Cursor(connection).execute(query).fetchall() if has_statistics else None
         return has_statistics, (statistics, version.fetchall())
 
     return run_with_cleanup(version.close, read, has_statistics)
@@ -144,9 +152,12 @@ def close_surplus() -> None:
     for (process, _), entries in _unused.copy().items():
         for entry in entries[:-1]:
             if process == os.getpid() and entry.unused_since < before:
-                with suppress(ValueError):  # a request has just taken it
+                try:
                     entries.remove(entry)
-                    entry.connection.close()
+                except ValueError:
+                    # A request has just taken it.
+                    continue
+                entry.connection.close()
 
 
 def close_unused() -> None:
@@ -156,6 +167,7 @@ def close_unused() -> None:
 
 def _close(entries: list[Entry]) -> None:
     while entries:
+        # Another thread may take the last one first.
         with suppress(IndexError):
             entries.pop().connection.close()
 

@@ -64,7 +64,7 @@ class OpenReads:
         self.database_file = database_file
         self.statement_lock = threading.RLock()
         self.cursors: dict[ref[Any], float] = {}
-        # For a cursor that is deleted. It can be closed already: a copy of `cursors` keeps its reference alive.
+        # The callback for a deleted cursor. Its entry may be gone: a copy of `cursors` keeps the reference alive.
         cursors = self.cursors
         self.forget_cursor: Callable[[ref[Any]], object] = lambda cursor: cursors.pop(cursor, None)
 
@@ -181,7 +181,8 @@ class LongReads:
             self._blocked_since = None
             return
         now = time.monotonic()
-        self._blocked_since = self._blocked_since or now
+        if self._blocked_since is None:
+            self._blocked_since = now
         blocked = now - self._blocked_since
         # Without a holder of the lease, this node may be the only one that can become the primary.
         if blocked < self._settings.max_replication_wait and self._node_file.holder() != 0:
