@@ -17,6 +17,7 @@ from pysyncobj.serializer import Serializer
 from pysyncobj.transport import Transport
 
 from litefs_django._litefs import raft
+from tests.unit.contracts import covers
 
 RAFT = Path(raft.__file__).parent
 
@@ -80,6 +81,9 @@ def objects() -> Iterator[dict[type, Any]]:
     sync_obj.destroy()
 
 
+@covers("_SyncObj__*", "SyncObj._applyCommand", "SyncObj._getLeader", "SyncObj._isLeader", "SyncObj._onTick")
+@covers("SyncObj._poller", "Transport._onMessageReceived", "Transport._onNodeConnected")
+@covers("Transport._onNodeDisconnected")
 @pytest.mark.parametrize(
     ("owner", "name"),
     [(owner, name) for owner, names in EXPECTED.items() for name in names],

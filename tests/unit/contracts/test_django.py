@@ -1,0 +1,191 @@
+"""Django's requests, files and settings."""
+
+from __future__ import annotations
+
+import io
+import traceback
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import DEFAULT, Mock, patch
+
+import pytest
+from django import conf
+from django.apps import AppConfig
+from django.apps.registry import Apps
+from django.contrib.sessions.middleware import SessionMiddleware
+from django.core.cache.backends.locmem import LocMemCache
+from django.core.exceptions import SuspiciousFileOperation
+from django.core.files.base import ContentFile
+from django.core.files.storage import FileSystemStorage, Storage
+from django.core.handlers import base, exception
+from django.core.handlers.asgi import ASGIRequest
+from django.core.signals import got_request_exception, request_finished
+from django.db import models, transaction
+from django.db.models.fields.files import FieldFile, FileDescriptor, ImageFieldFile
+from django.http import HttpRequest, HttpResponse
+from django.http.response import ResponseHeaders
+from django.test import RequestFactory, override_settings, utils
+from django.urls import ResolverMatch, URLResolver
+from django.urls.resolvers import RegexPattern
+from django.utils._os import safe_join
+from django.utils.log import log_response
+
+from tests.unit.contracts import covers, spy
+
+
+def view(request: HttpRequest) -> HttpResponse:
+    return HttpResponse("page")
+
+
+@covers("handlers.base.convert_exception_to_response", "BaseHandler.resolve_request")
+@override_settings(MIDDLEWARE=["django.middleware.http.ConditionalGetMiddleware"])
+def test_the_handler_wraps_each_layer_and_asks_for_the_view() -> None:
+    handler = base.BaseHandler()
+    with patch.object(base, "convert_exception_to_response", side_effect=lambda layer: layer) as convert:
+        handler.load_middleware()
+    assert convert.call_count == 2
+    with patch.object(base.BaseHandler, "resolve_request", return_value=ResolverMatch(view, (), {})):
+        assert handler.get_response(RequestFactory().get("/unknown")).status_code == 200
+
+
+@covers("response_for_exception")
+def test_the_function_that_reports_errors() -> None:
+    failing = exception.convert_exception_to_response(Mock(side_effect=ValueError))
+    with patch.object(got_request_exception, "send", side_effect=KeyError), pytest.raises(KeyError) as caught:
+        failing(HttpRequest())
+    assert "response_for_exception" in [call.name for call in traceback.extract_tb(caught.tb)]
+
+
+@covers("request._stream", "request._read_started", "request._body")
+@pytest.mark.parametrize("is_asgi", [False, True])
+def test_a_body_can_be_read_again(is_asgi: bool) -> None:
+    request: Any = RequestFactory().post("/", b"old", content_type="text/plain")
+    if is_asgi:
+        request = ASGIRequest({"method": "POST", "path": "/"}, io.BytesIO(b"old"))
+    assert not request._read_started
+    assert request.read() == b"old"
+    assert request._read_started
+    assert not hasattr(request, "_body")
+    request._stream = io.BytesIO(b"new")
+    request._read_started = False
+    assert request.body == request._body == b"new"
+
+
+@covers("response._resource_closers")
+def test_a_response_calls_its_closers() -> None:
+    response: Any = HttpResponse()
+    file = io.BytesIO()
+    response._resource_closers.append(file.close)
+    with patch.object(request_finished, "send"):
+        response.close()
+    assert file.closed
+
+
+@covers("response._has_been_logged")
+@pytest.mark.parametrize("is_marked", [False, True])
+def test_a_marked_response_is_not_logged(is_marked: bool) -> None:
+    response: Any = HttpResponse(status=503)
+    response._has_been_logged = is_marked
+    logger = Mock()
+    log_response("failed", response=response, request=HttpRequest(), logger=logger)
+    assert logger.error.called != is_marked
+
+
+@covers("ResponseHeaders.__setitem__")
+def test_each_header_passes_one_method() -> None:
+    with spy(ResponseHeaders, "__setitem__") as set_header:
+        response = HttpResponse(headers={"A": "1"})
+        response["B"] = "2"
+        response.setdefault("C", "3")
+    assert {call.args[1] for call in set_header.call_args_list} >= {"A", "B", "C"}
+
+
+@covers("session.save")
+@override_settings(SESSION_SAVE_EVERY_REQUEST=True)
+def test_only_save_writes_a_session() -> None:
+    """A query would fail this test."""
+    middleware = SessionMiddleware(view)
+    request = HttpRequest()
+    middleware.process_request(request)
+    request.session["a"] = 1
+    with patch.object(request.session, "save") as save:
+        middleware.process_response(request, HttpResponse())
+    save.assert_called_once()
+
+
+@covers("view._non_atomic_requests", "ResolverMatch._func_path")
+def test_the_attributes_of_a_view() -> None:
+    marked = transaction.non_atomic_requests("other")(lambda request: None)
+    assert vars(marked)["_non_atomic_requests"] == {"other"}
+    assert ResolverMatch(view, (), {})._func_path == f"{__name__}.view"
+
+
+@covers("URLResolver.url_patterns")
+def test_a_resolver_stores_its_loaded_patterns() -> None:
+    resolver = URLResolver(RegexPattern("^/"), "tests.unit.urls")
+    assert "url_patterns" not in vars(resolver)
+    assert resolver.url_patterns is vars(resolver)["url_patterns"]
+
+
+@covers("cache.set", "cache.set_many", "cache.add", "cache.delete", "cache.delete_many", "cache.incr", "cache.decr")
+@pytest.mark.parametrize("name", ["set", "set_many", "add", "delete", "delete_many", "incr", "decr"])
+async def test_async_changes_of_a_cache_pass_the_patched_methods(name: str) -> None:
+    arguments: dict[str, list[Any]] = {"set_many": [{"a": 2}], "add": ["b", 2], "delete": ["a"], "delete_many": [["a"]]}
+    cache = LocMemCache(__name__, {})
+    cache.set("a", 1)
+    with patch.multiple(LocMemCache, autospec=True, set=DEFAULT, add=DEFAULT, delete=DEFAULT, incr=DEFAULT):
+        await getattr(cache, f"a{name}")(*arguments.get(name, ["a", 2]))
+    assert cache.get_many(["a", "b"]) == {"a": 1}
+
+
+@covers("FieldFile.url", "FieldFile._committed")
+def test_an_assigned_file_is_not_committed() -> None:
+    field = models.FileField(storage=FileSystemStorage(base_url="/media/"))
+    field.set_attributes_from_name("file")
+    descriptor: Any = FileDescriptor(field)
+    assert not descriptor.__get__(SimpleNamespace(file=ContentFile(b"", "a")))._committed
+    stored = descriptor.__get__(SimpleNamespace(file="a"))
+    assert stored._committed
+    assert vars(FieldFile)["url"].fget(stored) == "/media/a"
+    assert ImageFieldFile.url is FieldFile.url
+
+
+@covers("Storage._open", "Storage._save", "Storage.__getattribute__", "FileSystemStorage.location.func")
+def test_a_storage_can_be_moved_and_observed(tmp_path: Path) -> None:
+    read = Mock(side_effect=object.__getattribute__)
+    with (
+        patch.object(vars(FileSystemStorage)["location"], "func", lambda storage: str(tmp_path)),
+        patch.object(Storage, "__getattribute__", lambda storage, name: read(storage, name)),
+    ):
+        storage = FileSystemStorage(tmp_path / "other")
+        storage.open(storage.save("a", ContentFile(b"text"))).close()
+    assert {"_open", "_save"} <= {call.args[1] for call in read.call_args_list}
+    assert (tmp_path / "a").read_text() == "text"
+
+
+@covers("utils._os")
+def test_safe_join() -> None:
+    assert safe_join("/a", "b") == "/a/b"
+    with pytest.raises(SuspiciousFileOperation):
+        safe_join("/a", "../ab")
+
+
+@covers("AppConfig.create", "app.ready")
+def test_the_registry_starts_the_created_app() -> None:
+    app = AppConfig.create("json")
+    with patch.object(AppConfig, "create", return_value=app), patch.object(app, "ready") as ready:
+        Apps(["json"])
+    ready.assert_called_once_with()
+
+
+@covers("settings._wrapped", "_TestState")
+def test_the_settings_of_a_test() -> None:
+    assert vars(conf.settings)["_wrapped"].ROOT_URLCONF == conf.settings.ROOT_URLCONF
+    state = vars(utils)["_TestState"]
+    assert hasattr(state, "saved_data")
+    utils.teardown_test_environment()
+    try:
+        assert not hasattr(state, "saved_data")
+    finally:
+        utils.setup_test_environment(debug=False)

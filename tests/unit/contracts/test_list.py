@@ -1,0 +1,102 @@
+"""docs/reference/patches.md agrees with the source, and each of its names has a test."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from fnmatch import fnmatchcase
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+
+from tests.support.machine import ROOT
+from tests.unit.contracts import COVERED
+from tests.unit.contracts.search import Module, patches, private_names
+
+PAGE = (ROOT / "docs/reference/patches.md").read_text()
+FIRST_COLUMN = " ".join(re.findall(r"^\| (`[^|]+)", PAGE, re.MULTILINE))
+LISTED = set(re.findall(r"`([^`]+)`", FIRST_COLUMN))
+
+# Prints the functions that are replaced in loops, whose names a search of the source cannot see.
+PATCH_IN_LOOPS = """
+import builtins, io, os, pathlib, shutil, socket, sqlite3, subprocess, sys, tempfile
+from django.core.cache.backends.locmem import LocMemCache as cache
+from litefs_django.deploy.isolation import rules, stand_ins
+from litefs_django.forwarding import cache_changes
+
+owners = {name: each for name, each in sys.modules.items() if name not in ("__main__", "posixpath")} | {"cache": cache}
+before = {name: dict(vars(each)) for name, each in owners.items()}
+cache_changes.track()
+stand_ins.StandIns(rules.Isolation(pathlib.Path(sys.argv[1])), is_confined=False).install()
+for owner, old in before.items():
+    for name, value in vars(owners[owner]).items():
+        if value is not old.get(name) and callable(value):
+            print(f"{owner}.{name}")
+"""
+
+
+@pytest.fixture(scope="module")
+def sources() -> dict[Path, str]:
+    return {path: path.read_text() for path in (ROOT / "litefs_django").rglob("*.py")}
+
+
+def unlisted(module: Module, package: list[Module]) -> list[str]:
+    parts = {part for name in LISTED for part in name.split(".")}
+    names = [name for name in private_names(module, package) if not any(fnmatchcase(name, part) for part in parts)]
+    return names + [name for name in patches(module) if not any(f".{each}".endswith(f".{name}") for each in LISTED)]
+
+
+def test_the_list_is_complete(sources: dict[Path, str]) -> None:
+    modules = {path: Module(source) for path, source in sources.items()}
+    package = list(modules.values())
+    assert [f"{path}: {name}" for path, module in modules.items() for name in unlisted(module, package)] == []
+
+
+def test_the_list_has_the_patches_of_loops(tmp_path: Path) -> None:
+    environment = os.environ | {"DJANGO_SETTINGS_MODULE": "tests.unit.settings"}
+    command = [sys.executable, "-B", "-c", PATCH_IN_LOOPS, str(tmp_path)]
+    patched = set(subprocess.check_output(command, cwd=ROOT, env=environment, text=True).split())
+    assert {"cache.decr", "os.rmdir"} <= patched
+    assert patched - LISTED == set()
+
+
+@pytest.mark.parametrize(
+    ("source", "name"),
+    [
+        ("from a._b import c", "_b"),
+        ("request._files", "_files"),
+        ("getattr(request, '_files')", "_files"),
+        ("vars(request)['_files']", "_files"),
+        ("import queue\nclass A(queue.Queue): pass\nclass B(A):\n def _put(self): pass", "_put"),
+        ("class A(dict):\n _b: int\n def c(self): self._d = self._b", "_b"),
+        ("import time\ntime.sleep = print", "time.sleep"),
+        ("import time\nsetattr(time, 'sleep', print)", "time.sleep"),
+        ("a.b = print  # type: ignore[method-assign]", "a.b"),
+        ("import sys\nsys.settrace(print)", "sys.settrace"),
+    ],
+)
+def test_the_search_finds(source: str, name: str) -> None:
+    module = Module(source)
+    assert unlisted(module, [module]) == [name]
+
+
+def test_each_name_is_in_use(sources: dict[Path, str]) -> None:
+    text = "".join(sources.values())
+    assert [name for name in LISTED if name.rpartition(".")[2].removesuffix("*") not in text] == []
+
+
+def test_each_name_has_a_contract() -> None:
+    for path in (ROOT / "tests/unit").rglob("test_*.py"):
+        if "\n@covers(" in path.read_text():
+            import_module(".".join(path.relative_to(ROOT).with_suffix("").parts))
+    assert COVERED == LISTED
+
+
+def test_the_named_tests_exist() -> None:
+    text = "".join(path.read_text() for path in (ROOT / "tests/unit").rglob("test_*.py"))
+    names = re.findall(r"`(test_\w+)`", PAGE)
+    assert names
+    assert [name for name in names if f"def {name}(" not in text] == []

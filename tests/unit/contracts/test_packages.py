@@ -1,0 +1,164 @@
+"""aiohttp, asgiref, dns-lexicon, Huey, prometheus_client, PySyncObj's module and pytest."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import signal
+import subprocess
+import sys
+import threading
+import traceback
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock, patch
+
+import aiohttp
+import pytest
+from aiohttp import test_utils, web
+from asgiref.sync import sync_to_async
+from huey import MemoryHuey
+from lexicon._private.discovery import find_providers, load_provider_module
+from lexicon.config import ConfigResolver
+from prometheus_client import Counter, mmap_dict, values
+
+from tests.unit.contracts import covers
+
+
+@covers("ClientResponse.start", "protocol.force_close")
+@pytest.mark.parametrize(("closes", "connections"), [(False, 1), (True, 2)])
+async def test_aiohttp_drops_a_marked_connection(closes: bool, connections: int) -> None:
+    protocols = set()
+
+    class Response(aiohttp.ClientResponse):
+        async def start(self, connection: Any) -> aiohttp.ClientResponse:
+            protocols.add(connection.protocol)
+            if closes:
+                connection.protocol.force_close()
+            return await super().start(connection)
+
+    async with (
+        test_utils.TestServer(web.Application()) as server,
+        aiohttp.ClientSession(response_class=Response) as client,
+    ):
+        for _ in range(2):
+            async with client.get(server.make_url("/")) as response:
+                await response.read()
+    assert len(protocols) == connections
+
+
+@covers("sys._current_frames", "SyncToAsync.thread_handler")
+async def test_the_function_of_asgiref_that_calls_a_view() -> None:
+    def view() -> list[tuple[str, str]]:
+        calls = traceback.extract_stack(sys._current_frames()[threading.get_ident()])
+        return [(os.path.basename(call.filename), call.name) for call in calls]
+
+    assert ("sync.py", "thread_handler") in await sync_to_async(view, thread_sensitive=False)()
+
+
+def dns_provider(name: str) -> Any:
+    config = ConfigResolver()  # type: ignore[no-untyped-call]
+    config.with_dict({"provider_name": name, "domain": "shop.test", name: {"auth_token": "fake"}})
+    return load_provider_module(name).Provider(config)
+
+
+@covers("lexicon._private", "Provider._get", "Provider._post", "Provider._patch")
+@pytest.mark.parametrize(("method", "argument"), [("get", "query_params"), ("post", "data"), ("patch", "data")])
+def test_the_requests_of_lexicon(method: str, argument: str) -> None:
+    """tests/system/programs/dns sends them to a server."""
+    provider = dns_provider("cloudflare")
+    with patch.object(provider, "_request") as request:
+        assert getattr(provider, f"_{method}")("/zones", {"a": 1}) is request.return_value
+    assert request.call_args.args == (method.upper(), "/zones")
+    assert request.call_args.kwargs[argument] == {"a": 1}
+
+
+@covers("Provider._hetzner_impl", "Provider._rrset_url", "Provider._wait_for_action")
+def test_the_actions_of_hetzner() -> None:
+    assert find_providers()["hetzner"] is True
+    api = dns_provider("hetzner")._hetzner_impl
+    with patch.object(api, "_request", side_effect=AssertionError):
+        assert api._rrset_url("www.shop.test", "A").endswith("/rrsets/www/A")
+        assert api._wait_for_action({"status": "success"})
+        assert not api._wait_for_action({"status": "error"})
+
+
+@covers("Consumer._create_worker", "Consumer._signum", "Consumer.worker_threads", "task.execute")
+def test_the_consumer_of_huey() -> None:
+    huey = MemoryHuey()
+    started = Mock()
+    huey.on_startup("started")(started)
+    consumer = huey.create_consumer(workers=1)
+    consumer._create_worker().initialize()
+    started.assert_called_once_with()
+    ((_, thread),) = consumer.worker_threads
+    assert not thread.is_alive()
+
+    assert consumer._signum is None
+    with patch.object(signal, "signal") as install:
+        consumer._set_signal_handlers()
+        handlers = dict(call.args for call in install.call_args_list)
+        handlers[signal.SIGHUP](signal.SIGHUP, None)
+    assert consumer._signum == signal.SIGHUP
+
+    task = huey.task()(lambda: "original").s()
+    task.execute = lambda: "replaced"
+    assert huey.execute(task) == "replaced"
+
+
+@covers("MmapedDict")
+def test_a_file_of_metrics_fits_into_the_reserved_space(tmp_path: Path) -> None:
+    file_class = vars(mmap_dict)["MmapedDict"]
+    keys = ["k" * length for length in range(1, 10)]
+    size = 8 + sum(len(key) + 28 for key in keys)
+    path = tmp_path / "counter.db"
+    path.write_bytes(bytes(size))
+    with closing(file_class(path)) as file:
+        for key in keys:
+            file.write_value(key, 2.0, 0.0)
+    assert path.stat().st_size == size
+    assert [row[:2] for row in file_class.read_all_values_from_file(path)] == [(key, 2.0) for key in keys]
+
+
+@covers("metric._lock", "values.lock")
+def test_the_locks_of_metrics() -> None:
+    """We take such a lock and release it once, which would not free an RLock."""
+    counter = Counter("a", "", ["label"], registry=None)
+    shared = inspect.getclosurevars(vars(values)["MultiProcessValue"]().inc).nonlocals["lock"]
+    for lock in (counter._lock, counter.labels("b")._value._lock, shared):
+        assert type(lock) is type(threading.Lock())
+
+
+@covers("syncobj.monotonicTime", "syncobj.PIPE_NOTIFIER_ENABLED", "socket.inet_ntop", "_socket", "_RAFT_STATE")
+def test_the_globals_of_pysyncobj() -> None:
+    program = """
+import _socket, os, socket
+assert socket.inet_ntop is _socket.inet_ntop
+from pysyncobj import SyncObjConf, node, syncobj, transport
+assert socket.inet_ntop is not _socket.inet_ntop
+syncobj.monotonicTime = lambda: -1000
+syncobj.PIPE_NOTIFIER_ENABLED = False
+del os.pipe
+conf = SyncObjConf(autoTick=False, appendEntriesUseBatch=False)
+raft = syncobj.SyncObj("web1", [], conf, nodeClass=node.Node, transportClass=transport.Transport)
+assert raft._SyncObj__raftElectionDeadline < 0
+assert raft._SyncObj__raftState == syncobj._RAFT_STATE.FOLLOWER
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+@covers("_pytest.config._prepareconfig", "_pytest.main.pytest_cmdline_main")
+def test_the_stack_shows_pytest(tmp_path: Path) -> None:
+    code = """
+import sys, traceback
+for frame, _ in traceback.walk_stack(sys._getframe()):
+    print(__name__, frame.f_globals["__name__"], frame.f_code.co_name)
+"""
+    for name in ("conftest.py", "test_shop.py"):
+        (tmp_path / name).write_text(code)
+    command = [sys.executable, "-m", "pytest", "-s", "--disable-plugin-autoload"]
+    environment = os.environ | {"PYTEST_ADDOPTS": ""}
+    output = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False).stdout
+    assert "conftest _pytest.config _prepareconfig" in output
+    assert "test_shop _pytest.main pytest_cmdline_main" in output
