@@ -33,16 +33,18 @@ from litefs_django.deploy.on_machine.client_address import Proxies
 from litefs_django.deploy.on_machine.site_log import print_warnings
 
 _FORWARDED_FOR = b"x-forwarded-for"
+_PROXIED = b"proxied"
 _HEADERS = [("Content-Type", "text/plain"), ("Retry-After", RETRY_AFTER)]
 
 
 def post_worker_init(worker: object) -> None:
-    """gunicorn's hook for a worker that has loaded the application."""
+    """Signal to server.py that a worker has loaded the application. This is a hook of gunicorn."""
     if path := os.environ.get("LITEFS_READY_FILE"):
         Path(path).touch()
 
 
 def wsgi(path: str, trusted_proxies: Sequence[str] = ()) -> Callable[..., Any]:
+    """Return the WSGI application at the dotted `path`, which gets the visitor's address and no expired request."""
     site = _prepare(import_application(path))
     proxies = Proxies(trusted_proxies)
 
@@ -50,7 +52,9 @@ def wsgi(path: str, trusted_proxies: Sequence[str] = ()) -> Callable[..., Any]:
         if _has_expired(environ.get("HTTP_X_REQUEST_START", "")):
             start_response("503 Service Unavailable", _HEADERS)
             return [NOT_SAVED]
-        client = proxies.client(environ.get("HTTP_X_FORWARDED_FOR", ""), environ.pop("HTTP_PROXIED", ""))
+        peer = environ.get("HTTP_X_FORWARDED_FOR", "")
+        chain = environ.pop("HTTP_PROXIED", "")
+        client = proxies.client(peer, chain)
         environ["REMOTE_ADDR"] = client
         if "HTTP_X_FORWARDED_FOR" in environ:
             environ["HTTP_X_FORWARDED_FOR"] = client
@@ -60,6 +64,7 @@ def wsgi(path: str, trusted_proxies: Sequence[str] = ()) -> Callable[..., Any]:
 
 
 def asgi(path: str, trusted_proxies: Sequence[str] = ()) -> Callable[..., Any]:
+    """Return the ASGI application at the dotted `path`, which gets the visitor's address and no expired request."""
     site = _prepare(import_application(path))
     proxies = Proxies(trusted_proxies)
 
@@ -69,14 +74,17 @@ def asgi(path: str, trusted_proxies: Sequence[str] = ()) -> Callable[..., Any]:
             sent = [(name.lower().encode(), value.encode()) for name, value in _HEADERS]
             await send({"type": "http.response.start", "status": 503, "headers": sent})
             await send({"type": "http.response.body", "body": NOT_SAVED})
-        else:
-            client = proxies.client(*(headers.get(it, b"").decode("latin-1") for it in (_FORWARDED_FOR, b"proxied")))
-            kept = [
-                (name, client.encode("latin-1") if name == _FORWARDED_FOR else value)
-                for name, value in scope.get("headers", ())
-                if name != b"proxied"
-            ]
-            await site({**scope, "client": (client, 0), "headers": kept}, receive, send)
+            return
+        peer = headers.get(_FORWARDED_FOR, b"").decode("latin-1")
+        chain = headers.get(_PROXIED, b"").decode("latin-1")
+        client = proxies.client(peer, chain)
+        site_headers = []
+        for name, value in scope.get("headers", ()):
+            if name == _FORWARDED_FOR:
+                site_headers.append((name, client.encode("latin-1")))
+            elif name != _PROXIED:
+                site_headers.append((name, value))
+        await site({**scope, "client": (client, 0), "headers": site_headers}, receive, send)
 
     return application
 
@@ -94,17 +102,20 @@ def import_application(path: str) -> Any:
 
 
 def _prepare(site: Callable[..., Any]) -> Callable[..., Any]:
-    uses_copies = "LITEFS_COPY_PATH" in os.environ
-    if uses_copies and not any(name.endswith(".ReadOnlyMiddleware") for name in settings.MIDDLEWARE):
+    """Check the loaded site, and send its errors to the journal."""
+    # server.py sets this variable for a server that must not write. Only reader_settings.py ensures that.
+    is_reader = "LITEFS_COPY_PATH" in os.environ
+    if is_reader and not any(name.endswith(".ReadOnlyMiddleware") for name in settings.MIDDLEWARE):
         raise ImproperlyConfigured("wsgi.py or asgi.py forces its settings. Use os.environ.setdefault() there.")
-    get_resolver().url_patterns  # noqa: B018  # a release whose views cannot be imported does not start
+    # Django imports the views at the first request. A release in which that fails must not start.
+    get_resolver().url_patterns  # noqa: B018
     print_warnings()
     got_request_exception.connect(_log_failing_error_page)
     return site
 
 
 def _log_failing_error_page(**kwargs: object) -> None:
-    """If a page like 404.html cannot be rendered, Django logs the status 500 without the exception."""
+    """Log why a page like 404.html cannot be rendered. Django logs only the status 500."""
     error = cause = sys.exception()
     while cause is not None and not isinstance(cause, Http404 | PermissionDenied | BadRequest | SuspiciousOperation):
         cause = cause.__context__

@@ -6,7 +6,6 @@ import socket
 import ssl
 import time
 from collections.abc import Sequence
-from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
 from cryptography import x509
@@ -21,7 +20,7 @@ _MAX_NOTICE = timedelta(days=14)
 
 
 class CaddyCheck:
-    """A Caddy that hangs is no finding here: the supervisor's probes of the server pass through it."""
+    """Finds a stopped Caddy, and certificates that are missing or expire soon."""
 
     def __init__(self, node: str) -> None:
         self._node = node
@@ -32,14 +31,21 @@ class CaddyCheck:
 
     def problems(self, domains: Sequence[str]) -> list[Problem]:
         try:
-            with suppress(TimeoutError):
-                socket.create_connection(("127.0.0.1", layout.PROXY_PORT), _TIMEOUT).close()
+            socket.create_connection(("127.0.0.1", layout.PROXY_PORT), _TIMEOUT).close()
+        except TimeoutError:
+            # The supervisor reports a Caddy that hangs, because its probes of the server pass through Caddy.
+            pass
         except ConnectionError:
             return [Rule.CADDY_DOWN.problem("Caddy is not running.", self._node)]
         due = [domain for domain in domains if time.monotonic() >= self._good_until.get(domain, 0.0)]
-        return [Rule.CERTIFICATE_EXPIRES.problem(fault, self._node) for fault in map(self._find_fault, due) if fault]
+        problems = []
+        for domain in due:
+            if fault := self._find_fault(domain):
+                problems.append(Rule.CERTIFICATE_EXPIRES.problem(fault, self._node))
+        return problems
 
     def _find_fault(self, domain: str) -> str:
+        """Return a sentence about the domain's certificate, or "" if no fault is known."""
         try:
             with (
                 socket.create_connection(("127.0.0.1", layout.PUBLIC_PORT), _TIMEOUT) as plain,
@@ -50,15 +56,20 @@ class CaddyCheck:
             return f"Caddy has no certificate for {domain}." if _is_public(domain) else ""
         except OSError:
             return ""
-        start, end, now = certificate.not_valid_before_utc, certificate.not_valid_after_utc, datetime.now(UTC)
-        if end - now < min((end - start) * _LAST_PART, _MAX_NOTICE):
-            return f"The certificate of {domain} {'expires' if now < end else 'expired'} on {end:%Y-%m-%d %H:%M} UTC."
+        now = datetime.now(UTC)
+        end = certificate.not_valid_after_utc
+        lifetime = end - certificate.not_valid_before_utc
+        if end - now < min(lifetime * _LAST_PART, _MAX_NOTICE):
+            verb = "expires" if now < end else "expired"
+            return f"The certificate of {domain} {verb} on {end:%Y-%m-%d %H:%M} UTC."
         self._good_until[domain] = time.monotonic() + _CERTIFICATE_INTERVAL
         return ""
 
 
 def _is_public(domain: str) -> bool:
     """Return False for a new domain until the last step of its deploy."""
-    with suppress(FileNotFoundError):
-        return f"https://{domain}" in layout.PUBLIC_CADDYFILE.read_text("utf-8").split()
-    return False
+    try:
+        caddyfile = layout.PUBLIC_CADDYFILE.read_text("utf-8")
+    except FileNotFoundError:
+        return False
+    return f"https://{domain}" in caddyfile.split()

@@ -15,6 +15,8 @@ from litefs_django._litefs.system import system_calls
 _LONGEST_SLEEP = 5.0  # in case an event is lost
 _POLL_INTERVAL = 0.05  # without inotify
 
+_READ_SIZE = 64 * 1024  # bytes
+
 
 class Changes:
     """Watches the directories of `files`, which need not exist. Read the files after each `wait`."""
@@ -30,6 +32,7 @@ class Changes:
     def include_signals(self) -> None:
         """End `wait` when a child exits, and at each signal that has a handler. Call this in the main thread."""
         signal.set_wakeup_fd(self._writer, warn_on_full_buffer=False)
+        # Python writes to that descriptor only for a signal with a handler.
         signal.signal(signal.SIGCHLD, lambda number, frame: None)
 
     def wake(self) -> None:
@@ -41,8 +44,10 @@ class Changes:
         """Return once something may have changed since the last call, at the latest after `timeout` seconds."""
         timeout = min(timeout, _LONGEST_SLEEP if self._is_watching else _POLL_INTERVAL)
         for descriptor, _ in self._poll.poll(1000 * max(0.0, timeout)):
-            os.read(descriptor, 1 << 16)
-        self._is_watching = self._watch()  # a directory may be new
+            # The events are discarded, because the caller reads the files again.
+            os.read(descriptor, _READ_SIZE)
+        # A missing directory may exist now.
+        self._is_watching = self._watch()
 
     def close(self) -> None:
         for descriptor in (self._reader, self._writer, self._inotify):
@@ -50,7 +55,7 @@ class Changes:
                 os.close(descriptor)
 
     def _watch(self) -> bool:
-        """Return False if the user has reached a limit of inotify, or may not list a directory."""
+        """Watch all directories. Return False if the user has reached a limit of inotify, or may not list one."""
         try:
             if self._inotify is None:
                 self._inotify = system_calls.open_inotify()
@@ -68,5 +73,6 @@ def _watch_nearest(inotify: int, directory: Path) -> None:
         system_calls.watch_directory(inotify, directory)
     except FileNotFoundError:
         _watch_nearest(inotify, directory.parent)
-        with suppress(FileNotFoundError):  # unless it has appeared between the two calls
+        # If the directory has appeared between the two calls, its parent reports no event.
+        with suppress(FileNotFoundError):
             system_calls.watch_directory(inotify, directory)

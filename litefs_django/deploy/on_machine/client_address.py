@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from contextlib import suppress
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 
+# Like 192.0.2.1:443, [2001:db8::1] or [2001:db8::1]:443.
 _WITH_PORT = re.compile(r"([\d.]+):\d+|\[(.+)\](?::\d+)?")
 
 
@@ -16,24 +16,33 @@ class Proxies:
         self._networks = [ip_network(each) for each in (*trusted, "127.0.0.1")] if trusted else []
 
     def client(self, peer: str, chain: str) -> str:
-        """`peer` has connected to Caddy, and has sent `chain` as X-Forwarded-For.
+        """Return the visitor's address. `peer` has connected to Caddy, and has sent `chain` as X-Forwarded-For.
 
         Each proxy appends its own peer. So any entry before the last untrusted address may be forged.
         """
-        if not self._networks or (client := _parse(peer)) is None:
+        client = _parse(peer) if self._networks else None
+        if client is None:
             return peer or "127.0.0.1"
         for entry in reversed(chain.split(",")):
-            if not any(client in network for network in self._networks) or (earlier := _parse(entry)) is None:
+            is_trusted = any(client in network for network in self._networks)
+            if not is_trusted:
                 break
-            client = earlier
+            sender = _parse(entry)
+            if sender is None:
+                break
+            client = sender
         return str(client)
 
 
 def _parse(text: str) -> IPv4Address | IPv6Address | None:
+    """Return the address without its port and its zone (%eth0), or None if it is invalid."""
     text = text.strip()
     if match := _WITH_PORT.fullmatch(text):
         text = match[1] or match[2]
-    with suppress(ValueError):
+    try:
         address = ip_address(text.partition("%")[0])
-        return getattr(address, "ipv4_mapped", None) or address
-    return None
+    except ValueError:
+        return None
+    if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
+        return address.ipv4_mapped
+    return address

@@ -9,7 +9,7 @@ import sqlite3
 import subprocess
 import sys
 from collections.abc import Collection
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 
 from django.apps import apps
@@ -41,10 +41,10 @@ def export(directory: Path, aliases: Collection[str] | None = None, *, is_checke
     """Replace the directory by one with copies of these databases, or of all. Return those that have tables."""
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir(mode=0o700, parents=True)
-    chosen = [
-        it for it in names() if (aliases is None or it in aliases) and connections[it].introspection.table_names()
-    ]
-    needed, free = sum(map(_size, chosen)) + layout.SPARE_SPACE, shutil.disk_usage(directory).free
+    wanted = [alias for alias in names() if aliases is None or alias in aliases]
+    chosen = [alias for alias in wanted if connections[alias].introspection.table_names()]
+    needed = sum(_size(alias) for alias in chosen) + layout.SPARE_SPACE
+    free = shutil.disk_usage(directory).free
     if free < needed:
         raise DeployError(
             f"A copy of the database needs {filesizeformat(needed)}, and the disk has {filesizeformat(free)} free."
@@ -60,6 +60,7 @@ def copy_for_reading(aliases: list[str] | None) -> None:
     _catch_up()
     positions = {alias: node.position(alias) for alias in names()}
     for alias in export(layout.READER_COPY, aliases, is_checked=False):
+        # The reader compares this position with a visitor's cookie.
         (layout.READER_COPY / f"{names()[alias]}-pos").write_text(str(positions[alias]))
 
 
@@ -70,6 +71,7 @@ def copy_all() -> dict[str, str]:
     mount = LiteFSMount(settings.mount_path, settings.run_path)
     try:
         aliases = export(directory)
+        # LiteFS may have further databases, which are not in the settings.
         for path in (settings.data_path / "dbs").iterdir():
             if path.name not in names().values() and mount.has_file(path.name):
                 call_command("litefs_export", path.name, directory / path.name, interactive=False, verbosity=0)
@@ -82,41 +84,50 @@ def copy_all() -> dict[str, str]:
 
 
 def _export_uploads(directory: Path) -> None:
-    """Read them from the copies, so that they match the rows."""
-    if shutil.disk_usage(directory).free < layout.SPARE_SPACE + sum(it.stat().st_size for it in directory.iterdir()):
+    """Export the uploads from the copies in `directory`, so that they match the rows."""
+    copies_size = sum(path.stat().st_size for path in directory.iterdir())
+    if shutil.disk_usage(directory).free < layout.SPARE_SPACE + copies_size:
         raise DeployError("The disk has too little free space for a copy of the uploads.")
     command = [sys.executable, "manage.py", "litefs_files", "export", str(directory / "media")]
-    if subprocess.call(command, env=os.environ | layout.offline_variables(directory), stdout=sys.stderr):
+    exit_code = subprocess.call(command, env=os.environ | layout.offline_variables(directory), stdout=sys.stderr)
+    if exit_code != 0:
         raise DeployError("The uploads cannot be copied.")
 
 
 def restore_copies(moment: str) -> dict[str, object]:
     """Restore all databases into files. Return their paths on the mount, a line about each, and the exact moment."""
-    settings, found = conf.read(), {}
+    settings = conf.read()
     if not settings.backup:
         raise DeployError('The site has no backup. For the future, set LITEFS["BACKUP"], and deploy.')
     from litefs_django._litefs.backup.discovery import find_added  # needs the extra "backup"
 
     shutil.rmtree(layout.RESTORED, ignore_errors=True)
     layout.RESTORED.mkdir(mode=0o700)
-    configured, lines = list(names().values()), []
+    configured = list(names().values())
+    mount_paths = {}
+    lines = []
     for name in [*configured, *find_added(settings.backup, configured)]:
-        path, said = layout.RESTORED / name, io.StringIO()
+        path = layout.RESTORED / name
+        output = io.StringIO()
         try:
-            call_command("litefs_restore", name, at=moment, output=path, stdout=said)
+            call_command("litefs_restore", name, at=moment, output=path, stdout=output)
         except CommandError as error:
+            # The user has typed neither that option nor that path.
             reason = str(error).replace("--at", "litefs_deploy restore").replace(f" {path} was not created.", "")
             if name in configured:
                 raise DeployError(f"{reason} Nothing was changed.") from error
             lines.append(f"Warning: {name} stays as it is. {reason}")
-        else:
-            _check_not_newer(name, path)
-            found[name] = str(settings.mount_path / name)
-            lines.append(said.getvalue().splitlines()[0].removeprefix(f"{path}: "))
-            if name not in configured and (doubt := _carry_over_if_deleted(settings.backup, name, path)):
+            continue
+        _check_not_newer(name, path)
+        mount_paths[name] = str(settings.mount_path / name)
+        summary = output.getvalue().splitlines()[0]
+        lines.append(summary.removeprefix(f"{path}: "))
+        if name not in configured:
+            doubt = _carry_over_if_deleted(settings.backup, name, path)
+            if doubt:
                 lines.append(f"Warning: {name}: {doubt} {MAY_BE_REUSED}")
     exact = parse_moment(moment).isoformat(" ")
-    return {"files": list(found.values()), "lines": lines, "moment": exact, "keeps_ids": True}
+    return {"files": list(mount_paths.values()), "lines": lines, "moment": exact, "keeps_ids": True}
 
 
 def _carry_over_if_deleted(url: str, name: str, copy: Path) -> str:
@@ -141,23 +152,32 @@ def _check_not_newer(name: str, path: Path) -> None:
     alias = next((alias for alias, file in names().items() if file == name), None)
     if alias is None:
         return
-    with closing(sqlite3.connect(path)) as restored, suppress(sqlite3.OperationalError):  # it may have no migrations
-        applied = set(restored.execute("SELECT app || '.' || name FROM django_migrations WHERE app NOT LIKE '%.%'"))
-        present = {f"{app}.{name}" for app, name in MigrationRecorder(connections[alias]).applied_migrations()}
-        if later := sorted({each for (each,) in applied} - present - set(known_migrations())):
-            raise DeployError(
-                f"At that moment, {name} had migrations that this release lacks: {', '.join(later)}. Deploy a release "
-                "with them first. Nothing was changed."
-            )
+    # Rows with a dot in `app` are not migrations, but records of their progress.
+    query = "SELECT app || '.' || name FROM django_migrations WHERE app NOT LIKE '%.%'"
+    with closing(sqlite3.connect(path)) as restored:
+        try:
+            applied_then = {migration for (migration,) in restored.execute(query)}
+        except sqlite3.OperationalError:
+            # A database without migrations lacks the table.
+            return
+    applied_now = {".".join(key) for key in MigrationRecorder(connections[alias]).applied_migrations()}
+    later = sorted(applied_then - applied_now - set(known_migrations()))
+    if later:
+        raise DeployError(
+            f"At that moment, {name} had migrations that this release lacks: {', '.join(later)}. Deploy a release "
+            "with them first. Nothing was changed."
+        )
 
 
 def _catch_up() -> None:
-    primary, settings = node.primary(), conf.read()
+    """Wait until this node has all transactions of the primary."""
+    primary = node.primary()
     if primary is None:
         raise DeployError("There is no primary.")
-    positions = peers_from_settings(settings).client(primary.name).positions()
-    if not all(node.wait_for(positions.get(name), _CATCH_UP_TIMEOUT, alias) for alias, name in names().items()):
-        raise DeployError(f"This node has not caught up with the primary within {_CATCH_UP_TIMEOUT:g} s.")
+    positions = peers_from_settings(conf.read()).client(primary.name).positions()
+    for alias, name in names().items():
+        if not node.wait_for(positions.get(name), _CATCH_UP_TIMEOUT, alias):
+            raise DeployError(f"This node has not caught up with the primary within {_CATCH_UP_TIMEOUT:g} s.")
 
 
 def sizes() -> dict[str, tuple[int, int]]:
@@ -165,7 +185,8 @@ def sizes() -> dict[str, tuple[int, int]]:
     return {alias: (_size(alias), _size(alias, "freelist_count")) for alias in names()}
 
 
-def _size(alias: str, pages: str = "page_count") -> int:
+def _size(alias: str, pragma: str = "page_count") -> int:
+    """Return the bytes of the pages that this pragma counts."""
     with connections[alias].cursor() as cursor:
-        cursor.execute(f"SELECT {pages} * page_size FROM pragma_{pages}, pragma_page_size")
+        cursor.execute(f"SELECT {pragma} * page_size FROM pragma_{pragma}, pragma_page_size")
         return int(cursor.fetchone()[0])

@@ -19,7 +19,7 @@ from litefs_django.deploy.records.files import Briefing, State
 _TIMEOUT = 1.0  # seconds
 _BRIEFING_LIFETIME = 8.0
 _RESTART_TIME = 10.0
-_START = "Deploy again. If that does not help, read `litefs_deploy logs`."
+_FIX = "Deploy again. If that does not help, read `litefs_deploy logs`."
 
 
 def is_in_charge(status: SupervisorStatus, data_nodes: Collection[str]) -> bool:
@@ -27,9 +27,10 @@ def is_in_charge(status: SupervisorStatus, data_nodes: Collection[str]) -> bool:
     lease = status.lease
     if lease is None or lease.leader is None or "LITEFS_OUTDATED" in os.environ:
         return False
-    connected = {*lease.members} & {*lease.reachable}
-    holder = lease.holder or min(connected.intersection(data_nodes), default=None)
-    return 2 * len(connected) > len(lease.members) and holder == status.node
+    connected = set(lease.members) & set(lease.reachable)
+    has_majority = 2 * len(connected) > len(lease.members)
+    responsible = lease.holder or min(connected.intersection(data_nodes), default=None)
+    return has_majority and responsible == status.node
 
 
 class DnsLink:
@@ -50,11 +51,13 @@ class DnsLink:
             return list(state.problems)
         if time.monotonic() - self._seen_at < _RESTART_TIME:
             return []
-        return [Rule.DNS_FAILS.problem("litefs-site-dns.service is not running.", self._config.name, _START)]
+        return [Rule.DNS_FAILS.problem("litefs-site-dns.service is not running.", self._config.name, _FIX)]
 
     def _brief(self) -> None:
+        """Write for the service whether it may change the records, and what the other machines see."""
         config = self._config
         states = call_for_each(config.others, self._ask, _TIMEOUT)
+        # The lifetime begins before the request, so that a slow answer cannot extend the permission.
         expires = time.monotonic() + _BRIEFING_LIFETIME
         status = ask_own_status(config.run_path, 3 * _TIMEOUT)
         Briefing(

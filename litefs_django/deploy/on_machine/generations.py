@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from http.client import HTTPException
 from pathlib import Path
@@ -21,9 +20,11 @@ _TIMEOUT = 1.0
 
 
 def read_text(path: Path) -> str:
-    with suppress(FileNotFoundError):
+    """Return the file's stripped text, or "" if it is missing."""
+    try:
         return path.read_text().strip()
-    return ""
+    except FileNotFoundError:
+        return ""
 
 
 def read_number(path: Path) -> int:
@@ -45,14 +46,16 @@ class Peers:
         self._first_contact = Loop("first-contact", self.ask_all, _INTERVAL)
 
     def start(self) -> None:
-        """Each machine gets its own thread, so a dead one delays no other answer."""
         self._first_contact.start().wake()
+        # Each machine gets its own thread, so a dead one delays no other answer.
         for name in self._machines:
             Loop(f"generation-{name}", partial(self.follow, name), _INTERVAL).start()
 
     def ask_all(self) -> None:
-        """The quickest answer is not enough for a start: that machine may have missed a deploy, too."""
+        """Ask all machines at once, and set `is_known` if the result can be trusted."""
+        # The quickest answer is not enough for a start: that machine may have missed a deploy, too.
         answers = call_for_each(self._machines, self._ask, 2 * _TIMEOUT)
+        # The primary needs no answer. A node that was away during a deploy is not in sync, so it is not elected.
         if self.is_known or any(answers.values()) or self._is_primary():
             self.is_known = True
             self._first_contact.stop()
@@ -66,6 +69,7 @@ class Peers:
         """Update `newest`. Return False without an answer."""
         try:
             answer = self._machines[name].ask("generation", _TIMEOUT)
+            # Caddy answers with a 404 until the machine has published its first generation.
             generation = 0 if answer.status == 404 else int(answer.content)
         except (OSError, HTTPException, ValueError):
             return False
@@ -76,7 +80,8 @@ class Peers:
         return True
 
     def _is_primary(self) -> bool:
-        """A node that was away during a deploy is not in sync, so it is not elected."""
-        with suppress(SupervisorError):
-            return bool(ask(self._config.run_path, "status", timeout=_TIMEOUT)["role"] == "primary")
-        return False
+        try:
+            status = ask(self._config.run_path, "status", timeout=_TIMEOUT)
+        except SupervisorError:
+            return False
+        return bool(status["role"] == "primary")

@@ -18,6 +18,7 @@ from litefs_django.deploy.isolation.rules import ISOLATED_PYTHON, Isolation
 from litefs_django.deploy.on_machine.trial import try_server
 
 _PATIENCE = 60.0  # seconds after which a refusal ends a command, which may be waiting for a service in a loop
+_POLL_INTERVAL = 0.05
 
 
 class NeedsOnlineSettings(Exception):
@@ -25,7 +26,10 @@ class NeedsOnlineSettings(Exception):
 
 
 class IsolatedSite:
-    """`databases` is the directory of the copies. `untried` has a sentence for each step without a valid result."""
+    """The site on the copies in the directory `databases`.
+
+    `untried` has a sentence for each step without a valid result.
+    """
 
     def __init__(self, databases: Path, temporary: Path, *, has_online_settings: bool) -> None:
         self._databases = databases
@@ -35,13 +39,13 @@ class IsolatedSite:
         self.is_migrated = False
 
     def migrate(self) -> None:
-        """Raise DeployError if the migrations fail for a reason of their own."""
+        """Migrate the copies. Raise DeployError if the migrations fail for a reason of their own."""
         self.is_migrated = self._manage("litefs_migrate", "--verbosity=0")
         refusals = self._isolation.refusals()
         reasons: dict[str, str] = {}
-        for each in refusals:
-            if each.migration:
-                reasons.setdefault(each.migration, each.reason)
+        for refusal in refusals:
+            if refusal.migration:
+                reasons.setdefault(refusal.migration, refusal.reason)
         self.untried += [f"{name} was not tried, because {reason}." for name, reason in reasons.items()]
         if self.is_migrated:
             return
@@ -49,43 +53,49 @@ class IsolatedSite:
             self.untried.append("the trial has ended early, so later migrations and the page were not tried either.")
             return
         self._check_settings()
-        # The caller has loaded the same site and its migrations without isolation.
-        if refusals and not self._manage("showmigrations", output=subprocess.DEVNULL):
-            self.untried.append(f"the migrations were not tried, because at the site's start {refusals[-1].reason}.")
-            return
+        if refusals:
+            # The caller has loaded the same site and its migrations, so only the isolation can make this fail.
+            can_start = self._manage("showmigrations", output=subprocess.DEVNULL)
+            if not can_start:
+                reason = refusals[-1].reason
+                self.untried.append(f"the migrations were not tried, because at the site's start {reason}.")
+                return
         raise DeployError("The migrations fail on a copy of the database.")
 
     def find_flaws(self, release: Path, domain: str, path: str) -> dict[str, str]:
         """Request the page. Raise DeployError if it fails for a reason of its own."""
         if not self.is_migrated:
             return {}
-        known = len(self._isolation.refusals())
+        refusals_before = len(self._isolation.refusals())
         try:
             flaws = try_server(release, domain, path, self._variables)
         except DeployError:
-            if not self._excuse_page(path, known):
+            excuse = self._find_excuse(refusals_before)
+            if excuse is None:
                 raise
-            return {}
-        if flaws and self._excuse_page(path, known):
-            return {}
-        return flaws
+        else:
+            excuse = self._find_excuse(refusals_before) if flaws else None
+            if excuse is None:
+                return flaws
+        self.untried.append(f"the page {path} was not tried, because {excuse}.")
+        return {}
 
-    def _excuse_page(self, path: str, known: int) -> bool:
-        """Return True if the isolation may have caused the page's failure. The first `known` refusals are older."""
-        new = self._isolation.refusals()[known:]
-        if not new and not self.untried:
-            self._check_settings()
-            return False
-        reason = new[-1].reason if new else "it may need the result of that migration"
-        self.untried.append(f"the page {path} was not tried, because {reason}.")
-        return True
+    def _find_excuse(self, refusals_before: int) -> str | None:
+        """Return how the isolation may have caused the page's failure, or None. May raise NeedsOnlineSettings."""
+        new_refusals = self._isolation.refusals()[refusals_before:]
+        if new_refusals:
+            return new_refusals[-1].reason
+        if self.untried:
+            return "it may need the result of that migration"
+        self._check_settings()
+        return None
 
     def _check_settings(self) -> None:
         if self._isolation.need_of_settings():
             raise NeedsOnlineSettings
 
     def _manage(self, *arguments: str, output: int | None = None) -> bool:
-        """Return True on success. Stop the command before it fills the disk of the running site."""
+        """Run manage.py, and return True on success. Stop it before it fills the disk of the running site."""
         free = filesizeformat(shutil.disk_usage(self._databases).free)
         command = [*ISOLATED_PYTHON, "manage.py", *arguments]
         variables = os.environ | self._variables
@@ -95,8 +105,9 @@ class IsolatedSite:
                 if shutil.disk_usage(self._databases).free < layout.SPARE_SPACE:
                     process.kill()
                     raise DeployError(f"The migrations need more than the {free} that the disk has free.")
-                if (self._isolation.last_refusal_time() or 0) > deadline:
+                refused_at = self._isolation.last_refusal_time()
+                if refused_at is not None and refused_at > deadline:
                     process.kill()
                 with suppress(subprocess.TimeoutExpired):
-                    process.wait(0.05)
+                    process.wait(_POLL_INTERVAL)
         return process.returncode == 0

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import secrets
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from django.conf import settings
@@ -27,7 +26,7 @@ _TIMEOUT = 20.0
 
 
 def record_key() -> None:
-    """Raise DeployError, also if the storage hangs."""
+    """Store the hash if the site has a backup. Raise DeployError if the storage fails or hangs."""
     if not conf.read().backup:
         return
     try:
@@ -47,7 +46,7 @@ def _record() -> None:
 
 
 def is_recorded_key() -> bool | None:
-    """Return None if the backup has no usable hash, as with 001e453a and older."""
+    """Return True if SECRET_KEY has the stored hash, or None without a usable one. 5fa90df5 and older store none."""
     try:
         record = _open_store().read_json(_FILE)
     except BackupError:
@@ -64,9 +63,11 @@ def _hash(salt: str) -> str:
 def _has_begun() -> bool:
     from litefs_django._litefs.backup.records import read_mark  # needs the extra "backup"
 
-    with suppress(BackupError):  # the directory does not exist yet
+    try:
         return read_mark(_open_store()) is not None
-    return False
+    except BackupError:
+        # The directory does not exist yet.
+        return False
 
 
 def _open_store() -> BackupStore:

@@ -18,6 +18,8 @@ from litefs_django.db.migrating.steps import Steps, database_operations, has_own
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.on_machine.leftovers import Leftovers
 
+_UPLOADS_MIGRATION = "litefs_files.0001_initial"
+
 # Operations after which older code still reads and writes its tables.
 _ADDITIONS = (
     operations.AddIndex,
@@ -32,8 +34,10 @@ _ADDITIONS = (
 
 def known_migrations() -> list[str]:
     """Return the names of this release's migrations, and of those that they replace."""
-    found = MigrationLoader(None).disk_migrations
-    keys = {*found, *(key for migration in found.values() for key in migration.replaces)}
+    on_disk = MigrationLoader(None).disk_migrations
+    keys = set(on_disk)
+    for migration in on_disk.values():
+        keys.update(migration.replaces)
     return sorted(f"{app}.{name}" for app, name in keys)
 
 
@@ -44,7 +48,8 @@ def pending_migrations(alias: str) -> list[Migration]:
 
 def has_unknown_migrations(alias: str) -> bool:
     """Return True if the database has migrations of this release's apps that the release lacks."""
-    loader, known = MigrationLoader(connections[alias]), set(known_migrations())
+    loader = MigrationLoader(connections[alias])
+    known = set(known_migrations())
     return any(app in loader.migrated_apps and f"{app}.{name}" not in known for app, name in loader.applied_migrations)
 
 
@@ -62,49 +67,59 @@ class WayBack(MigrationExecutor):
         super().__init__(connection, progress_callback)
         self._known = set(known)
         squashed = self.loader.replacements.values()
-        if mixed := [each for each in squashed if self._can_split(each)]:
-            self.loader = _SplittingLoader(connection, {(each.app_label, each.name) for each in mixed})
+        to_split = {(migration.app_label, migration.name) for migration in squashed if self._can_split(migration)}
+        if to_split:
+            self.loader = _SplittingLoader(connection, to_split)
 
     def _can_split(self, squashed: Migration) -> bool:
         """Return True if it replaces migrations of both releases, and their files are still there."""
-        is_mixed = len({".".join(key) in self._known for key in squashed.replaces}) == 2
+        are_known = [".".join(key) in self._known for key in squashed.replaces]
+        is_mixed = any(are_known) and not all(are_known)
         has_files = all(tuple(key) in self.loader.disk_migrations for key in squashed.replaces)
         return is_mixed and has_files and str(squashed) not in self._known
 
     def migration_plan(self, targets: Any, clean_start: bool = False) -> list[tuple[Migration, bool]]:
         # Backwards, a migration sees only the models of those before it. A renamed model needs these two apps.
-        first = sorted(targets, key=lambda key: key[0] not in ("auth", "contenttypes"))
-        return super().migration_plan(first, clean_start)
+        first = [key for key in targets if key[0] in ("auth", "contenttypes")]
+        others = [key for key in targets if key not in first]
+        return super().migration_plan(first + others, clean_start)
 
     def later(self) -> list[Migration]:
         """Return the applied migrations that the older release does not know, the last one first.
 
         The tables of the uploads stay. Older code does not notice them, and a deploy imports no upload twice.
         """
-        return [
-            migration
-            for migration, _ in reversed(self.migration_plan(self.loader.graph.leaf_nodes(), clean_start=True))
-            if (migration.app_label, migration.name) in self.loader.applied_migrations
-            if not (migration.replaces and all(".".join(key) in self._known for key in migration.replaces))
-            if str(migration) not in self._known and str(migration) != "litefs_files.0001_initial"
-        ]
+        full_plan = self.migration_plan(self.loader.graph.leaf_nodes(), clean_start=True)
+        later = []
+        for migration, _ in reversed(full_plan):
+            is_applied = (migration.app_label, migration.name) in self.loader.applied_migrations
+            if is_applied and not self._is_known(migration) and str(migration) != _UPLOADS_MIGRATION:
+                later.append(migration)
+        return later
+
+    def _is_known(self, migration: Migration) -> bool:
+        """Return True if the older release has this migration, or all that it replaces."""
+        if str(migration) in self._known:
+            return True
+        return bool(migration.replaces) and all(".".join(key) in self._known for key in migration.replaces)
 
     def unfinished_obstacles(self, *, unapplies_others: bool) -> Iterator[str]:
         """Yield a reason for each partly applied migration with which the older release cannot run.
 
         Unapplying others could remove its changes, which its record would still list.
         """
-        migrations = {str(each): each for each in self.loader.disk_migrations.values()}
-        for name, found in progress.unfinished(self.connection).items():
-            if found.is_backwards or not found.touched:
+        migrations = {str(migration): migration for migration in self.loader.disk_migrations.values()}
+        for name, record in progress.unfinished(self.connection).items():
+            if record.is_backwards or not record.touched:
                 continue
-            if not unapplies_others and (migration := migrations.get(name)):
-                applied = database_operations(migration.operations[: found.touched])
-                is_harmless = name in self._known or all(_is_addition(each, migration) for each in applied)
-                if is_harmless and Steps(migration, self.connection).is_described_by(found):
+            if not unapplies_others and name in migrations:
+                migration = migrations[name]
+                applied = database_operations(migration.operations[: record.touched])
+                is_harmless = name in self._known or all(_is_addition(operation, migration) for operation in applied)
+                if is_harmless and Steps(migration, self.connection).is_described_by(record):
                     continue
             yield (
-                f"{found.describe(name)}. Correct the cause, and deploy again to finish it. Or "
+                f"{record.describe(name)}. Correct the cause, and deploy again to finish it. Or "
                 f"{progress.how_to_give_up(self.connection.alias, name)}"
             )
 
@@ -119,8 +134,10 @@ class _SplittingLoader(MigrationLoader):
     def load_disk(self) -> None:
         super().load_disk()
         for key in self._keys:
-            each = self.disk_migrations[key]
-            each.dependencies, each.replaces, each.operations = each.replaces, [], []
+            squashed = self.disk_migrations[key]
+            squashed.dependencies = squashed.replaces
+            squashed.replaces = []
+            squashed.operations = []
 
 
 def plan_way_back(known: Collection[str]) -> dict[str, list[str] | bool]:
@@ -139,35 +156,51 @@ def plan_way_back(known: Collection[str]) -> dict[str, list[str] | bool]:
     needed = _to_unapply(later)
     unfinished: list[str] = []
     endangered: set[str] = set()
-    for way, own in later.items():
-        is_changed = bool(needed and own)
+    kept: set[str] = set()
+    for way, migrations in later.items():
+        is_changed = bool(needed and migrations)
         unfinished += way.unfinished_obstacles(unapplies_others=is_changed)
         if is_changed:
-            endangered.update(Leftovers(way.connection, known_migrations()).endangered_by(own, known))
+            leftovers = Leftovers(way.connection, known_migrations())
+            endangered.update(leftovers.endangered_by(migrations, known))
+        else:
+            kept.update(str(migration) for migration in migrations)
     return {
-        "names": list(map(str, needed)),
-        "kept": [] if needed else sorted({str(each) for own in later.values() for each in own}),
+        "names": [str(migration) for migration in needed],
+        "kept": sorted(kept),
         "keeps_ids": True,
         "endangered": sorted(endangered),
         "obstacles": [*obstacles(needed, known), *unfinished],
-        "own_code": [str(each) for each in needed if any(map(has_own_code, each.operations))],
-        "warnings": [
-            f"{each} has an operation whose reverse is noop. The changes of that operation stay, and the next deploy "
-            "runs it again."
-            for each in needed
-            if any(map(_has_no_reverse, database_operations(each.operations)))
-        ],
+        "own_code": [str(migration) for migration in needed if any(map(has_own_code, migration.operations))],
+        "warnings": list(_noop_warnings(needed)),
     }
 
 
 def _to_unapply(later: dict[WayBack, list[Migration]]) -> list[Migration]:
-    """Additions stay, unless a rollback has begun to unapply them."""
-    is_begun = any(each.is_backwards for way in later for each in progress.unfinished(way.connection).values())
-    every = list({str(each): each for found in later.values() for each in found}.values())
-    return [] if are_additions(every) and not is_begun else every
+    """Return each of these migrations once, or none if all can stay."""
+    by_name = {}
+    has_begun = False
+    for way, migrations in later.items():
+        for migration in migrations:
+            by_name[str(migration)] = migration
+        if any(record.is_backwards for record in progress.unfinished(way.connection).values()):
+            has_begun = True
+    # Additions stay, unless a rollback has begun to unapply them.
+    if are_additions(by_name.values()) and not has_begun:
+        return []
+    return list(by_name.values())
 
 
-def _has_no_reverse(operation: Operation) -> bool:
+def _noop_warnings(migrations: Iterable[Migration]) -> Iterator[str]:
+    for migration in migrations:
+        if any(_has_noop_reverse(operation) for operation in database_operations(migration.operations)):
+            yield (
+                f"{migration} has an operation whose reverse is noop. The changes of that operation stay, and the next "
+                "deploy runs it again."
+            )
+
+
+def _has_noop_reverse(operation: Operation) -> bool:
     if isinstance(operation, operations.RunPython):
         return operation.reverse_code is operation.noop and operation.code is not operation.noop
     if isinstance(operation, operations.RunSQL):
@@ -191,34 +224,45 @@ def obstacles(migrations: Iterable[Migration], known: Collection[str] = ()) -> l
 
 def are_additions(migrations: Iterable[Migration]) -> bool:
     """Return True if older code works without unapplying these migrations."""
-    return all(
-        _is_addition(each, migration) for migration in migrations for each in database_operations(migration.operations)
-    )
+    for migration in migrations:
+        for operation in database_operations(migration.operations):
+            if not _is_addition(operation, migration):
+                return False
+    return True
 
 
 def may_change_rows(alias: str, migrations: Iterable[Migration]) -> bool:
     """Return True if the routers let these migrations run their own code on this database."""
-    return any(
-        isinstance(each, operations.RunPython | operations.RunSQL)
-        and router.allow_migrate(alias, migration.app_label, **each.hints)
-        for migration in migrations
-        for each in database_operations(migration.operations)
-    )
+    for migration in migrations:
+        for operation in database_operations(migration.operations):
+            if not isinstance(operation, operations.RunPython | operations.RunSQL):
+                continue
+            if router.allow_migrate(alias, migration.app_label, **operation.hints):
+                return True
+    return False
 
 
 def _is_addition(operation: Operation, migration: Migration) -> bool:
     if isinstance(operation, operations.AlterField):
-        try:
-            state = MigrationLoader(None).project_state((migration.app_label, migration.name), at_end=False)
-        except LookupError:  # a squashed migration replaces it
-            return False
-        model = state.models.get((migration.app_label, operation.model_name_lower))
-        before = model.fields.get(operation.name) if model else None
-        return before is not None and _column(before) == _column(operation.field)
+        return _keeps_column(operation, migration)
     if isinstance(operation, operations.AddField):
+        # Older code inserts rows without a value for this field.
         field = operation.field
         return field.null or bool(field.many_to_many) or field.db_default is not NOT_PROVIDED
     return isinstance(operation, _ADDITIONS)
+
+
+def _keeps_column(operation: operations.AlterField, migration: Migration) -> bool:
+    """Return True if the field's column is known to be the same as before the migration."""
+    try:
+        state = MigrationLoader(None).project_state((migration.app_label, migration.name), at_end=False)
+    except LookupError:
+        # A squashed migration replaces this one.
+        return False
+    model = state.models.get((migration.app_label, operation.model_name_lower))
+    if model is None or operation.name not in model.fields:
+        return False
+    return _column(model.fields[operation.name]) == _column(operation.field)
 
 
 def _column(field: Field[Any, Any]) -> object:

@@ -12,6 +12,7 @@ from litefs_django.deploy.layout import REHEARSAL, SETTINGS_MODULE
 
 
 def _load() -> dict[str, Any]:
+    """Return the machines' settings. For a rehearsal, load them in isolation, and replace their services."""
     if REHEARSAL not in os.environ:
         return {name: value for name, value in vars(import_module(SETTINGS_MODULE)).items() if name.isupper()}
     # The migrations run again later, so they must not reach anything that the site uses.
@@ -23,6 +24,24 @@ def _load() -> dict[str, Any]:
     return site | services.replaced_settings(isolation, site)
 
 
+def _connect(*args: Any, **kwargs: Any) -> Any:
+    from litefs_django.deploy.on_machine.refusing import RefusingConnection  # its imports read the settings
+
+    return RefusingConnection(*args, **kwargs)
+
+
+def _as_offline(online: dict[str, Any]) -> dict[str, Any]:
+    """Return a copy of an entry of DATABASES. If the database is replicated, the copy uses a plain file."""
+    database = dict(online)
+    if not database.get("NAME") or database["ENGINE"].startswith("django."):
+        return database
+    file_name = Path(database["NAME"]).name
+    database["NAME"] = str(Path(os.environ["LITEFS_OFFLINE_PATH"], file_name))
+    if REHEARSAL in os.environ:
+        database["OPTIONS"] = {**database.get("OPTIONS", {}), "factory": _connect}
+    return database
+
+
 _site = _load()
 globals().update(_site)
 
@@ -30,18 +49,4 @@ ONLINE_LITEFS = _site.get("LITEFS")
 ONLINE_NAMES = {alias: database.get("NAME") for alias, database in _site["DATABASES"].items()}
 
 LITEFS = {"ENABLED": False}
-DATABASES = {alias: dict(database) for alias, database in _site["DATABASES"].items()}
-_replicated = [it for it in DATABASES.values() if it.get("NAME") and not it["ENGINE"].startswith("django.")]
-for _database in _replicated:
-    _database["NAME"] = str(Path(os.environ["LITEFS_OFFLINE_PATH"], Path(_database["NAME"]).name))
-
-
-def _connect(*args: Any, **kwargs: Any) -> Any:
-    from litefs_django.deploy.on_machine.refusing import RefusingConnection  # its imports read the settings
-
-    return RefusingConnection(*args, **kwargs)
-
-
-if REHEARSAL in os.environ:
-    for _database in _replicated:
-        _database["OPTIONS"] = {**_database.get("OPTIONS", {}), "factory": _connect}
+DATABASES = {alias: _as_offline(database) for alias, database in _site["DATABASES"].items()}

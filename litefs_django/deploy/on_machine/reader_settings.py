@@ -22,5 +22,9 @@ MIDDLEWARE = [
 DATABASES = {alias: dict(database) for alias, database in _site["DATABASES"].items()}
 if _directory := os.environ.get("LITEFS_COPY_PATH"):
     for _database in DATABASES.values():
-        if _database.get("NAME") and exists(_copy := Path(_directory, Path(_database["NAME"]).name)):
+        if not _database.get("NAME"):
+            continue
+        # A deploy copies only the databases that will change. The others are read from the mount.
+        _copy = Path(_directory, Path(_database["NAME"]).name)
+        if exists(_copy):
             _database["LITEFS_COPY"] = _copy

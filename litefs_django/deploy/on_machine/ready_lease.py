@@ -43,7 +43,7 @@ class ReadyLease:
         return self._loop.start()
 
     def check(self) -> None:
-        """Checks overlap, so a slow one does not delay the next. Without a server, the lease ends."""
+        """Ask the server for its readiness, and update the files. Without a server, the lease ends."""
         began = time.monotonic()
         has_server = self._has_server()
         with self._lock:
@@ -55,6 +55,7 @@ class ReadyLease:
             if _ends_promptly(connection):
                 self._receive(connection)
             else:
+                # Checks overlap, so that a slow one does not delay the next.
                 run_in_thread(partial(self._receive, connection))
         self._loop.interval = max(_PROMPT, began + _INTERVAL - time.monotonic())
 
@@ -68,18 +69,25 @@ class ReadyLease:
         return connection
 
     def _receive(self, connection: socket.socket) -> None:
+        """Renew the lease after a 200, and end it after any other status. Without an answer, it expires."""
         with connection:
             response = _read(connection)
             if not response:
                 return
             is_ready = response.startswith((b"HTTP/1.1 200 ", b"HTTP/1.0 200 "))
             with self._lock:
-                self._ready_at = time.monotonic() if is_ready and self._has_server() else -math.inf
+                # The server may have ended since it has answered.
+                if is_ready and self._has_server():
+                    self._ready_at = time.monotonic()
+                else:
+                    self._ready_at = -math.inf
                 self._write_files()
+            # Read the rest, because a server may log a response that it cannot finish.
             while _read(connection):
-                pass  # a server may log a response that it cannot finish
+                pass
 
     def _leased_seconds(self) -> range:
+        """Return the Unix times that should have a file now."""
         silence = time.monotonic() - self._ready_at
         if silence > _SILENCE:
             return range(0)
@@ -88,17 +96,20 @@ class ReadyLease:
         return range(int(now), int(end))
 
     def _write_files(self) -> None:
+        """Create the files of the leased seconds, and remove the others. The caller holds the lock."""
         seconds = self._leased_seconds()
         if seconds == self._seconds:
             return
-        self._seconds = None  # unknown after an error
+        # If one of the following calls fails, the next check must list the files again.
+        self._seconds = None
         with suppress(FileExistsError):
             os.mkdir(self._directory)
         os.chmod(self._directory, 0o755)  # for Caddy
         present = set(os.listdir(self._directory))
         wanted = set(map(str, seconds))
         if seconds:
-            present.discard(str(seconds.start - 1))  # Caddy may have read its clock a moment ago
+            # The file of the last second stays, because Caddy may have read its clock a moment ago.
+            present.discard(str(seconds.start - 1))
         for name in wanted - present:
             os.close(os.open(f"{self._directory}/{name}", os.O_CREAT, 0o644))
         for name in present - wanted:

@@ -26,9 +26,11 @@ class RefusingConnection(sqlite3.Connection):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self.setup, self.reads = Setup(self), SimpleNamespace(statement_lock=threading.RLock())
+        self.setup = Setup(self)
+        self.reads = SimpleNamespace(statement_lock=threading.RLock())
 
     def check(self, sql: str, parameters: Any) -> tuple[StatementKind, str]:
+        """Return the statement's kind and the SQL to run, or raise the backend's error."""
         # A path that a migration takes from DATABASES is among the copies now, and on the mount later.
         for directory in (settings.ONLINE_LITEFS["MOUNT_PATH"], os.environ["LITEFS_OFFLINE_PATH"]):  # type: ignore[misc]
             self.database_file = SimpleNamespace(settings=SimpleNamespace(mount_path=Path(directory)))
@@ -59,16 +61,22 @@ class _Cursor(sqlite3.Cursor):
     connection: RefusingConnection
 
     def execute(self, sql: str, parameters: Any = (), /) -> Any:
-        checked = sql if sql.startswith("SELECT ") else self.connection.check(sql, parameters)[1]
-        return super().execute(checked, parameters)
+        if not sql.startswith("SELECT "):
+            _, sql = self.connection.check(sql, parameters)
+        return super().execute(sql, parameters)
 
     def executemany(self, sql: str, parameters: Any, /) -> Any:
-        if self.connection.check(sql, ())[0] not in (StatementKind.DML, StatementKind.WRITE):
+        kind, _ = self.connection.check(sql, ())
+        if kind not in (StatementKind.DML, StatementKind.WRITE):
             raise sqlite3.ProgrammingError("executemany() can only execute DML statements.")
         return super().executemany(sql, parameters)
 
     def executescript(self, script: str, /) -> Any:
-        return super().executescript("\n;".join(self.connection.check(each, ())[1] for each in split_script(script)))
+        statements = []
+        for sql in split_script(script):
+            _, checked = self.connection.check(sql, ())
+            statements.append(checked)
+        return super().executescript("\n;".join(statements))
 
 
 class _DjangoCursor(SQLiteCursorWrapper, _Cursor):

@@ -7,13 +7,14 @@ import shutil
 import sqlite3
 import tempfile
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextlib import ExitStack, closing, suppress
 from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from django.db import connections
+from django.db.migrations import Migration
 
 from litefs_django import conf
 from litefs_django._litefs.databases.wal import commit_sizes
@@ -24,11 +25,13 @@ from litefs_django.deploy.on_machine.leftovers import Leftovers
 
 _DIRECTORY = layout.STATE / "rehearsal"
 # The cost on LiteFS, as a number of requests to the mount (../DESIGN.md, "The estimate").
-_PAGE_COST, _COMMIT_COST = 6, 60
-_SAMPLES = 2000
+_PAGE_COST = 6
+_COMMIT_COST = 60
+_SAMPLES = 2000  # requests, to measure their time
 _STARTS = 6  # of the site: for the copy, its reader, the migrations and the new server; a server takes as long as two
 _STOPS = 4.0  # seconds in which three servers stop, one after the other, and the deploy calls ssh
-_FEW_PAGES = 100
+_FEW_PAGES = 100  # a larger commit does more than record a migration
+_STARTTIME_INDEX = 19  # among the fields of /proc/PID/stat after the program's name (proc(5))
 _SCHEMA = "SELECT sql FROM sqlite_master"
 
 
@@ -43,83 +46,114 @@ def rehearse(release: str, domain: str, path: str) -> dict[str, Any]:
     - `untried`: a sentence for each part that the isolation has prevented
     - `is_measured`: False if that part is a migration; the figures then are lower limits
     """
-    start = _age()  # of each process that loads the site
+    # This process has just loaded the site. Each of the processes that a hold starts will need as long.
+    start_seconds = _age()
 
     def attempt(*, has_online_settings: bool) -> dict[str, Any]:
         with tempfile.TemporaryDirectory() as temporary:
             site = IsolatedSite(_DIRECTORY, Path(temporary), has_online_settings=has_online_settings)
-            return _rehearse(site, start, Path(release), domain, path)
+            return _rehearse(site, start_seconds, Path(release), domain, path)
 
+    # The settings may use the network only if the site fails without it.
     with suppress(NeedsOnlineSettings):
         return attempt(has_online_settings=False)
     return attempt(has_online_settings=True)
 
 
-def _rehearse(site: IsolatedSite, start: float, release: Path, domain: str, path: str) -> dict[str, Any]:
-    pending = {alias: found for alias in conf.databases() if (found := migrations.pending_migrations(alias))}
-    every = list(chain(*pending.values()))
-    if not every:
+def _rehearse(site: IsolatedSite, start_seconds: float, release: Path, domain: str, path: str) -> dict[str, Any]:
+    pending = _pending_by_alias()
+    if not pending:
         return {"names": [], "flaws": {}}
     leftovers = {alias: Leftovers(connections[alias], migrations.known_migrations()) for alias in pending}
-    lost, unknown = set(), set()
     try:
         began = time.monotonic()
         copies.export(_DIRECTORY, is_checked=False)
-        copying, before = time.monotonic() - began, _sizes()
-        seconds, changes = _migrate(site)
+        export_seconds = time.monotonic() - began
+        sizes = _sizes()
+        migrate_seconds, changes = _migrate(site)
+        # This comes before the page, which may be untried without an effect on the figures.
         is_measured = not site.untried
-        for alias, each in leftovers.items():
-            unknown.update(each.unknown)
-            with closing(sqlite3.connect(_DIRECTORY / copies.names()[alias])) as migrated:
-                lost.update(each.lost_columns(pending[alias], migrated))
-            if not site.is_migrated:
-                lost.update(each.columns_in_apps_of(pending[alias]))
-        growth = max(0, sum(_sizes().values()) - sum(before.values()))
+        lost_columns = _lost_columns(leftovers, pending, is_migrated=site.is_migrated)
+        growth = max(0, sum(_sizes().values()) - sum(sizes.values()))
         flaws = site.find_flaws(release, domain, path)
     finally:
         shutil.rmtree(_DIRECTORY, ignore_errors=True)
-    # Each database records all migrations, also those that a router skips.
-    aliases = [it for it in pending if changes[it].matters or migrations.may_change_rows(it, pending[it])]
-    if not is_measured:
-        aliases = list(pending)
-    copied = sum(before[alias] for alias in aliases)
+    # A hold copies only the databases that change.
+    aliases = _changed_aliases(pending, changes) if is_measured else list(pending)
+    copied_size = sum(sizes[alias] for alias in aliases)
+    copy_seconds = export_seconds * copied_size / max(1, sum(sizes.values()))
+    all_pending = list(chain.from_iterable(pending.values()))
+    unknown = {name for found in leftovers.values() for name in found.unknown}
     return {
-        "names": sorted(set(map(str, every))),
+        "names": sorted({str(migration) for migration in all_pending}),
         "aliases": aliases,
-        "obstacles": migrations.obstacles(every),
-        "are_additions": is_measured and migrations.are_additions(every),
+        "obstacles": migrations.obstacles(all_pending),
+        "are_additions": is_measured and migrations.are_additions(all_pending),
         "untried": site.untried,
         "is_measured": is_measured,
-        "lost_columns": sorted(lost),
+        "lost_columns": lost_columns,
         "unknown": sorted(unknown),
         "flaws": flaws,
-        "seconds": seconds,
-        **_estimate(changes.values(), start, seconds, copying * copied / max(1, sum(before.values())), copied + growth),
+        "seconds": migrate_seconds,
+        **_estimate(changes.values(), start_seconds, migrate_seconds, copy_seconds, copied_size + growth),
     }
 
 
+def _pending_by_alias() -> dict[str, list[Migration]]:
+    """Return the unapplied migrations of each database that has any."""
+    pending = {}
+    for alias in conf.databases():
+        if found := migrations.pending_migrations(alias):
+            pending[alias] = found
+    return pending
+
+
+def _lost_columns(
+    leftovers: Mapping[str, Leftovers], pending: Mapping[str, list[Migration]], *, is_migrated: bool
+) -> list[str]:
+    """Return the leftover columns that the copies have lost. If the migrations have ended early, assume the worst."""
+    lost = set()
+    for alias, found in leftovers.items():
+        with closing(sqlite3.connect(_DIRECTORY / copies.names()[alias])) as migrated:
+            lost.update(found.lost_columns(pending[alias], migrated))
+        if not is_migrated:
+            lost.update(found.columns_in_apps_of(pending[alias]))
+    return sorted(lost)
+
+
+def _changed_aliases(pending: Mapping[str, list[Migration]], changes: Mapping[str, _Changes]) -> list[str]:
+    # A commit alone proves nothing: each database records all migrations, also those that a router skips.
+    return [alias for alias in pending if changes[alias].matters or migrations.may_change_rows(alias, pending[alias])]
+
+
 def _estimate(
-    changes: Collection[_Changes], start: float, migrating: float, copying: float, size: int
+    changes: Collection[_Changes], start_seconds: float, migrate_seconds: float, copy_seconds: float, size: int
 ) -> dict[str, float]:
-    """Return the cost on LiteFS. Times are in seconds. `size` is that of the copy, plus the databases' growth."""
-    commits = [pages for each in changes for pages in each.commits]
-    pages, largest = sum(commits), max(commits, default=0)
-    work = max(0.0, migrating - start) + (_PAGE_COST * pages + _COMMIT_COST * len(commits)) * _request_time()
+    """Return the cost on LiteFS. `size` is the bytes of the copy, plus the databases' growth."""
+    commits = [pages for database in changes for pages in database.commits]
+    pages = sum(commits)
+    largest_commit = max(commits, default=0)
+    page_size = max(database.page_size for database in changes)
+    requests = _PAGE_COST * pages + _COMMIT_COST * len(commits)
+    work_seconds = max(0.0, migrate_seconds - start_seconds) + requests * _request_time()
     return {
-        "pause": _STOPS + _STARTS * start + copying + work,
-        "lock": work * largest / max(1, pages),
-        "space": size + (pages + largest) * max(each.page_size for each in changes),  # transaction files and WAL
+        "pause": _STOPS + _STARTS * start_seconds + copy_seconds + work_seconds,
+        "lock": work_seconds * largest_commit / max(1, pages),
+        # The transaction files get all pages, and the WAL grows to the largest commit.
+        "space": size + (pages + largest_commit) * page_size,
     }
 
 
 def _age() -> float:
     """Return the seconds since this process began. On a busy machine, that is much more than its processor time."""
-    ticks = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[19])  # starttime in proc(5)
+    # The program's name stands in parentheses, and may contain spaces.
+    _, _, fields = Path("/proc/self/stat").read_bytes().rpartition(b")")
+    ticks = int(fields.split()[_STARTTIME_INDEX])
     return time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
 
 
 class _Changes(NamedTuple):
-    """`commits` has the number of pages in each."""
+    """The effect of the migrations on one database. `commits` has the number of pages in each commit."""
 
     commits: list[int]
     page_size: int
@@ -131,13 +165,18 @@ class _Changes(NamedTuple):
 
 
 def _migrate(site: IsolatedSite) -> tuple[float, dict[str, _Changes]]:
-    """Return the seconds, and the changes of each alias."""
-    paths, readers, changes = {alias: _DIRECTORY / name for alias, name in copies.names().items()}, {}, {}
+    """Migrate the copies. Return the seconds that it took, and the changes of each alias."""
+    paths = {alias: _DIRECTORY / name for alias, name in copies.names().items()}
+    readers = {}
+    changes = {}
     with ExitStack() as stack:
         for alias, path in paths.items():
-            readers[alias] = reader = stack.enter_context(closing(sqlite3.connect(path, isolation_level=None)))
+            reader = sqlite3.connect(path, isolation_level=None)
+            stack.callback(reader.close)
             reader.execute("PRAGMA journal_mode = WAL")
-            reader.execute("BEGIN")  # so that all commits stay in the WAL
+            reader.execute("BEGIN")
+            readers[alias] = reader
+        # This read opens each transaction. SQLite cannot restart the WAL until its end, so all commits stay there.
         schemas = {alias: reader.execute(_SCHEMA).fetchall() for alias, reader in readers.items()}
         began = time.monotonic()
         site.migrate()
@@ -147,7 +186,8 @@ def _migrate(site: IsolatedSite) -> tuple[float, dict[str, _Changes]]:
                 commits = list(commit_sizes(log.fileno()))
             reader.execute("COMMIT")
             (page_size,) = reader.execute("PRAGMA page_size").fetchone()
-            changes[alias] = _Changes(commits, page_size, reader.execute(_SCHEMA).fetchall() != schemas[alias])
+            has_new_schema = reader.execute(_SCHEMA).fetchall() != schemas[alias]
+            changes[alias] = _Changes(commits, page_size, has_new_schema)
     return seconds, changes
 
 
@@ -156,14 +196,17 @@ def _sizes() -> dict[str, int]:
 
 
 def _size(path: Path) -> int:
-    with suppress(FileNotFoundError):
+    try:
         return path.stat().st_size
-    return 0
+    except FileNotFoundError:
+        return 0
 
 
 def _request_time() -> float:
     """Return the seconds of a request to the mount."""
-    path, began = conf.read().mount_path / conf.read().databases[0].name, time.monotonic()
+    settings = conf.read()
+    path = settings.mount_path / settings.databases[0].name
+    began = time.monotonic()
     for _ in range(_SAMPLES):
         _size(path)
     return (time.monotonic() - began) / _SAMPLES

@@ -5,10 +5,9 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.health.rules import Problem, Rule
@@ -30,15 +29,26 @@ _PEER_INTERVAL = 15.0
 _TIMEOUT = 3.0
 
 
+class _Server(NamedTuple):
+    """The server's state. It is replaced as a whole, because another thread reads it."""
+
+    state: str
+    release: Path
+    is_held: bool
+
+
 class Reporter:
-    """Each check that uses the network has its own thread, so it delays neither the server nor the report of a hold."""
+    """Checks the server, the jobs, Caddy and the DNS service.
+
+    Each check that uses the network has its own thread, so it delays neither the server nor the report of a hold.
+    """
 
     def __init__(self, config: SupervisorConfig, peers: Peers) -> None:
         self._config = config
         self._peers = peers
         self._caddy = CaddyCheck(config.name)
         self._dns = DnsLink(config)
-        self._server = ("waiting", layout.CURRENT.resolve(), True)
+        self._server = _Server("waiting", layout.CURRENT.resolve(), is_held=True)
         self._paused_until = 0.0
         self._sent: dict[str, object] = {}
         self._loops = [
@@ -54,17 +64,20 @@ class Reporter:
             loop.start().wake()
 
     def set_server(self, state: str, release: Path, *, is_held: bool) -> None:
-        """`is_held` is True if no server runs, on purpose. Returns at once."""
+        """Report the server's state in the background. `is_held` is True if no server runs, on purpose."""
+        # A pause begins with a hold, and includes the start after it.
         if state == "held":
-            self._paused_until = self._paused_until or time.monotonic() + layout.MAX_WAIT
+            if not self._paused_until:
+                self._paused_until = time.monotonic() + layout.MAX_WAIT
         elif state != "starting":
             self._paused_until = 0.0
-        self._server = state, release, is_held
+        self._server = _Server(state, release, is_held)
         for loop in self._loops:
             loop.wake()
 
     def report_server(self) -> None:
-        (state, release, is_held), node = self._server, self._config.name
+        state, release, is_held = self._server
+        node = self._config.name
         # All machines wait at once. A balancer that skipped them would fail the requests.
         if time.monotonic() < self._paused_until:
             layout.PAUSED.touch()
@@ -82,42 +95,54 @@ class Reporter:
     def _unfinished(self) -> Iterator[Problem]:
         """Yield the operation whose command has ended too early, unless a later one has replaced it."""
         if exists(layout.LOCK_TOKEN):
+            # A command is still running.
             return
-        intent, newest = Intent.parse(read_text(layout.INTENT)), max(read_number(layout.GENERATION), self._peers.newest)
+        intent = Intent.parse(read_text(layout.INTENT))
+        newest = max(read_number(layout.GENERATION), self._peers.newest)
         if exists(layout.NEXT_SECRET):
             yield as_unfinished("--change-secret")
         elif intent and not intent.is_done and intent.generation >= newest:
             yield as_unfinished(intent.action, intent.values)
 
     def report_jobs(self) -> None:
-        node, commands = self._config.name, _read_manifest().get("schedule", {})
+        node = self._config.name
+        commands = _read_manifest().get("schedule", {})
         runs = list(scheduled.last_runs(commands))
         problems = [run.as_problem(commands[run.unit], node) for run in runs if run.failure]
-        problems += [*scheduled.overdue_runs(commands, node), *exiting_workers(layout.CURRENT.resolve(), node)]
+        problems.extend(scheduled.overdue_runs(commands, node))
+        problems.extend(exiting_workers(layout.CURRENT.resolve(), node))
         self._send("jobs", problems, scheduled_runs={run.unit: run.ended for run in runs})
 
     def report_caddy(self) -> None:
         manifest = _read_manifest()
-        self._send("caddy", self._caddy.problems([manifest["domain"], *manifest.get("other_domains", ())]))
+        domains = [manifest["domain"], *manifest.get("other_domains", ())]
+        self._send("caddy", self._caddy.problems(domains))
 
     def report_dns(self) -> None:
         self._send("dns", self._dns.update())
 
     def ask_for_later_runs(self) -> None:
+        """Forget the failure of a scheduled command if another machine has run that command since."""
         for name in self._config.others:
-            if any(run.failure for run in scheduled.last_runs(_read_manifest().get("schedule", ()))):
-                scheduled.forget_runs_before(ask_status(self._config.peers, name, _TIMEOUT).scheduled_runs)
+            units = _read_manifest().get("schedule", ())
+            if any(run.failure for run in scheduled.last_runs(units)):
+                status = ask_status(self._config.peers, name, _TIMEOUT)
+                scheduled.forget_runs_before(status.scheduled_runs)
 
     def _send(self, source: str, problems: Iterable[Problem], **facts: Any) -> None:
-        """Send only changes: this process ends with its supervisor."""
+        """Send a report if it has changed. That is enough, because this process ends with its supervisor."""
         report = {"problems": [asdict(problem) for problem in problems], **facts}
-        if report != self._sent.get(source):
-            self._sent.pop(source, None)  # a request that times out may still arrive
-            with suppress(SupervisorError):
-                ask(self._config.run_path, "report", timeout=_TIMEOUT, source=source, **report)
-                self._sent[source] = report
+        if report == self._sent.get(source):
+            return
+        # A request that times out may still arrive. After a failure, the next report must be sent in any case.
+        self._sent.pop(source, None)
+        try:
+            ask(self._config.run_path, "report", timeout=_TIMEOUT, source=source, **report)
+        except SupervisorError:
+            return
+        self._sent[source] = report
 
 
 def _read_manifest() -> dict[str, Any]:
-    """Return the current release's fields. An earlier or a later version may have written them."""
+    """Return the current release's fields. Another version may have written them, and 5aab46b has no "schedule"."""
     return dict(json.loads((layout.CURRENT / "release.json").read_bytes()))

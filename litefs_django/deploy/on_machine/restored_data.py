@@ -17,7 +17,7 @@ from litefs_django.deploy.on_machine.migrations import known_migrations, pending
 
 
 def inspect_restored(generated_key: str) -> dict[str, object]:
-    """Return these results. `generated_key` is the one that the new machines use if the site sets none.
+    """Compare the data with this release. The new machines use `generated_key` if the site sets no SECRET_KEY.
 
     - `later`: the applied migrations of this release's apps that are newer than the release
     - `other_apps`: the apps with migrations and tables that the release lacks
@@ -59,17 +59,19 @@ def _has_same_key(generated_key: str) -> bool | None:
     if is_recorded is not None:
         return is_recorded
     if generated_key == settings.SECRET_KEY:
+        # This key was generated for the new machines, so the lost ones had another.
         return False
     return _has_signed_last_session()
 
 
 def _has_signed_last_session() -> bool | None:
-    """Return None without a session in a database."""
+    """Return True if SECRET_KEY has signed the newest session, or None without a session in a database."""
     session = _last_session()
     if session is None:
         return None
     store = import_module(settings.SESSION_ENGINE).SessionStore()
-    if not hasattr(store, "get_model_class"):  # the row is from an earlier engine
+    if not hasattr(store, "get_model_class"):
+        # The site no longer keeps its sessions in the database, so the row proves nothing.
         return None
     try:
         Signer(salt=store.key_salt, fallback_keys=[]).unsign(session)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 import shutil
 import signal
@@ -11,7 +12,6 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -33,7 +33,9 @@ logger = logging.getLogger(__name__)
 _START_TIMEOUT = 120.0  # seconds
 _RETRY_DELAY = 30.0
 _BACKLOG = 4096
+# gunicorn takes its LISTEN_FDS sockets from descriptor 3 upwards, as systemd passes them (sd_listen_fds(3)).
 _SOCKET = 3  # from litefs-site.socket
+_SECOND_SOCKET = 4  # for the requests that have waited, and for the readiness check
 
 
 class Order(NamedTuple):
@@ -46,7 +48,7 @@ class Order(NamedTuple):
 
 
 class _OrderChanged(Exception):
-    pass
+    """Ends a wait of ServerRunner, which then starts again with the new order."""
 
 
 def _listen(path: Path) -> socket.socket:
@@ -59,6 +61,12 @@ def _listen(path: Path) -> socket.socket:
 
 
 class ServerRunner:
+    """Starts and stops processes until they match the order, which a deploy gives through files.
+
+    The server is the site's gunicorn. The reader is a second one that cannot write, and answers during a hold.
+    Each method that waits raises _OrderChanged as soon as the order changes.
+    """
+
     def __init__(
         self, peers: Peers, reporter: Reporter, room: WaitingRoom, second_socket: socket.socket, changes: Changes
     ) -> None:
@@ -72,11 +80,11 @@ class ServerRunner:
         self._release: Path | None = None  # of `_server`
         self._reader: subprocess.Popen[bytes] | None = None
         self._reader_source = ""  # of the last attempt to start one
-        self._ending: list[subprocess.Popen[bytes]] = []
+        self._ending: list[subprocess.Popen[bytes]] = []  # have got SIGTERM, but still run
         self._order = self._read_order()
 
     def has_server(self) -> bool:
-        """Thread-safe."""
+        """Return True if a server runs. Thread-safe."""
         server = self._server
         return server is not None and server.returncode is None
 
@@ -87,34 +95,48 @@ class ServerRunner:
             self._server.send_signal(number)
 
     def run(self) -> None:
-        """Return after SIGTERM, or if litefs_run must start again to change whether the node can be the primary."""
+        """Follow the orders until SIGTERM, or until the node must restart to change whether it can be the primary."""
         while True:
-            self._order = order = self._read_order()
-            with suppress(_OrderChanged):
-                if order.state == "serving":
+            self._order = self._read_order()
+            try:
+                if self._order.state == "serving":
                     self._serve()
-                # First, because the server accepts no request while it finishes its last ones.
-                self._reporter.set_server(order.state, order.release, is_held=order.state != "outdated")
-                if order.state == "held":
-                    self._room.open()
-                else:
-                    self._room.release(has_server=False)
-                if order.state != "held" or order.reader == "none":
-                    self._end_reader()
-                self._end(self._server)
-                self._server = None
-                self._wait_until(lambda: not self._ending)
-                if order.state == "stopped":
+                elif self._order.state == "stopped":
+                    self._stop_server()
                     return
-                if order.reader == "copy":
-                    self._replace_reader()
-                elif order.reader == "none":
-                    write_atomically(layout.READER_STATUS, "none failed")
-                self._write_state(order.state)
-                self._wait_until(lambda: False)
+                else:
+                    self._stop_server()
+                    self._idle()
+            except _OrderChanged:
+                continue
+
+    def _stop_server(self) -> None:
+        """Stop the server, and wait for its exit. During a hold, the waiting room takes over."""
+        order = self._order
+        # This comes first, because the server accepts no request while it finishes its last ones.
+        self._reporter.set_server(order.state, order.release, is_held=order.state != "outdated")
+        if order.state == "held":
+            self._room.open()
+        else:
+            self._room.release(has_server=False)
+        if order.state != "held" or order.reader == "none":
+            self._end_reader()
+        self._end(self._server)
+        self._server = None
+        self._wait_for_exits()
+
+    def _idle(self) -> None:
+        """Run at most a reader, until the order changes."""
+        if self._order.reader == "copy":
+            self._replace_reader()
+        elif self._order.reader == "none":
+            write_atomically(layout.READER_STATUS, "none failed")
+        self._write_state(self._order.state)
+        self._sleep(math.inf)
 
     def _read_order(self) -> Order:
-        is_known = self._peers.is_known  # first, because `newest` is complete only then
+        # Other threads set both values. This one comes first, because `newest` is complete only once it is True.
+        is_known = self._peers.is_known
         # A deploy changes the link first, and holds requests until it has changed the generations of all machines.
         newest = self._peers.newest
         is_held = exists(layout.HOLD_REQUESTS) or exists(layout.UNSWITCHED)
@@ -125,33 +147,50 @@ class ServerRunner:
         if self._is_stopping:
             return Order("stopped", release, generation)
         if is_held:
-            # A deploy that has lost this machine goes on to migrate.
-            return Order("held", release, generation, "none" if is_outdated and reader == "mount" else reader)
-        if is_outdated != ("LITEFS_OUTDATED" in os.environ):
+            if is_outdated and reader == "mount":
+                # A deploy that has lost this machine goes on to migrate, so old code must not read the mount.
+                reader = "none"
+            return Order("held", release, generation, reader)
+        has_started_outdated = "LITEFS_OUTDATED" in os.environ
+        if is_outdated != has_started_outdated:
+            # Only a restart changes whether the node can be the primary. The script `start` reads this file.
             write_atomically(layout.NEWEST_GENERATION, str(newest))
             self._is_stopping = True
             return Order("stopped", release, generation)
         if is_outdated:
             return Order("outdated", release, generation)
-        return Order("serving" if generation and is_known else "waiting", release, generation, reader)
+        if generation and is_known:
+            return Order("serving", release, generation, reader)
+        return Order("waiting", release, generation, reader)
 
     def _serve(self) -> None:
+        """Keep a server of the ordered release running, until the order changes."""
         # Only this start is planned. A later one follows a failure, which lasts until a server runs.
         self._reporter.set_server("starting", self._order.release, is_held=self._server is None)
         if self._server is None:
             if self._reader_source == "mount" and self._release != self._order.release:
-                self._end_reader()  # it would see the migrations
-            self._wait_until(lambda: not self._ending)
+                # The reader's old code would see the migrations.
+                self._end_reader()
+            self._wait_for_exits()
         while True:
-            if self._release != self._order.release or self._is_server_gone():
-                self._write_state("starting")
-                if not (self._migrate() and self._replace_server()):
-                    self._reporter.set_server("failed", self._order.release, is_held=False)
-                    self._write_state("failed")
-                    self._wait_until(lambda: False, _RETRY_DELAY)
-                    continue
-            self._announce_server()
-            self._wait_until(self._is_server_gone)
+            has_started = self._start_release()
+            if has_started:
+                self._announce_server()
+                self._wait_until(self._is_server_gone)
+            else:
+                self._reporter.set_server("failed", self._order.release, is_held=False)
+                self._write_state("failed")
+                self._sleep(_RETRY_DELAY)
+
+    def _start_release(self) -> bool:
+        """Migrate and start the ordered release, unless it runs already. Return False if that fails."""
+        if self._release == self._order.release and not self._is_server_gone():
+            return True
+        self._write_state("starting")
+        is_migrated = self._migrate()
+        if not is_migrated:
+            return False
+        return self._replace_server()
 
     def _is_server_gone(self) -> bool:
         return self._server is None or self._server.poll() is not None
@@ -166,10 +205,12 @@ class ServerRunner:
         if self._order.reader == "mount":
             self._replace_reader()
         elif exists(layout.READER_COPY):
-            self._wait_until(lambda: not self._ending)
+            # The last reader uses the copies until it exits.
+            self._wait_for_exits()
             shutil.rmtree(layout.READER_COPY, ignore_errors=True)
 
     def _migrate(self) -> bool:
+        """Run litefs_migrate, unless the deploy has found nothing to migrate here. Return False if it fails."""
         if self.has_server() and read_number(layout.MIGRATED) == self._order.generation:
             return True
         command = [str(self._order.release / "run"), "python", "manage.py", "litefs_migrate"]
@@ -182,30 +223,40 @@ class ServerRunner:
 
     def _replace_server(self) -> bool:
         """Start the new server on the same sockets. Stop the old one once the new one has loaded the site."""
-        process = self._start_gunicorn(self._order.release, self._second_socket, "4<&0", {"LISTEN_FDS": "2"})
-        if process is not None:
-            self._end(self._server)
-            self._server = process
-            self._release = self._order.release
-        return process is not None
+        process = self._start_gunicorn(self._order.release, self._second_socket, _SECOND_SOCKET, {"LISTEN_FDS": "2"})
+        if process is None:
+            return False
+        self._end(self._server)
+        self._server = process
+        self._release = self._order.release
+        return True
 
     def _replace_reader(self) -> None:
-        """Start the reader of the order, with the last server's release. Return when the one before it has ended."""
+        """Start the reader of the order, with the last server's release, and report the result to the deploy."""
         source = self._order.reader
         if source != self._reader_source and self._release is not None:
-            variables = {"LISTEN_FDS": "1", "LITEFS_COPY_PATH": str(layout.READER_COPY) if source == "copy" else ""}
-            if source == "mount":  # writes wait for its last requests, and a stream never ends
-                variables["GUNICORN_CMD_ARGS"] = "--graceful-timeout=5"
             path = layout.RUN / f"{source}.socket"
-            with _listen(path) as listener:
-                process = self._start_gunicorn(self._release, listener, "3<&0", variables, layout.READER_SETTINGS)
+            process = self._start_reader(self._release, source, path)
             self._room.reader = path if process else None
             self._end(self._reader)
             self._reader = process
             self._reader_source = source
         if source == "copy":
-            self._wait_until(lambda: not self._ending)
-        write_atomically(layout.READER_STATUS, f"{source} {'serving' if self._reader else 'failed'}")
+            # The deploy migrates after this report, so the reader on the mount must be gone by then.
+            self._wait_for_exits()
+        state = "serving" if self._reader else "failed"
+        write_atomically(layout.READER_STATUS, f"{source} {state}")
+
+    def _start_reader(self, release: Path, source: str, socket_path: Path) -> subprocess.Popen[bytes] | None:
+        variables = {"LISTEN_FDS": "1", "LITEFS_COPY_PATH": ""}
+        if source == "copy":
+            variables["LITEFS_COPY_PATH"] = str(layout.READER_COPY)
+        else:
+            # Writes wait for the last requests of the reader on the mount, and a stream never ends.
+            variables["GUNICORN_CMD_ARGS"] = "--graceful-timeout=5"
+        # This socket takes the place of systemd's, so the reader gets requests only from the waiting room.
+        with _listen(socket_path) as listener:
+            return self._start_gunicorn(release, listener, _SOCKET, variables, layout.READER_SETTINGS)
 
     def _end_reader(self) -> None:
         layout.READER_STATUS.unlink(missing_ok=True)
@@ -218,15 +269,18 @@ class ServerRunner:
         self,
         release: Path,
         listener: socket.socket,
-        redirection: str,
+        descriptor: int,
         variables: dict[str, str],
         settings: str = layout.SETTINGS_MODULE,
     ) -> subprocess.Popen[bytes] | None:
-        """Return it once it has loaded the site; None if it fails. `redirection` gives `listener` its descriptor."""
-        for earlier in layout.RUN.glob("ready*"):
-            earlier.unlink()
-        ready = layout.RUN / f"ready-{time.monotonic_ns()}"  # a late worker of an earlier start creates its file again
-        script = f'DJANGO_SETTINGS_MODULE=$1 LISTEN_PID=$$ exec gunicorn --config "$0" {redirection} < /dev/null'
+        """Start gunicorn with `listener` as this descriptor. Return it once it has loaded the site, or else None."""
+        for stale in layout.RUN.glob("ready*"):
+            stale.unlink()
+        # Each start has its own name, because a late worker of another start creates its file again.
+        ready = layout.RUN / f"ready-{time.monotonic_ns()}"
+        # Popen can neither renumber a descriptor nor put the child's pid into a variable. So a shell does both,
+        # and gets the listener as its stdin.
+        script = f'DJANGO_SETTINGS_MODULE=$1 LISTEN_PID=$$ exec gunicorn --config "$0" {descriptor}<&0 < /dev/null'
         command = [str(release / "run"), "sh", "-c", script, str(release / "gunicorn.conf.py"), settings]
         environment = without_site_variables() | variables | {"LITEFS_READY_FILE": str(ready)}
         process = subprocess.Popen(command, env=environment, stdin=listener.fileno(), pass_fds=[_SOCKET])
@@ -240,12 +294,19 @@ class ServerRunner:
         return process if is_ready else None
 
     def _end(self, process: subprocess.Popen[bytes] | None) -> None:
+        """Send SIGTERM, without waiting for the exit."""
         if process is not None and process.poll() is None:
             process.terminate()
             self._ending.append(process)
 
-    def _wait_until(self, condition: Callable[[], bool], timeout: float = float("inf")) -> None:
-        """Raise _OrderChanged."""
+    def _wait_for_exits(self) -> None:
+        self._wait_until(lambda: not self._ending)
+
+    def _sleep(self, seconds: float) -> None:
+        self._wait_until(lambda: False, seconds)
+
+    def _wait_until(self, condition: Callable[[], bool], timeout: float = math.inf) -> None:
+        """Wait for the condition or the timeout. Raise _OrderChanged if the order changes first."""
         deadline = time.monotonic() + timeout
         while not condition() and time.monotonic() < deadline:
             self._changes.wait(deadline - time.monotonic())
@@ -279,7 +340,8 @@ def main() -> None:
     serve_status(layout.STATUS_SOCKET, config)
     runner.run()
     room.close()
-    lease.check()  # a stop can fit between two checks, and all Caddys would still find this machine ready
+    # A stop can fit between two checks, and all Caddys would still find this machine ready.
+    lease.check()
 
 
 if __name__ == "__main__":

@@ -37,6 +37,7 @@ def _answer(connection: socket.socket, config: SupervisorConfig) -> None:
     with connection, connection.makefile("rb") as request:
         try:
             connection.settimeout(_TIMEOUT)
+            # Skip the request's headers, which end with an empty line.
             while request.readline().strip():
                 pass
             status = cluster_status(health_settings.read(config.run_path), config.peers)

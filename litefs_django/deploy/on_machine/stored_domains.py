@@ -10,10 +10,11 @@ from django.conf import settings
 
 def check_stored_domains() -> list[str]:
     """Return a warning for each `Site` from which links to another domain would be built."""
-    own: Any = settings
-    domains, warnings = own.LITEFS_DEPLOY["DOMAINS"], []
-    if apps.is_installed("django.contrib.sites") and hasattr(own, "SITE_ID"):
-        for site in _sites("sites").filter(pk=own.SITE_ID).exclude(domain__in=domains):
+    site_settings: Any = settings
+    domains = site_settings.LITEFS_DEPLOY["DOMAINS"]
+    warnings = []
+    if apps.is_installed("django.contrib.sites") and hasattr(site_settings, "SITE_ID"):
+        for site in _sites("sites").filter(pk=site_settings.SITE_ID).exclude(domain__in=domains):
             warnings.append(
                 f"Links in mails and sitemaps lead to {site.domain}, the domain of the Site in the database. "
                 f'Change it to {domains[0]} in the admin, under "Sites".'

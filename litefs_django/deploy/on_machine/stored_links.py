@@ -8,7 +8,6 @@ import posixpath
 import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator
-from contextlib import suppress
 from importlib import import_module
 from typing import Any
 from urllib.parse import parse_qs, unquote, urlsplit
@@ -31,6 +30,7 @@ _MAX_LINK = 600  # characters
 _HOST = re.compile(r"//([\w.-]+)(:\d+)?$")
 _END_OF_NAME = re.compile(r"[^\w/%-]|$")
 _QUERY = re.compile(r"\?([\w=&%-]*)")
+_JSON_ESCAPES = re.compile(r"(\\u[0-9a-fA-F]{4})+")
 
 
 def check_stored_links(file: str = "the machines' settings") -> list[str]:
@@ -38,9 +38,11 @@ def check_stored_links(file: str = "the machines' settings") -> list[str]:
     if not hasattr(settings, "SITE_URLCONF") or not has_uploads_in_database() or _ID in settings.SILENCED_SYSTEM_CHECKS:
         return []
     uploads = _Uploads()
+    if not uploads.private:
+        return []
     columns: Counter[str] = Counter()
     linked: set[str] = set()
-    for column, text in _texts_with(uploads.prefix) if uploads.private else ():
+    for column, text in _texts_with(uploads.prefix):
         for name in uploads.refused_links(text):
             columns[column] += 1
             linked.add(name)
@@ -53,18 +55,26 @@ def check_stored_links(file: str = "the machines' settings") -> list[str]:
 
 
 def _texts_with(part: str) -> Iterator[tuple[str, str]]:
+    """Yield the field's name and the text for each stored text that contains `part`."""
     for model in apps.get_models():
-        for field in () if model._meta.app_label in _NOT_SHOWN else model._meta.local_concrete_fields:
-            if field.get_internal_type() in _TEXTS:
-                # The cast avoids the field's own conversion, such as that of Wagtail's StreamField.
-                rows = model._base_manager.order_by().annotate(litefs_text=Cast(field.name, TextField()))
-                texts = rows.filter(litefs_text__contains=part).values_list("litefs_text", flat=True)
-                with suppress(DatabaseError):  # an unmanaged model may lack its table
-                    yield from ((str(field), text) for text in texts.iterator(100))
+        if model._meta.app_label in _NOT_SHOWN:
+            continue
+        for field in model._meta.local_concrete_fields:
+            if field.get_internal_type() not in _TEXTS:
+                continue
+            # The cast avoids the field's own conversion, such as that of Wagtail's StreamField.
+            rows = model._base_manager.order_by().annotate(litefs_text=Cast(field.name, TextField()))
+            texts = rows.filter(litefs_text__contains=part).values_list("litefs_text", flat=True)
+            try:
+                for text in texts.iterator(chunk_size=100):
+                    yield str(field), text
+            except DatabaseError:
+                # An unmanaged model may lack its table.
+                continue
 
 
 class _Uploads:
-    """`private` has the names that PUBLIC_UPLOADS lacks."""
+    """The uploads in the database. `private` has the names that PUBLIC_UPLOADS lacks."""
 
     def __init__(self) -> None:
         self._rules: Any = import_module("litefs_django.files.deployed_storage")  # only if that app is installed
@@ -77,40 +87,56 @@ class _Uploads:
 
     def refused_links(self, text: str) -> Iterator[str]:
         """Yield the upload's name for each link in HTML, Markdown, JSON or plain text."""
-        text = html.unescape(re.sub(r"(\\u[0-9a-fA-F]{4})+", lambda found: json.loads(f'"{found[0]}"'), text))
-        for found in re.finditer(re.escape(self.prefix), text):
-            if self._is_own(text[max(found.start() - _MAX_LINK, 0) : found.start()]):
-                name, signature = self._read_link(text[found.end() : found.end() + _MAX_LINK])
-                if name and not self._rules.is_signed(name, signature) and not self._has_own_view(name):
-                    yield name
+        text = _JSON_ESCAPES.sub(lambda match: json.loads(f'"{match[0]}"'), text)
+        text = html.unescape(text)
+        for match in re.finditer(re.escape(self.prefix), text):
+            start, end = match.span()
+            before = text[max(start - _MAX_LINK, 0) : start]
+            if not self._is_own(before):
+                continue
+            name, signature = self._read_link(text[end : end + _MAX_LINK])
+            if name and not self._rules.is_signed(name, signature) and not self._has_own_view(name):
+                yield name
 
     def _is_own(self, before: str) -> bool:
+        """Return True if the prefix begins a path of this site, given the text before it."""
         if host := _HOST.search(before):
             return host[1].lower() in self._hosts
-        return not before[-1:].isalnum() or before.endswith("\\n")  # not /static/media/
+        if before.endswith("\\n"):
+            # That is a line break in JSON.
+            return True
+        # After a letter, the prefix is the middle of a path like /static/media/.
+        return not before[-1:].isalnum()
 
     def _read_link(self, text: str) -> tuple[str, str]:
         """Return the longest name with which the text begins, and its signature. A name may contain spaces."""
-        for end in reversed([each.start() for each in _END_OF_NAME.finditer(text)]):
+        possible_ends = [match.start() for match in _END_OF_NAME.finditer(text)]
+        for end in reversed(possible_ends):
             name = unquote(text[:end])
             if name in self.private:
                 query = _QUERY.match(text, end)
-                return name, parse_qs(query[1] if query else "").get("signature", [""])[0]
+                parameters = parse_qs(query[1] if query else "")
+                signatures = parameters.get("signature", [""])
+                return name, signatures[0]
         return "", ""
 
     def _has_own_view(self, name: str) -> bool:
-        with suppress(Resolver404):
+        try:
             return resolve(self.prefix + name).url_name != "media-file"
-        return False
+        except Resolver404:
+            return False
 
     def fix(self, linked: Collection[str], file: str) -> str:
+        """Return the hint, with a setting that makes the linked uploads public."""
         entries = sorted(linked) if len(linked) <= _MAX_FILES else _directories_of(linked)
         readers = "each user who is logged in" if self._rules.requires_login() else "everyone"
         files = "these files"
-        if directories := tuple(each for each in entries if each.endswith("/")):
-            others = sum(name.startswith(directories) for name in self.private.difference(linked))
-            files = f"these directories, including later uploads and {others} without such a link"
-        listed = json.dumps([*(self._deploy.get("PUBLIC_UPLOADS") or ()), *entries], ensure_ascii=False)
+        directories = tuple(entry for entry in entries if entry.endswith("/"))
+        if directories:
+            others = [name for name in self.private.difference(linked) if name.startswith(directories)]
+            files = f"these directories, including later uploads and {len(others)} without such a link"
+        already_public = self._deploy.get("PUBLIC_UPLOADS") or ()
+        listed = json.dumps([*already_public, *entries], ensure_ascii=False)
         return f'If {readers} may read {files}, add to {file}:\n\t    LITEFS_DEPLOY["PUBLIC_UPLOADS"] = {listed}'
 
 
@@ -119,4 +145,10 @@ def _directories_of(names: Collection[str]) -> list[str]:
     groups = defaultdict(list)
     for name in names:
         groups[name.partition("/")[0]].append(name)
-    return sorted(group[0] if len(group) == 1 else f"{posixpath.commonpath(group)}/" for group in groups.values())
+    entries = []
+    for group in groups.values():
+        if len(group) == 1:
+            entries.append(group[0])
+        else:
+            entries.append(f"{posixpath.commonpath(group)}/")
+    return sorted(entries)

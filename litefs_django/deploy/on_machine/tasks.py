@@ -6,7 +6,6 @@ Arguments and results are JSON. A later version of litefs_django calls the tasks
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -45,18 +44,25 @@ def certificates() -> list[str]:
 def trial(release: str, domain: str, path: str) -> dict[str, Any]:
     """Check this machine, and start the server. Return how the databases here compare with the migrations."""
     messages = [*run_checks(), *run_checks(tags=["litefs_machine", "litefs_binary"], include_deployment_checks=True)]
-    if errors := check_texts(message for message in messages if message.is_serious()):
+    errors = check_texts(message for message in messages if message.is_serious())
+    if errors:
         raise DeployError("\n".join(errors))
-    is_migrated = has_later = False
+    is_migrated = False
+    has_later = False
     if is_litefs_mounted(conf.read()):
-        with suppress(OperationalError):
+        try:
             migrations.refuse_partly_unapplied()
-            is_migrated = not any(map(migrations.pending_migrations, conf.databases()))
-            has_later = any(map(migrations.has_unknown_migrations, conf.databases()))
+            is_migrated = not any(migrations.pending_migrations(alias) for alias in conf.databases())
+            has_later = any(migrations.has_unknown_migrations(alias) for alias in conf.databases())
+        except OperationalError:
+            # The server can be tried without a readable database.
+            pass
         connections.close_all()
     flaws = {}
     if not conf.read().cluster.this_node.is_witness:
-        flaws = try_server(Path(release), domain, path if is_migrated else None, {})
+        # The page may need the new tables. In that case, the rehearsal requests it.
+        page = path if is_migrated else None
+        flaws = try_server(Path(release), domain, page, {})
     return {"is_migrated": is_migrated, "has_later_migrations": has_later, "flaws": flaws}
 
 
@@ -65,7 +71,9 @@ def unapply(known: list[str], directory: str = "") -> str:
 
     Another call continues after an interruption. It keeps the copies if `directory` has them.
     """
-    path = Path(directory or layout.STATE / "before_rollback" / f"{datetime.now(UTC):%Y-%m-%dT%H%M%S}")
+    # 482b8005 and older pass no directory.
+    default = layout.STATE / "before_rollback" / f"{datetime.now(UTC):%Y-%m-%dT%H%M%S}"
+    path = Path(directory or default)
     unapplying.copy_and_unapply(known, path)
     return str(path)
 
@@ -80,6 +88,7 @@ def databases_with_tables() -> list[str]:
         return [alias for alias in conf.databases() if connections[alias].introspection.table_names()]
 
 
+# Other versions call these functions by name, and with keyword arguments. So neither can be renamed.
 _ALL: list[Callable[..., object]] = [
     certificates,
     check_alerts,

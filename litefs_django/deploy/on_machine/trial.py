@@ -22,59 +22,75 @@ from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.isolation.rules import ISOLATED_PYTHON
 
 _TIMEOUT = 120.0  # seconds
+_HASH_IN_NAME = re.compile(r"\.[0-9a-f]{12}\.")  # from ManifestStaticFilesStorage
 
 
 def try_server(release: Path, domain: str, path: str | None, variables: Mapping[str, str]) -> dict[str, str]:
-    """Return the flaws of the page. Without a `path`, no view runs.
+    """Start the server, and return the flaws of the page. Without a `path`, no view runs.
 
     Raise DeployError if the server fails, after it has printed its error.
     """
     is_rehearsal = layout.REHEARSAL in variables
     python = ISOLATED_PYTHON if is_rehearsal else [sys.executable]
     with tempfile.TemporaryDirectory() as directory:
-        get = partial(_get, Path(directory, "socket"))
+        socket_path = Path(directory, "socket")
+        get = partial(_get, socket_path)
 
         def get_path(path: str) -> Response:
             return get(f"https://{domain}{path}", {})
 
-        with socket.socket(socket.AF_UNIX) as listener:
-            listener.bind(f"{directory}/socket")
-            listener.listen()
-            options = ["--config", str(release / "gunicorn.conf.py"), "--workers=1", "--log-level=warning"]
-            server = subprocess.Popen(
-                [*python, "-m", "gunicorn", *options, f"--bind=fd://{listener.fileno()}"],
-                env={**os.environ, **variables, "LITEFS_TRIAL": "1"},
-                stdout=sys.stderr,
-                pass_fds=[listener.fileno()],
-            )
+        server = _start_server(python, release, socket_path, variables)
         try:
-            if not (status := get_path("/litefs/liveness").status):
+            status = get_path("/litefs/liveness").status
+            if not status:
                 raise DeployError("The server does not start.")
             if not is_rehearsal and status not in (200, 503):
                 raise DeployError("The server does not use LiteFSMiddleware. Does wsgi.py force other settings?")
-            if path and (problem := page_problem(get_path, domain, path)):
+            if not path:
+                return {}
+            if problem := page_problem(get_path, domain, path):
                 raise DeployError(f"The server {problem}.")
             domains = settings.LITEFS_DEPLOY["DOMAINS"]  # type: ignore[misc]
-            return find_flaws(get, release, domains, path) if path else {}
+            return find_flaws(get, release, domains, path)
         finally:
             server.terminate()
             server.wait()
 
 
+def _start_server(
+    python: Sequence[str], release: Path, socket_path: Path, variables: Mapping[str, str]
+) -> subprocess.Popen[bytes]:
+    # Only gunicorn keeps the socket open. So a request waits while gunicorn starts, and fails at once if it exits.
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(str(socket_path))
+        listener.listen()
+        options = ["--config", str(release / "gunicorn.conf.py"), "--workers=1", "--log-level=warning"]
+        return subprocess.Popen(
+            [*python, "-m", "gunicorn", *options, f"--bind=fd://{listener.fileno()}"],
+            env={**os.environ, **variables, "LITEFS_TRIAL": "1"},
+            stdout=sys.stderr,
+            pass_fds=[listener.fileno()],
+        )
+
+
 def find_flaws(get: Get, release: Path, domains: Sequence[str], path: str) -> dict[str, str]:
-    """Of the site's own assets, check only static files: the site may have configured Caddy to serve the others."""
+    """Visit the page and its static files. Skip the site's other assets: it may have configured Caddy to serve them."""
     prefix = settings.STATIC_URL or ""
 
     def is_static(path: str) -> bool:
         return bool(prefix.strip("/")) and path.startswith(prefix)
 
     def get_like_caddy(url: str, headers: Mapping[str, str]) -> Response:
-        if not is_static(path := urlsplit(url).path):
+        path = urlsplit(url).path
+        if not is_static(path):
             return get(url, headers)
         name = unquote(path.removeprefix(prefix))
-        # A page from the site's cache still has the hashes of the running release.
-        roots = [release, layout.CURRENT] if re.search(r"\.[0-9a-f]{12}\.", name) else [release]
-        return Response(200 if any(os.path.exists(f"{root}/static/{name}") for root in roots) else 404)
+        roots = [release]
+        if _HASH_IN_NAME.search(name):
+            # A page from the site's cache still has the hashes of the running release.
+            roots.append(layout.CURRENT)
+        is_found = any(os.path.exists(f"{root}/static/{name}") for root in roots)
+        return Response(200 if is_found else 404)
 
     return Visit(get_like_caddy, domains, is_static).check(path).flaws
 

@@ -8,7 +8,6 @@ import time
 from collections.abc import Collection, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
-from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -40,22 +39,36 @@ _LOCK_TIMEOUT = 60.0  # seconds
 
 
 def copy_and_unapply(known: Collection[str], directory: Path) -> None:
-    """Raise DeployError."""
+    """Copy the databases into `directory`, and unapply the migrations that are not `known`. Raise DeployError."""
     try:
         with _migration_locks(), confirmed_reads(conf.databases()):
-            ways = [WayBack(connections[alias], known=known) for alias in conf.databases()]
-            later = {way: found for way in ways if (found := way.later())}
-            reasons = [it for way in later for it in way.unfinished_obstacles(unapplies_others=True)]
-            if reasons := [*obstacles(chain(*later.values()), known), *reasons]:
-                raise DeployError(f"The migrations cannot be unapplied: {'; '.join(dict.fromkeys(reasons))}.")
+            aliases = _aliases_to_unapply(known)
             _copy_once(directory)
-            # "default" is first: only its run may change it (db/migrating/DESIGN.md).
-            for way in sorted(later, key=lambda way: way.connection.alias != DEFAULT_DB_ALIAS):
-                _unapply(way.connection.alias, known)
+            for alias in aliases:
+                _unapply(alias, known)
     except DeployError:
         raise
     except (CommandError, DatabaseError, InconsistentMigrationHistory, LiteFSError, OSError, sqlite3.Error) as error:
         raise DeployError(f"The rollback of the migrations has stopped: {error}") from error
+
+
+def _aliases_to_unapply(known: Collection[str]) -> list[str]:
+    """Return the databases with migrations that are not `known`. Raise DeployError if any cannot be unapplied."""
+    aliases = []
+    migrations: list[Migration] = []
+    unfinished: list[str] = []
+    for alias in conf.databases():
+        way = WayBack(connections[alias], known=known)
+        if later := way.later():
+            aliases.append(alias)
+            migrations.extend(later)
+            unfinished.extend(way.unfinished_obstacles(unapplies_others=True))
+    reasons = [*obstacles(migrations, known), *unfinished]
+    if reasons:
+        distinct_reasons = dict.fromkeys(reasons)
+        raise DeployError(f"The migrations cannot be unapplied: {'; '.join(distinct_reasons)}.")
+    # "default" is first: only its run may change it (db/migrating/DESIGN.md).
+    return sorted(aliases, key=lambda alias: alias != DEFAULT_DB_ALIAS)
 
 
 def _copy_once(directory: Path) -> None:
@@ -74,10 +87,12 @@ def _copy_once(directory: Path) -> None:
 @contextmanager
 def _migration_locks() -> Iterator[None]:
     """Keep out litefs_migrate, and an earlier call that has outlived its connection. Raise DeployError on a replica."""
+    aliases = conf.databases() if conf.is_enabled() else ()
     with ExitStack() as stack:
-        for alias in conf.databases() if conf.is_enabled() else ():
+        for alias in aliases:
             file = connections[alias].database_file  # type: ignore[attr-defined]
-            if not stack.enter_context(closing(open_lock(file, migration_lock_path))).acquire(_LOCK_TIMEOUT):
+            lock = stack.enter_context(closing(open_lock(file, migration_lock_path)))
+            if not lock.acquire(_LOCK_TIMEOUT):
                 raise DeployError(f"Another process is still migrating database {alias!r}. Run the command again.")
             if not file.mount.is_primary(file.path.name):
                 raise DeployError("This node is not the primary any more. Run the command again.")
@@ -90,7 +105,7 @@ def _unapply(alias: str, known: Collection[str]) -> None:
     The command has no arguments for such a plan, so it gets another executor. It sends no post_migrate, whose receivers
     would use this release's models on the older tables. The older release sends that signal when it starts.
     """
-    replaced = {"MigrationExecutor": partial(_Executor, known=known), "emit_post_migrate_signal": lambda *_, **__: None}
+    replaced = {"MigrationExecutor": partial(_Executor, known=known), "emit_post_migrate_signal": _emit_no_signal}
     originals = {name: getattr(migrate, name) for name in replaced}
     vars(migrate).update(replaced)
     try:
@@ -100,9 +115,19 @@ def _unapply(alias: str, known: Collection[str]) -> None:
         vars(migrate).update(originals)
 
 
+def _emit_no_signal(*args: object, **kwargs: object) -> None:
+    pass
+
+
 class _Executor(WayBack):
+    """Unapplies the later migrations, whatever targets the command passes."""
+
     def migration_plan(self, targets: Any, clean_start: bool = False) -> list[tuple[Migration, bool]]:
-        return super().migration_plan(targets, True) if clean_start else [(each, True) for each in self.later()]
+        if clean_start:
+            # Django builds the models' states from this plan of all migrations.
+            return super().migration_plan(targets, clean_start=True)
+        is_backwards = True
+        return [(migration, is_backwards) for migration in self.later()]
 
     def migrate(self, targets: Any, plan: Any = None, *args: Any, **kwargs: Any) -> ProjectState:
         _free_content_types([migration for migration, _ in reversed(plan)])
@@ -113,7 +138,8 @@ class _Executor(WayBack):
         try:
             steps = Steps(migration, self.connection, is_backwards=True)
             finish = Hook(partial(self._finish, migration, operations))
-            migration.operations = [finish, *steps.wrap(), Hook(steps.check_unchanged)]  # the last one runs first
+            # Backwards, the last operation runs first.
+            migration.operations = [finish, *steps.wrap(), Hook(steps.check_unchanged)]
             return super().unapply_migration(state, migration, fake)
         except UncertainMigration as error:
             raise DeployError(str(error)) from error
@@ -127,7 +153,8 @@ class _Executor(WayBack):
     ) -> None:
         """Remove the migration's records in its transaction. Django would use a second one."""
         run_deferred_sql(schema_editor)
-        if not migration.atomic:  # Django checks only after this transaction
+        if not migration.atomic:
+            # Django would check only after the following transaction has removed the records.
             self.connection.check_constraints()
         with transaction.atomic(self.connection.alias, savepoint=False):
             migration.operations = operations
@@ -137,7 +164,8 @@ class _Executor(WayBack):
 
     def _remove_records(self, key: tuple[str, str]) -> None:
         self.recorder.record_unapplied(*key)
-        for replaced in getattr(self.loader.disk_migrations.get(key), "replaces", ()):
+        migration = self.loader.disk_migrations.get(key)
+        for replaced in getattr(migration, "replaces", ()):
             self._remove_records(tuple(replaced))
 
 
@@ -148,20 +176,22 @@ def _free_content_types(migrations: list[Migration]) -> None:
         for operation in list(migration.operations):
             if isinstance(operation, RenameContentType):
                 former.add((migration.app_label, operation.old_model))
-            elif isinstance(operation, CreateModel) and (migration.app_label, name := operation.name.lower()) in former:
+            elif isinstance(operation, CreateModel) and (migration.app_label, operation.name_lower) in former:
+                name = operation.name_lower
                 moving = RenameContentType(migration.app_label, f"{name}_unapplied_{time.time_ns()}", name)
-                migration.operations = [*migration.operations]
+                migration.operations = list(migration.operations)
                 migration.operations.insert(migration.operations.index(operation), moving)
 
 
 def _rename_permissions(migration: Migration, alias: str, state: ProjectState) -> None:
-    """Django 6.1 renames the permissions of a model in post_migrate, from a plan that no later run has."""
-    renames_model = any(isinstance(it, RenameContentType) for it in migration.operations)
+    """Rename the permissions of renamed models. Django 6.1 does so in post_migrate, but no later run has this plan."""
+    renames_model = any(isinstance(operation, RenameContentType) for operation in migration.operations)
     if not (renames_model and apps.is_installed("django.contrib.auth")):
         return
     from django.contrib.auth import management
 
     if rename := getattr(management, "rename_permissions_after_model_rename", None):
         state.clear_delayed_apps_cache()
-        with suppress(RuntimeError):  # the permissions with the older names still exist
+        # Django raises this error if the permissions with the older names still exist.
+        with suppress(RuntimeError):
             rename(apps.get_app_config(migration.app_label), 0, plan=[(migration, True)], using=alias, apps=state.apps)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shlex
-from contextlib import suppress
 
 from litefs_django.deploy import layout
 
@@ -12,8 +11,13 @@ from litefs_django.deploy import layout
 def without_site_variables() -> dict[str, str]:
     """Return this process's variables without those of ENV_FILE. The script `run` adds those of its own release."""
     variables = dict(os.environ)
-    variables.pop("PYTHONPATH", None)  # the `run` of format version 3 keeps it, and would import another release's code
-    with suppress(FileNotFoundError):
-        for word in shlex.split((layout.STARTED / "environment").read_text("utf-8")):
-            variables.pop(word.partition("=")[0], None)
+    # The `run` of 5aab46b keeps this variable, and would import another release's code.
+    variables.pop("PYTHONPATH", None)
+    try:
+        assignments = (layout.STARTED / "environment").read_text("utf-8")
+    except FileNotFoundError:
+        return variables
+    for assignment in shlex.split(assignments):
+        name, _, _ = assignment.partition("=")
+        variables.pop(name, None)
     return variables

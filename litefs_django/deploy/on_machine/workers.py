@@ -10,6 +10,7 @@ import signal
 import subprocess
 import threading
 import time
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
@@ -34,28 +35,37 @@ class Exits:
         self._recent: list[Exit] = []
 
     def record(self, command: str, code: int) -> None:
-        print(f"{command} exited with {code}", flush=True)  # noqa: T201 - worker_check.py of later versions reads it
+        # worker_check.py reads this line from the journal, also in later versions.
+        print(f"{command} exited with {code}", flush=True)  # noqa: T201
         now = time.monotonic()
-        self._recent = [*(each for each in self._recent if now - each.time < 2 * HISTORY), Exit(command, code, now)]
-        if faults := judge(self._recent):  # they expire, also if this process is killed
+        self._recent = [recent for recent in self._recent if now - recent.time < 2 * HISTORY]
+        self._recent.append(Exit(command, code, now))
+        # Each fault includes the time of its end, so it also expires if this process is killed.
+        if faults := judge(self._recent):
+            # The workers must restart, even if the report cannot be written.
             with suppress(OSError):
                 write_atomically(layout.EXITING_WORKERS, json.dumps({self._release.name: faults}))
 
 
 def exiting_workers(release: Path, node: str) -> list[Problem]:
-    with suppress(FileNotFoundError):
-        faults = json.loads(layout.EXITING_WORKERS.read_bytes()).get(release.name, ())
-        return [Rule.WORKER_EXITS.problem(fault, node, FIX) for fault, end in faults if time.monotonic() < end]
-    return []
+    """Return the faults that `Exits` has recorded for this release, unless they have expired."""
+    try:
+        faults_by_release = json.loads(layout.EXITING_WORKERS.read_bytes())
+    except FileNotFoundError:
+        return []
+    faults = faults_by_release.get(release.name, ())
+    return [Rule.WORKER_EXITS.problem(fault, node, FIX) for fault, end in faults if time.monotonic() < end]
 
 
 def served_release() -> Path | None:
-    """Return None while no worker may run."""
-    with suppress(FileNotFoundError):
+    """Return the server's release, or None while no worker may run."""
+    try:
         state, release, *_ = layout.SERVER_STATUS.read_text().split()
-        if state == "serving" and not exists(layout.HOLD_WORKERS):
-            return layout.CURRENT.with_name("releases") / release
-    return None
+    except FileNotFoundError:
+        return None
+    if state != "serving" or exists(layout.HOLD_WORKERS):
+        return None
+    return layout.CURRENT.with_name("releases") / release
 
 
 def run_workers(release: Path, stop: threading.Event, changes: Changes) -> None:
@@ -79,10 +89,15 @@ def run_workers(release: Path, stop: threading.Event, changes: Changes) -> None:
         starts = [start for number, start in next_start.items() if number not in processes]
         changes.wait(min(starts, default=math.inf) - time.monotonic())
     layout.EXITING_WORKERS.unlink(missing_ok=True)
+    _stop_all(processes.values())
+
+
+def _stop_all(processes: Collection[subprocess.Popen[bytes]]) -> None:
+    """Send SIGTERM to the processes, and kill those that do not exit in time."""
     deadline = time.monotonic() + _STOP_TIMEOUT
-    for process in processes.values():
+    for process in processes:
         process.terminate()
-    for process in processes.values():
+    for process in processes:
         with suppress(subprocess.TimeoutExpired):
             process.wait(max(0.0, deadline - time.monotonic()))
         process.kill()
@@ -99,6 +114,7 @@ def main() -> None:
         if release is None:
             changes.wait()
             continue
+        # machine.sh takes this lock to wait until the workers have ended.
         with layout.WORKERS_LOCK.open("a") as lock:
             fcntl.flock(lock, fcntl.LOCK_SH)
             run_workers(release, stop, changes)

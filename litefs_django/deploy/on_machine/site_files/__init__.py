@@ -1,13 +1,14 @@
 """The program that keeps the files which a site has written on a machine (DESIGN.md).
 
-It also handles earlier releases, so each deploy sends it along. It uses only the standard library of Python 3.9.
+Each deploy sends it along, because it also handles releases of 5aab46b, which lack it. It uses only the standard
+library of Python 3.9.
 """
 
 from __future__ import annotations
 
 from pathlib import Path
 
-_MODULES = ("moving", "places", "directories", "uploads", "commands")  # each imports only earlier ones
+_MODULES = ("moving", "places", "directories", "uploads", "commands")  # each imports only those before it
 _LOADER = """
 import sys, types
 for name, source in {!a}:
@@ -20,4 +21,8 @@ module.main(*sys.argv[1:])
 def program() -> str:
     """Return the text for `python3 -c`."""
     here = Path(__file__).parent
-    return _LOADER.format([(f"{__name__}.{name}", (here / f"{name}.py").read_text("utf-8")) for name in _MODULES])
+    modules = []
+    for name in _MODULES:
+        source = (here / f"{name}.py").read_text("utf-8")
+        modules.append((f"{__name__}.{name}", source))
+    return _LOADER.format(modules)

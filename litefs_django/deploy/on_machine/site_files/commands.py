@@ -15,6 +15,7 @@ from litefs_django.deploy.on_machine.site_files.places import InstalledRelease, 
 from litefs_django.deploy.on_machine.site_files.uploads import find_uploads, pack_uploads, update_ledger
 
 _EXAMPLES = 3
+_CODE_SUFFIXES = (".py", ".html", ".css", ".js")
 
 
 def rescue(places: Places, release: InstalledRelease) -> None:
@@ -26,7 +27,9 @@ def rescue(places: Places, release: InstalledRelease) -> None:
 
 def survey(places: Places, project: Path) -> dict[str, Any]:
     """Describe the files that the current release does not see. `project` is its directory of manage.py."""
-    current, ledger = places.current, update_ledger(places.state, {})
+    current = places.current
+    ledger = update_ledger(places.state, {})
+    # An upload has True if it is imported, False after a conflict, and None if it still needs an import.
     uploads = {path: ledger.get(key) for key, _, path in find_uploads(places)}
     linked = [path.readlink() for name, path in current.files() if current.is_kept_link(name, path)]
     sources = [
@@ -37,33 +40,43 @@ def survey(places: Places, project: Path) -> dict[str, Any]:
     ]
     groups = []
     for kind, files in sources:
-        if unseen := {path: name for name, path in files if not uploads.get(path)}:
+        unseen = {path: name for name, path in files if not uploads.get(path)}
+        if unseen:
             groups.append({"kind": kind, **_describe(unseen, current, project)})
     return {"groups": groups, "has_uploads": None in uploads.values()}
 
 
 def _describe(files: dict[Path, str], current: InstalledRelease, project: Path) -> dict[str, Any]:
     where = os.path.commonpath([path.parent for path in files])
-    names = [it for it in files.values() if it.startswith("site/") and not it.startswith(f"site/{current.uploads}/")]
+    uploads_prefix = f"site/{current.uploads}/"
+    names = [name for name in files.values() if name.startswith("site/") and not name.startswith(uploads_prefix)]
+    directories = _suggest_directories(current, names)
     return {
         "where": where,
         "count": len(files),
         "examples": [str(path.relative_to(where)) for path in sorted(files)[:_EXAMPLES]],
-        "directories": sorted(os.path.relpath(current.path / it, project) for it in _to_name(current, names)),
+        "directories": sorted(os.path.relpath(current.path / directory, project) for directory in directories),
     }
 
 
-def _to_name(release: InstalledRelease, names: Iterable[str]) -> set[Path]:
-    """Return the directories that would keep these files. Deploys would no longer update code in such a directory."""
-    shipped = [path for path in map(Path, release.installed) if not path.name.startswith(".")]
-    with_files = {parent for path in shipped for parent in path.parents}
-    with_code = {
-        parent for path in shipped if path.suffix in (".py", ".html", ".css", ".js") for parent in path.parents
-    }
+def _suggest_directories(release: InstalledRelease, names: Iterable[str]) -> set[Path]:
+    """Return the entries of DIRECTORIES that would keep these files."""
+    with_files: set[Path] = set()
+    with_code: set[Path] = set()
+    for path in map(Path, release.installed):
+        if path.name.startswith("."):
+            continue
+        with_files.update(path.parents)
+        if path.suffix in _CODE_SUFFIXES:
+            with_code.update(path.parents)
+    # Deploys would no longer update the code in a kept directory.
+    directories = {Path(name).parent for name in names} - with_code
     found = set()
-    for directory in {Path(name).parent for name in names} - with_code:
-        found.add(next((each for each in reversed(directory.parents) if each not in with_files), directory))
-    return {each for each in found if found.isdisjoint(each.parents)}
+    for directory in directories:
+        # Prefer the highest parent in which the release has installed nothing.
+        unshipped_parents = [parent for parent in directory.parents if parent not in with_files]
+        found.add(unshipped_parents[-1] if unshipped_parents else directory)
+    return {directory for directory in found if found.isdisjoint(directory.parents)}
 
 
 def main(site: str, state: str, command: str, argument: str = "") -> None:
@@ -80,7 +93,10 @@ def main(site: str, state: str, command: str, argument: str = "") -> None:
     try:
         result = commands[command]()
     except OSError as error:
-        advice = "Give it to the user litefs-site, with write access" if isinstance(error, PermissionError) else ""
-        sys.exit(f"Cannot handle the site's files: {error}. {advice or 'Check the disk'}, and deploy again.")
+        if isinstance(error, PermissionError):
+            advice = "Give it to the user litefs-site, with write access"
+        else:
+            advice = "Check the disk"
+        sys.exit(f"Cannot handle the site's files: {error}. {advice}, and deploy again.")
     if result is not None:
         sys.stdout.write(f"{json.dumps(result)}\n")

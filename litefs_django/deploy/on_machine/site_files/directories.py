@@ -23,69 +23,100 @@ from litefs_django.deploy.on_machine.site_files.places import ASIDE, InstalledRe
 def link(places: Places, release: InstalledRelease) -> None:
     """Make this release's directories links in all releases. The first file with a name gets it."""
     for directory in release.directories:
-        kept = places.kept / directory
-        _create(kept, places.current.site / directory)
-        for each in (places.current, *places.other_releases()):
-            if each.may_have_run:
-                _merge(places, each, directory)
+        _create(places.kept / directory, places.current.site / directory)
+        for installed in (places.current, *places.other_releases()):
+            if installed.may_have_run:
+                _merge(places, installed, directory)
         for rescued in places.rescued_releases():
-            for name, path in files_in(rescued, f"site/{directory}"):
-                if not place(path, kept.resolve() / path.relative_to(rescued / "site" / directory)):
-                    store(path, places.conflicts / rescued.name, name)
-                path.unlink()
+            _merge_rescued(places, rescued, directory)
         if not release.may_have_run:
             _merge(places, release, directory)
+
+
+def _merge_rescued(places: Places, rescued: Path, directory: str) -> None:
+    """Move the files that a removed release had in this directory to the kept one."""
+    kept = (places.kept / directory).resolve()
+    for name, path in files_in(rescued, f"site/{directory}"):
+        relative = path.relative_to(rescued / "site" / directory)
+        _place_or_store(path, kept / relative, places.conflicts / rescued.name, name)
+        path.unlink()
+
+
+def _place_or_store(path: Path, target: Path, conflicts: Path, name: str) -> None:
+    """Give a file a second place: `target`, or `name` in `conflicts` if another file is in the way."""
+    is_placed = place(path, target)
+    if not is_placed:
+        store(path, conflicts, name)
 
 
 def _create(kept: Path, in_use: Path) -> None:
     """If possible, take the running site's directory and leave a link, in one step that the site cannot notice."""
     kept.parent.mkdir(parents=True, exist_ok=True)
     if not os.path.lexists(kept):
+        # This link leads to itself. After the exchange, it stands in the release and leads to the directory.
         kept.symlink_to(kept)
     is_new = kept.is_symlink() and kept.readlink() == kept
-    if is_new and not (is_plain(in_use) and in_use.is_dir() and exchange(in_use, kept)):
-        kept.unlink()
-        kept.mkdir()
+    if not is_new:
+        return
+    if is_plain(in_use) and in_use.is_dir():
+        is_exchanged = exchange(in_use, kept)
+        if is_exchanged:
+            return
+    kept.unlink()
+    kept.mkdir()
 
 
 def _merge(places: Places, release: InstalledRelease, directory: str) -> None:
-    own, kept = release.site / directory, places.kept / directory
-    target = kept.resolve()  # the owner may have moved it to another disk
+    """Move the files of a release's directory to the kept one, and leave a link."""
+    own = release.site / directory
+    kept = places.kept / directory
+    # The owner may have moved the kept directory to another disk.
+    target = kept.resolve()
     if is_plain(own) and own.is_dir():
         _copy_directories(own, target)
         for name, path in files_in(own):
-            with suppress(FileNotFoundError):  # the site is running
+            # The site is running, and may delete the file at any time.
+            with suppress(FileNotFoundError):
                 if not release.is_kept_link(f"site/{directory}/{name}", path):
                     place(path, target / name)
         aside = Path(tempfile.mkdtemp(prefix=ASIDE, dir=release.site), directory)
         aside.parent.mkdir(parents=True, exist_ok=True)
         aside.symlink_to(kept)
-        if not exchange(own, aside):
+        is_exchanged = exchange(own, aside)
+        if not is_exchanged:
             aside.unlink()
             own.rename(aside)
     if is_plain(own):
-        with suppress(FileExistsError, NotADirectoryError):  # in this release, a file has the name
+        # In this release, a file may have the name of the directory, or of a parent.
+        with suppress(FileExistsError, NotADirectoryError):
             own.parent.mkdir(parents=True, exist_ok=True)
             own.symlink_to(kept)
+    # This includes what an interrupted deploy has set aside.
     for aside in list(release.site.glob(f"{ASIDE}*")):
         _drain(places, release, aside, directory)
 
 
 def _drain(places: Places, release: InstalledRelease, aside: Path, directory: str) -> None:
     """Empty a directory that a link has replaced. The site may have written there until then."""
-    in_use, kept = open_files(), (places.kept / directory).resolve()
+    in_use = open_files()
+    kept = (places.kept / directory).resolve()
     for relative, path in files_in(aside / directory):
-        name, target = f"site/{directory}/{relative}", kept / relative
-        if str(path) in in_use and not (place(path, target) and is_same_file(path, target)):
-            continue  # a copy would lack later writes
-        if release.is_written(name, path) and not place(path, target):
-            store(path, places.conflicts / release.path.name, name)
+        name = f"site/{directory}/{relative}"
+        target = kept / relative
+        if str(path) in in_use:
+            is_placed = place(path, target)
+            # An open file stays unless it has got a hard link. A copy would lack later writes.
+            if not is_placed or not is_same_file(path, target):
+                continue
+        if release.is_written(name, path):
+            _place_or_store(path, target, places.conflicts / release.path.name, name)
         path.parent.chmod(0o700)
         path.unlink()
     remove_empty_directories(aside)
 
 
 def _copy_directories(source: Path, target: Path) -> None:
+    """Create the directories of `source` in `target`, wherever their names are free."""
     for directory, _, _ in os.walk(source):
         with suppress(FileExistsError, NotADirectoryError):
             (target / Path(directory).relative_to(source)).mkdir()
@@ -97,11 +128,16 @@ def receive(places: Places, source: Path) -> None:
     for name, path in files_in(source):
         target = (places.kept / name).parent.resolve() / path.name
         if differ(path, target):
-            for suffix in (*SQLITE_SUFFIXES, ""):
-                if os.path.isfile(displaced := Path(f"{target}{suffix}")):
-                    # The site has not served yet, so only a file of an earlier site is worth a report.
-                    aside = places.built if places.is_newer_than_a_release(displaced) else places.conflicts
-                    store(displaced, aside / "before-copy-data", f"site/{name}{suffix}")
-                    displaced.unlink()
-        if not place(path, target):
-            store(path, places.conflicts / "copy-data", f"site/{name}")
+            _displace(places, target, name)
+        _place_or_store(path, target, places.conflicts / "copy-data", f"site/{name}")
+
+
+def _displace(places: Places, target: Path, name: str) -> None:
+    """Move a kept file out of the way. If it is a database, its journals go first."""
+    for suffix in (*SQLITE_SUFFIXES, ""):
+        path = Path(f"{target}{suffix}")
+        if os.path.isfile(path):
+            # The site has not served yet, so only a file of an earlier site is worth a report.
+            aside = places.built if places.is_newer_than_a_release(path) else places.conflicts
+            store(path, aside / "before-copy-data", f"site/{name}{suffix}")
+            path.unlink()

@@ -16,7 +16,11 @@ from typing import IO
 SQLITE_SUFFIXES = ("-journal", "-shm", "-wal")
 
 _PARTIAL_COPY = ".litefs-partial-copy"
-_AT_FDCWD, _RENAME_EXCHANGE = -100, 2
+_JOURNAL_NAME = re.compile(f"(?P<database>.*[^.])(?:{'|'.join(SQLITE_SUFFIXES)})")
+_CHUNK = 256 * 1024  # bytes
+# From renameat2(2), which Python does not provide.
+_AT_FDCWD = -100
+_RENAME_EXCHANGE = 2
 
 
 def is_plain(path: Path) -> bool:
@@ -37,7 +41,7 @@ def walk(directory: Path, skipped: Collection[Path] = ()) -> Iterator[Path]:
 
 def stream_digest(file: IO[bytes]) -> str:
     result = hashlib.sha256()
-    while data := file.read(1 << 18):
+    while data := file.read(_CHUNK):
         result.update(data)
     return result.hexdigest()
 
@@ -64,10 +68,13 @@ def differ(first: Path, second: Path) -> bool:
 
 def place(source: Path, target: Path) -> bool:
     """Make `target` a hard link to `source`, or else a copy. Return False if something different is in the way."""
-    # SQLite would apply a journal to any database beside it.
-    database = re.fullmatch(f"(.*[^.])(?:{'|'.join(SQLITE_SUFFIXES)})", source.name)
-    if not is_plain(target.parent) or (database and differ(source.parent / database[1], target.parent / database[1])):
+    if not is_plain(target.parent):
         return False
+    if match := _JOURNAL_NAME.fullmatch(source.name):
+        # SQLite would apply a journal to any database beside it.
+        database = match["database"]
+        if differ(source.parent / database, target.parent / database):
+            return False
     try:
         target.parent.mkdir(parents=True, exist_ok=True)
     except (FileExistsError, NotADirectoryError):
@@ -82,12 +89,14 @@ def place(source: Path, target: Path) -> bool:
 
 
 def _copy(source: Path, target: Path) -> None:
+    """Copy a file. `target` appears only when the copy is complete and on the disk."""
     partial = target.with_name(_PARTIAL_COPY)
     partial.unlink(missing_ok=True)
     try:
         shutil.copy2(source, partial, follow_symlinks=False)
         if not partial.is_symlink():
             _sync(partial)
+        # A rename would replace a file that has appeared meanwhile.
         os.link(partial, target, follow_symlinks=False)
     finally:
         partial.unlink(missing_ok=True)
@@ -104,13 +113,16 @@ def _sync(path: Path) -> None:
 
 def exchange(first: Path, second: Path) -> bool:
     """Swap two paths atomically. Return False if that is not possible, as between file systems."""
-    return not ctypes.CDLL(None).renameat2(_AT_FDCWD, bytes(first), _AT_FDCWD, bytes(second), _RENAME_EXCHANGE)
+    libc = ctypes.CDLL(None)
+    result: int = libc.renameat2(_AT_FDCWD, bytes(first), _AT_FDCWD, bytes(second), _RENAME_EXCHANGE)
+    return result == 0
 
 
 def open_files() -> set[str]:
     """Return the paths that this user's processes have open."""
     found = set()
     for link in glob.glob("/proc/[0-9]*/fd/*"):
+        # The process may have closed the file since.
         with suppress(OSError):
             found.add(os.readlink(link))
     return found
@@ -118,5 +130,6 @@ def open_files() -> set[str]:
 
 def remove_empty_directories(top: Path) -> None:
     for directory, _, _ in os.walk(top, topdown=False):
+        # This fails for each directory that is not empty.
         with suppress(OSError):
             os.rmdir(directory)

@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
+from typing import Any
 
 from litefs_django.deploy.on_machine.site_files.moving import digest, place, stream_digest, walk
 
@@ -25,7 +26,7 @@ def files_in(directory: Path, below: str = "") -> Iterator[tuple[str, Path]]:
 
 
 class Places:
-    """`site` belongs to root, and `state` to the site's user."""
+    """The directories of a machine. `site` belongs to root, and `state` to the site's user."""
 
     def __init__(self, site: Path, state: Path) -> None:
         self._releases = (site / "releases").resolve()
@@ -45,9 +46,8 @@ class Places:
         return [release for release in found if release.may_have_run]
 
     def is_newer_than_a_release(self, path: Path) -> bool:
-        return any(
-            each.stat().st_mtime_ns <= path.stat().st_mtime_ns for each in self._releases.glob("*/archive.tar.gz")
-        )
+        archives = self._releases.glob("*/archive.tar.gz")
+        return any(archive.stat().st_mtime_ns <= path.stat().st_mtime_ns for archive in archives)
 
     def rescued_releases(self) -> list[Path]:
         return _newest_first(self.rescued)
@@ -69,44 +69,62 @@ def store(path: Path, directory: Path, name: str) -> None:
     directory.parent.mkdir(exist_ok=True)
     parent = directory.parent.resolve()
     for number in itertools.count(1):
-        if place(path, parent / (directory.name if number == 1 else f"{directory.name}.{number}") / name):
+        numbered = directory.name if number == 1 else f"{directory.name}.{number}"
+        is_placed = place(path, parent / numbered / name)
+        if is_placed:
             return
 
 
 class InstalledRelease:
+    """A release's directory, in which the site may have written files beside the installed ones."""
+
     def __init__(self, path: Path, kept: Path) -> None:
         self.path = path
         self.site = path / "site"
         self.may_have_run = has_entry(path, "site") and not has_entry(path, "unused")
         self._kept = kept
+        # 5aab46b writes no such list.
         self._has_list = has_entry(path, "files.json")
 
     @cached_property
+    def _manifest(self) -> dict[str, Any]:
+        """The content of release.json. That of 5aab46b lacks the three keys below."""
+        return dict(json.loads((self.path / "release.json").read_bytes()))
+
+    @cached_property
     def directories(self) -> list[str]:
-        return list(json.loads((self.path / "release.json").read_bytes()).get("directories", ()))
+        return list(self._manifest.get("directories", ()))
 
     @cached_property
     def uploads(self) -> str:
-        return str(json.loads((self.path / "release.json").read_bytes()).get("uploads", ""))
+        return str(self._manifest.get("uploads", ""))
 
     @cached_property
     def not_uploads(self) -> tuple[str, ...]:
-        return tuple(json.loads((self.path / "release.json").read_bytes()).get("not_uploads", ()))
+        return tuple(self._manifest.get("not_uploads", ()))
 
     @cached_property
     def installed(self) -> dict[str, str]:
         """The digests of the files after BUILD. For a release without that list, those of its archive."""
-        found = {}
-        with suppress(OSError, ValueError, EOFError, tarfile.TarError):  # the other files then count as the site's
-            if self._has_list:
-                return dict(json.loads((self.path / "files.json").read_bytes()))
-            with tarfile.open(self.path / "archive.tar.gz") as tar:
-                for member in tar:
-                    if file := tar.extractfile(member):
-                        found[member.name] = stream_digest(file)
-        return found
+        digests = {}
+        # After an error, the remaining files count as the site's, so that none of them is deleted.
+        with suppress(OSError, ValueError, EOFError, tarfile.TarError):
+            for name, file_digest in self._read_digests():
+                digests[name] = file_digest
+        return digests
+
+    def _read_digests(self) -> Iterator[tuple[str, str]]:
+        if self._has_list:
+            listed = json.loads((self.path / "files.json").read_bytes())
+            yield from dict(listed).items()
+            return
+        with tarfile.open(self.path / "archive.tar.gz") as tar:
+            for member in tar:
+                if file := tar.extractfile(member):
+                    yield member.name, stream_digest(file)
 
     def files(self) -> Iterator[tuple[str, Path]]:
+        """Yield the name and the path of each file. One that was set aside has its original name."""
         for name, path in itertools.chain(files_in(self.path, "site"), files_in(self.path, "static")):
             yield re.sub(f"^site/{re.escape(ASIDE)}[^/]*/", "site/", name), path
 
@@ -125,9 +143,10 @@ class InstalledRelease:
         return name not in self.installed or self.installed[name] != digest(path)
 
     def _dates_from_installation(self, path: Path) -> bool:
-        """A program can set the mtime of a file, but not its ctime."""
+        """Return True if the file was last changed during the installation. Programs cannot set a ctime."""
         try:
-            began, ended = ((self.path / name).stat().st_mtime_ns for name in ("archive.tar.gz", "installed"))
+            began = (self.path / "archive.tar.gz").stat().st_mtime_ns
+            ended = (self.path / "installed").stat().st_mtime_ns
             status = path.lstat()
         except FileNotFoundError:
             return False
@@ -135,8 +154,10 @@ class InstalledRelease:
 
 
 def has_entry(directory: Path, name: str) -> bool:
-    """Raise OSError if that is unknown. Since Python 3.14, pathlib takes any error for a missing file."""
-    with suppress(FileNotFoundError, NotADirectoryError):
+    """Return True if the directory has this entry. Raise OSError if that is unknown."""
+    # Since Python 3.14, pathlib takes any error for a missing file.
+    try:
         os.stat(directory / name)
-        return True
-    return False
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return True

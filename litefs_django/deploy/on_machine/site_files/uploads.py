@@ -8,7 +8,6 @@ import os
 import tarfile
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
 from itertools import chain
 from pathlib import Path
 from typing import IO
@@ -22,7 +21,10 @@ def upload_key(name: str, content_digest: str) -> str:
 
 
 def update_ledger(state: Path, more: Mapping[str, bool]) -> dict[str, bool]:
-    """Return the keys of the uploads that are done: True if imported, False if another file had the name."""
+    """Add the new keys of `more` to the ledger, and return all of it.
+
+    The ledger has the key of each upload that is done: True if it is imported, False if another file had its name.
+    """
     path = state / "imported_uploads.json"
     known: dict[str, bool] = json.loads(path.read_bytes()) if has_entry(state, path.name) else {}
     if more.keys() - known.keys():
@@ -36,18 +38,28 @@ def update_ledger(state: Path, more: Mapping[str, bool]) -> dict[str, bool]:
 
 
 def find_uploads(places: Places) -> Iterator[tuple[str, str, Path]]:
-    """Yield the key, the name in the storage and the path of each."""
-    if not (root := places.current.uploads):
+    """Yield the key, the name in the storage and the path of each upload.
+
+    A file that this function skips is reported like any other file of the site.
+    """
+    root = places.current.uploads
+    if not root:
         return
     prefix = f"site/{root}/"
     # A directory below MEDIA_ROOT that the owner has named belongs to another storage, which may be private.
     named = [places.kept / each for each in places.current.directories if each != root]
     in_releases = (release.written(prefix) for release in places.other_releases())
     for name, path in chain(*in_releases, places.kept_files(root, named), places.rescued_files(prefix)):
-        # A link may lead to a secret. What is left out here is reported like any other file.
-        with suppress(UnicodeError, OSError):
-            if not path.is_symlink() and not name.removeprefix(prefix).startswith(places.current.not_uploads):
-                yield upload_key(name.removeprefix(prefix), digest(path)), name.removeprefix(prefix), path
+        storage_name = name.removeprefix(prefix)
+        try:
+            # A link may lead to a secret.
+            if path.is_symlink() or storage_name.startswith(places.current.not_uploads):
+                continue
+            key = upload_key(storage_name, digest(path))
+        except (UnicodeError, OSError):
+            # The name is not valid UTF-8, or the file cannot be read.
+            continue
+        yield key, storage_name, path
 
 
 def pack_uploads(places: Places, output: IO[bytes]) -> None:
