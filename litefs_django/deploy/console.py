@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 
 from django.core.management.base import OutputWrapper
 
@@ -13,7 +13,10 @@ from litefs_django.deploy.errors import DeployError
 
 
 class Console:
-    """`note` is thread-safe. `may_repeat` is False once the same command would begin a new operation."""
+    """The command's output and input. `note` is thread-safe.
+
+    `may_repeat` is False once the same command would begin a new operation.
+    """
 
     def __init__(self, stdout: OutputWrapper, stderr: OutputWrapper, *, is_interactive: bool, verbosity: int) -> None:
         self.is_interactive = is_interactive
@@ -42,7 +45,8 @@ class Console:
 
     def announce(self, domain: str, file: str) -> None:
         """Name the site on stderr: stdout may be the output of a command like dumpdata."""
-        self._stderr.write(f"Site: {domain} ({file})", style_func=str)
+        # Django would print it in the color of an error.
+        self._stderr.write(f"Site: {domain} ({file})", style_func=lambda text: text)
         self._stderr.flush()
 
     def note(self, text: str) -> None:
@@ -60,9 +64,13 @@ class Console:
 
     def agrees(self, question: str) -> bool:
         """Return True only if the user has answered yes."""
-        with suppress(DeployError):
-            return self.is_interactive and self.ask(question)
-        return False
+        if not self.is_interactive:
+            return False
+        try:
+            return self.ask(question)
+        except DeployError:
+            # There is no terminal.
+            return False
 
     def confirm(self, question: str) -> None:
         """Raise DeployError unless the user agrees, or has passed --noinput."""

@@ -1,4 +1,4 @@
-"""Names on the machines. machine.sh and the templates use the same ones, and so does each earlier release."""
+"""Names on the machines. machine.sh and the templates use the same ones, and so does each version since 5aab46b."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ LOOP_STATUS = 508  # Caddy's answer to a proxy that would be redirected in a loo
 MAX_WAIT = 60  # seconds that a request may wait for a server
 NOT_SAVED = b"Nothing was saved because the server was unavailable. Please try again.\n"
 RETRY_AFTER = "10"  # seconds, after a request has waited in vain
-SPARE_SPACE = 100 << 20  # bytes that a deploy leaves free for the running site
+SPARE_SPACE = 100 * 1024 * 1024  # bytes that a deploy leaves free for the running site
 
 CURRENT = Path("/srv/litefs-site/current")
 GENERATION = Path("/srv/litefs-site/generation")

@@ -62,7 +62,8 @@ def configure_machine(settings: dict[str, Any], *, databases: Mapping[str, str])
     }
     # A machine that has missed a deploy must not become the primary.
     own = litefs.get("LITEFS_YML", {})
-    litefs["LITEFS_YML"] = {**own, "lease": {**own.get("lease", {}), "candidate": "LITEFS_OUTDATED" not in os.environ}}
+    lease = {**own.get("lease", {}), "candidate": "LITEFS_OUTDATED" not in os.environ}
+    litefs["LITEFS_YML"] = {**own, "lease": lease}
 
 
 def configure_node(settings: dict[str, Any], databases: Mapping[str, str]) -> None:
@@ -104,7 +105,8 @@ def _alerts(own: Mapping[str, Any]) -> dict[str, Any]:
     """Add the URLs of the environment file, which are secrets."""
     alerts = {"MAIL_ADMINS": False, "URLS": [], **own}
     words = os.environ.get("LITEFS_ALERT_URLS", "").split()
-    if urls := [word.lstrip(",;") for word in words if word.strip(",;")]:
+    urls = [word.lstrip(",;") for word in words if word.strip(",;")]
+    if urls:
         alerts["URLS"] = list(dict.fromkeys([*alerts["URLS"], *urls]))
     if url := os.environ.get("LITEFS_HEARTBEAT_URL"):
         alerts["HEARTBEAT_URL"] = url
@@ -112,7 +114,10 @@ def _alerts(own: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _install(settings: dict[str, Any], app: str) -> None:
-    settings["INSTALLED_APPS"] = [*settings.get("INSTALLED_APPS", ()), *[app] * (not _is_installed(settings, app))]
+    apps = list(settings.get("INSTALLED_APPS", ()))
+    if not _is_installed(settings, app):
+        apps.append(app)
+    settings["INSTALLED_APPS"] = apps
 
 
 def _is_installed(settings: Mapping[str, Any], app: str) -> bool:

@@ -10,6 +10,8 @@ T = TypeVar("T")
 def wait_for(look: Callable[[], T], timeout: float, pause: float = 0.2) -> T:
     """Call `look` until its result is true, or for `timeout` seconds. Return the last result."""
     deadline = time.monotonic() + timeout
-    while not (found := look()) and time.monotonic() < deadline:
+    while True:
+        found = look()
+        if found or time.monotonic() >= deadline:
+            return found
         time.sleep(pause)
-    return found

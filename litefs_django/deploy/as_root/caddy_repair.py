@@ -64,10 +64,15 @@ def update_copies(storage: Path) -> None:
             _remove(copies, group)
     for group in groups:
         contents = _read(storage, group)
-        if contents != _read(copies, group) and _is_usable(storage, group) and contents == _read(storage, group):
-            for name in group:  # a power cut must not damage both
-                _sync(storage / name)
-            _write(copies, contents)
+        if contents == _read(copies, group) or not _is_usable(storage, group):
+            continue
+        if contents != _read(storage, group):
+            # Caddy has written meanwhile, so the check may have seen other contents.
+            continue
+        # The originals reach the disk first, so that a power cut cannot damage them and their copies.
+        for name in group:
+            _sync(storage / name)
+        _write(copies, contents)
 
 
 def _groups(root: Path) -> Iterator[Group]:

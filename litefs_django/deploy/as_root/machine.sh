@@ -80,7 +80,7 @@ unlock() {
     as_site rm -rf "${TEMPORARY[@]}" 2> /dev/null || true
 }
 
-# A pinned machine keeps its hold, because a litefs_run of format 3 ignores the pin.
+# A pinned machine keeps its hold, because the litefs_run of 5aab46b ignores the pin.
 reset_lock() {
     flock 8
     rm -f "$DEPLOY"/{token,migrated,hold-bootstrap,hold-reader,hold-visitors}
@@ -331,7 +331,8 @@ install_time_zones() {
 # Caddy cannot follow the links of "collectstatic --link" into a virtual environment. sed replaces a link by a copy.
 copy_linked_static() { as_site find "$@" -lname "$SITE/venvs/*" -xtype f -exec sed -i '' {} +; }
 
-# Requirements can have passwords, which also reach the virtual environments. Earlier versions let all users read both.
+# Requirements can have passwords, which also reach the virtual environments.
+# 482b8005 and older let all users read both.
 protect_requirements() {
     local path paths=()
     for path in "$SITE/venvs" "$SITE"/releases/*/{requirements.txt,install,build}; do
@@ -368,7 +369,8 @@ install_release() {
     tar --extract --touch --no-same-owner --file "$release/archive.tar.gz" --directory "$release"
     mkdir "$release/static"
     chgrp litefs-site "$release/environment"
-    copy_linked_static "$SITE"/releases/*/static 2> /dev/null || true # an earlier release must not stop this one
+    # 482b8005 and older have left such links. An error in another release must not stop this one.
+    copy_linked_static "$SITE"/releases/*/static 2> /dev/null || true
     protect_requirements
     chmod 750 "$release/site"
     chown -R litefs-site: "$release/site" "$release/static"
@@ -396,7 +398,7 @@ install_venv() {
     if grep -qs PIP_BUILD_CONSTRAINT "$1/install"; then
         quietly "$1/run" "$1/install" "$2"
     elif ! "$1/run" "$1/install" "$2" &> /dev/null < /dev/null; then
-        # An earlier version's script builds PySyncObj with the newest setuptools (see templates/install).
+        # The script of 482b8005 and older builds PySyncObj with the newest setuptools (see templates/install).
         write "$1/build-constraints.txt" <<< 'setuptools<78'
         quietly "$1/run" env PIP_{,BUILD_}CONSTRAINT="$1/build-constraints.txt" "$1/install" "$2"
     fi
@@ -409,7 +411,7 @@ install_certificates() {
     write /etc/caddy/litefs-authority.pem <<< "$2"
 }
 
-# install_caddy_repair < PROGRAM. The unit has a file of its own, which a deploy of an earlier version leaves alone.
+# install_caddy_repair < PROGRAM. The unit has a file of its own, which deploys of 001e453a and older leave alone.
 install_caddy_repair() {
     update - "$CONFIG/repair-caddy"
     update <(printf '%s\n' '[Unit]' StartLimitIntervalSec=0 '[Service]' \
@@ -778,7 +780,7 @@ stop() {
 
 # start_instead ID: starts the node with this release. Its server waits until a deploy has switched.
 start_instead() {
-    touch "$DEPLOY"/hold-{workers,requests} # for earlier releases
+    touch "$DEPLOY"/hold-{workers,requests} # 5aab46b ignores the pin
     pin
     [ "$1" = "$(link_name "$SITE/current")" ] || switch "$1" "$(content "$SITE/unswitched")" ""
     rm -f "$STATE/newest_generation" # a node that has missed a deploy could not become the primary

@@ -1,7 +1,7 @@
 """Prints, as JSON, why the workers of a release do not run. It waits until they have started.
 
 The machine's own Python runs this text as root, so it imports only the standard library. It reads /proc and the
-journal, because workers.py is that of the release with which litefs_run has started, and may be much older.
+journal, because workers.py is that of the release with which litefs_run has started. In 5aab46b, it reports no exits.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ _STARTED_IF_BUSY = 15.0  # it may still be loading the site
 _TIMEOUT = 55.0  # the workers of the release before have 30 s to stop
 _MAX_FAILURES = 2
 _MAX_EXITS = 5  # some workers exit with 0 after a number of tasks
+_STARTTIME_INDEX = 17  # among the fields of /proc/PID/stat after the parent's pid (proc(5))
 
 
 class Worker(NamedTuple):
@@ -44,22 +45,42 @@ class Exit(NamedTuple):
 
 def running_workers(release: Path) -> Iterator[Worker]:
     for process in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):
-            state, parent, *fields = (process / "stat").read_bytes().rpartition(b")")[2].split()
-            if Path(f"/proc/{int(parent)}/cmdline").read_bytes().partition(b"\0")[2] != _RUNNER:
-                continue
-            directory = (process / "cwd").readlink()
-            if directory.is_relative_to(release) or not directory.is_relative_to(release.parent):
-                began = int(fields[17]) / os.sysconf("SC_CLK_TCK")  # starttime in proc(5)
-                yield Worker(time.clock_gettime(time.CLOCK_BOOTTIME) - began, state != b"S")
+        try:
+            worker = _read_worker(process, release)
+        except OSError:
+            # The process has ended, or has no parent.
+            continue
+        if worker is not None:
+            yield worker
+
+
+def _read_worker(process: Path, release: Path) -> Worker | None:
+    """Return None unless this directory in /proc belongs to a worker of the release."""
+    _, _, after_name = (process / "stat").read_bytes().rpartition(b")")
+    state, parent, *fields = after_name.split()
+    _, _, parent_arguments = Path(f"/proc/{int(parent)}/cmdline").read_bytes().partition(b"\0")
+    if parent_arguments != _RUNNER:
+        return None
+    directory = (process / "cwd").readlink()
+    is_in_other_release = directory.is_relative_to(release.parent) and not directory.is_relative_to(release)
+    if is_in_other_release:
+        return None
+    began = int(fields[_STARTTIME_INDEX]) / os.sysconf("SC_CLK_TCK")
+    return Worker(age=time.clock_gettime(time.CLOCK_BOOTTIME) - began, is_busy=state != b"S")
+
+
+def _has_started(worker: Worker) -> bool:
+    return worker.age >= (_STARTED_IF_BUSY if worker.is_busy else _STARTED)
 
 
 def judge(exits: Sequence[Exit]) -> list[tuple[str, float]]:
     """Return a message for each worker that keeps exiting, and the time until which it holds. Exits are in order."""
     faults = []
-    for command, last in {each.command: each for each in exits}.items():
+    last_exits = {each.command: each for each in exits}
+    for command, last in last_exits.items():
         codes = [each.code for each in exits if each.command == command and last.time - each.time < HISTORY]
-        if len(codes) - codes.count(0) >= _MAX_FAILURES or len(codes) >= _MAX_EXITS:
+        failures = [code for code in codes if code != 0]
+        if len(failures) >= _MAX_FAILURES or len(codes) >= _MAX_EXITS:
             faults.append((f'The worker "{command}" keeps exiting (code {last.code}).', last.time + _RECOVERED))
     return faults
 
@@ -82,10 +103,12 @@ def find_faults(release: Path) -> list[str]:
     commands = [" ".join(each) for each in json.loads((release / "release.json").read_bytes())["workers"]]
     deadline = time.monotonic() + _TIMEOUT
     while True:
-        workers, exits = list(running_workers(release)), parse_exits(commands, _read_exits())
-        if failing := [fault for fault, end in judge(exits) if time.time() < end]:
+        workers = list(running_workers(release))
+        exits = parse_exits(commands, _read_exits())
+        failing = [fault for fault, end in judge(exits) if time.time() < end]
+        if failing:
             return failing
-        started = sum(worker.age >= (_STARTED_IF_BUSY if worker.is_busy else _STARTED) for worker in workers)
+        started = len([worker for worker in workers if _has_started(worker)])
         if started >= len(commands):
             return []
         if time.monotonic() > deadline:

@@ -57,7 +57,9 @@ class Parser(CommandParser):
         _add_first_arguments(self)
         for flag, each in SUBCOMMANDS.items():
             kind: Any = {"nargs": each.nargs} if each.metavar else {"action": "store_true"}
-            self.add_argument(flag, help=SUPPRESS, **kind | ({"const": ""} if each.nargs == "?" else {}))
+            if each.nargs == "?":
+                kind["const"] = ""
+            self.add_argument(flag, help=SUPPRESS, **kind)
 
     def parse_args(self, args: Any = None, namespace: Any = None) -> Any:
         arguments = list(args or ())
@@ -70,20 +72,25 @@ class Parser(CommandParser):
 
     def _find_word(self, arguments: Sequence[str]) -> int:
         """Return the index of the first argument that belongs to no option, or one past the end."""
-        index, known = 0, self._option_string_actions
-        while index < len(arguments) and (argument := arguments[index]).startswith("-"):
+        known = self._option_string_actions
+        index = 0
+        while index < len(arguments) and arguments[index].startswith("-"):
+            argument = arguments[index]
             if argument == "--":
                 return index + 1
-            name = min((each for each in known if each.startswith(argument)), key=len, default="")  # it may be short
+            # An option may be abbreviated.
+            name = min((option for option in known if option.startswith(argument)), key=len, default="")
             if name in SUBCOMMANDS:
                 return len(arguments)
-            index += 2 if name and known[name].nargs is None else 1
+            takes_value = name in known and known[name].nargs is None
+            index += 2 if takes_value else 1
         return index
 
     def _parse_subcommand(self, flag: str, arguments: list[str], options: Namespace) -> Namespace:
         word, description, metavar, nargs = SUBCOMMANDS[flag]
         parser = BaseCommand().create_parser(self.prog, word)
-        parser.description, parser.called_from_command_line = description, self.called_from_command_line
+        parser.description = description
+        parser.called_from_command_line = self.called_from_command_line
         _add_options(parser, flag)
         end = self._find_word(arguments) if nargs == REMAINDER else len(arguments)
         if metavar:
@@ -145,13 +152,19 @@ def choose_action(options: Mapping[str, Any]) -> str:
     """Return a key of SUBCOMMANDS, or "" for a deploy. Raise CommandError if an option does not belong to it."""
 
     def is_given(name: str) -> bool:
-        return options[_dest(name)] is not None if _OPTIONS[name][1] else bool(options[_dest(name)])
+        _, metavar, _ = _OPTIONS[name]
+        value = options[_dest(name)]
+        if metavar:
+            return value is not None
+        return bool(value)
 
-    action, *others = [flag for flag in SUBCOMMANDS if options[_dest(flag)] not in (None, False)] or [""]
-    if others:
-        raise CommandError(f"{quoted(action)} and {quoted(others[0])} cannot be combined. Use one after the other.")
+    flags = [flag for flag in SUBCOMMANDS if options[_dest(flag)] not in (None, False)]
+    if len(flags) > 1:
+        raise CommandError(f"{quoted(flags[0])} and {quoted(flags[1])} cannot be combined. Use one after the other.")
+    action = flags[0] if flags else ""
     for name, (actions, _, _) in _OPTIONS.items():
-        if is_given(name) and action not in actions and name != "--replace-secrets":  # each flag has accepted that
+        # 482b8005 accepts --replace-secrets with each flag.
+        if is_given(name) and action not in actions and name != "--replace-secrets":
             raise CommandError(f"{name} is only for {' and '.join(map(quoted, actions))}.")
     return action
 

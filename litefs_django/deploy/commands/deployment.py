@@ -157,7 +157,8 @@ class Deployment:
         with self._console.step("Packing the release"):
             replaced = deployed.replaced_after(builder.site.environment) if deployed else []
             time = deployed.requirements_time if deployed else ""
-            time = datetime.now(UTC).isoformat() if updates_requirements else time
+            if updates_requirements:
+                time = datetime.now(UTC).isoformat()
             return builder.write(archive, secrets["LITEFS_SECRET"], replaced, time), archive
 
     def roll_back(self, *, replaces_secrets: bool) -> None:
@@ -295,11 +296,14 @@ class Deployment:
         for machine, error in self.cluster.absent.items():
             note(f"{error}\nContinuing without {machine.name}. {advice}")
         if self.cluster.newest is None:
-            between = f", and {layout.RELAY_PORT} and {layout.PROXY_PORT} between the machines"
-            note(f"Open these TCP ports: 80 and 443 for visitors{between * (len(self._settings.machines) > 1)}.")
+            ports = "80 and 443 for visitors"
+            if len(self._settings.machines) > 1:
+                ports += f", and {layout.RELAY_PORT} and {layout.PROXY_PORT} between the machines"
+            note(f"Open these TCP ports: {ports}.")
 
     def _print_files(self, builder: ReleaseBuilder) -> None:
-        files = ({} if self._is_saved else {self._file.path.name: self._file.text}) | builder.rendered
+        files = {} if self._is_saved else {self._file.path.name: self._file.text}
+        files.update(builder.rendered)
         files["environment (without the values)"] = "".join(f"{name}\n" for name in builder.site.environment)
         own = (name for name, path in builder.files.items() if self._is_saved or path.parent != self._temporary)
         files["files of the project"] = "".join(f"{name.removeprefix('site/')}\n" for name in own)

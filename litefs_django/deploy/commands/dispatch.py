@@ -53,7 +53,8 @@ def _run(console: Console, options: dict[str, Any], project: Path, temporary: Pa
     file = choose_deployment(project, options["deployment"])
     first = _first_arguments(options, action)
     deployment = Deployment(file, first, console, temporary, is_named=bool(options["deployment"]))
-    if code := _dispatch(action, deployment, console, options, temporary):
+    code = _dispatch(action, deployment, console, options, temporary)
+    if code:
         sys.exit(code)
     if action and options["update_requirements"]:  # a removal has changed the settings, so they load again
         _run(console, options | {"remove": None, "recover": False}, project, temporary)

@@ -36,15 +36,19 @@ def download(cluster: Cluster, console: Console, target: Path) -> None:
 
 def download_for_development(cluster: Cluster, console: Console, project: Path) -> None:
     """Replace this computer's databases, and add the site's files. What differs stays under another name."""
-    databases, uploads, root = local_databases(), local_uploads(), find_requirements(project).root
+    databases = local_databases()
+    uploads = local_uploads()
+    root = find_requirements(project).root
     if not databases:
         raise DeployError("These settings have no SQLite file to replace. Use `litefs_deploy download DIRECTORY`.")
-    if present := [str(path) for path in databases.values() if os.path.lexists(path)]:
+    present = [str(path) for path in databases.values() if os.path.lexists(path)]
+    if present:
         console.confirm(f"Replace {' and '.join(present)} with the site's data, and keep a copy")
     mark = f"before-{datetime.now().astimezone():%Y%m%d-%H%M%S}"
     with tempfile.TemporaryDirectory(prefix=".download-", dir=project) as name:
         files = Path(name, "files")
-        _replace_databases(console, files, _fetch(cluster, console, files), mark)
+        names = _fetch(cluster, console, files)
+        _replace_databases(console, files, names, mark)
         _merge(console, files / "media", uploads, mark)
         # Only the directories that this computer names: the site's user can put anything beside them.
         for each in cluster.deploy.directories:
@@ -55,19 +59,31 @@ def _replace_databases(console: Console, files: Path, names: Mapping[str, str], 
     databases = local_databases()
     for alias in sorted(names.keys() & databases.keys()):
         kept = _put(files / names[alias], databases[alias], mark, SQLITE_SUFFIXES)
-        console.note(f"Wrote {databases[alias]}.{f' The old one is {kept.name}.' if kept else ''}")
-    if unknown := ", ".join(sorted(path.name for path in files.iterdir() if path.is_file())):
+        message = f"Wrote {databases[alias]}."
+        if kept:
+            message += f" The old one is {kept.name}."
+        console.note(message)
+    unknown = ", ".join(sorted(path.name for path in files.iterdir() if path.is_file()))
+    if unknown:
         console.note(f"Warning: these settings lack {unknown}. For all data, use `litefs_deploy download DIRECTORY`.")
 
 
 def _merge(console: Console, source: Path, target: Path | None, mark: str) -> None:
     paths = [path for path in source.rglob("*") if path.is_file()]
-    if paths and target is not None:
-        differing = sum(bool(_put(path, target / path.relative_to(source), mark)) for path in paths)
-        others = f" {differing} had other content, which is kept with {mark} in their names." * bool(differing)
-        console.note(f"Wrote {len(paths)} file{pluralize(len(paths))} below {target}.{others}")
-    elif paths:
+    if not paths:
+        return
+    if target is None:
         console.note("Warning: the uploads were left out, because these settings have no MEDIA_ROOT.")
+        return
+    differing = 0
+    for path in paths:
+        kept = _put(path, target / path.relative_to(source), mark)
+        if kept:
+            differing += 1
+    message = f"Wrote {len(paths)} file{pluralize(len(paths))} below {target}."
+    if differing:
+        message += f" {differing} had other content, which is kept with {mark} in their names."
+    console.note(message)
 
 
 def _fetch(cluster: Cluster, console: Console, directory: Path) -> Mapping[str, str]:
@@ -90,7 +106,8 @@ def _fetch(cluster: Cluster, console: Console, directory: Path) -> Mapping[str, 
         for path in _extract(archive, directory):
             console.note(f"Warning: this computer ignores the case of names, so one file is now {path.name!r}.")
     # The site's code has reported the names, so they could be any paths of this computer.
-    if missing := set(names.values()) - {path.name for path in directory.iterdir() if path.is_file()}:
+    missing = set(names.values()) - {path.name for path in directory.iterdir() if path.is_file()}
+    if missing:
         raise DeployError(f"The download lacks the database {min(missing)!r}. Run the command again.")
     return names
 
@@ -104,11 +121,13 @@ def _extract(archive: IO[bytes], directory: Path) -> list[Path]:
             for entry in tar:
                 path = PurePosixPath(entry.name)
                 if entry.isfile() and not path.is_absolute() and ".." not in path.parts:
-                    target, content = directory / path, tar.extractfile(entry)
+                    target = directory / path
+                    content = tar.extractfile(entry)
                     assert content is not None
                     target.parent.mkdir(parents=True, exist_ok=True)
                     if os.path.lexists(target):
-                        renamed.append(target := target.with_stem(f"{target.stem}.duplicate-{len(renamed) + 1}"))
+                        target = target.with_stem(f"{target.stem}.duplicate-{len(renamed) + 1}")
+                        renamed.append(target)
                     with target.open("xb") as file:
                         shutil.copyfileobj(content, file)
     except tarfile.TarError as error:
@@ -122,8 +141,11 @@ def _put(source: Path, target: Path, mark: str, suffixes: tuple[str, ...] = ()) 
     target.parent.mkdir(parents=True, exist_ok=True)
     if os.path.lexists(target) and (suffixes or not filecmp.cmp(source, target, shallow=False)):
         kept = target.with_name(f"{target.stem}.{mark}{target.suffix}")
-    for suffix in ("", *suffixes) if kept or suffixes else ():
-        if os.path.lexists(old := f"{target}{suffix}"):
-            os.rename(old, f"{kept or f'{target}.{mark}'}{suffix}")
+        os.rename(target, kept)
+    # A journal must go even if its database is missing. SQLite would apply it to the new one.
+    new_name = kept or f"{target}.{mark}"
+    for suffix in suffixes:
+        if os.path.lexists(f"{target}{suffix}"):
+            os.rename(f"{target}{suffix}", f"{new_name}{suffix}")
     shutil.move(source, target)
     return kept

@@ -22,7 +22,7 @@ from litefs_django.deploy.rollout.installing import fetch_stored, find_stored, n
 from litefs_django.deploy.rollout.old_secrets import IN_THE_DATA, OldSecrets
 from litefs_django.moments import format_moment, parse_moment
 
-# Not a task, because earlier releases would lack it.
+# Not a task, because 32061063 and older would lack it.
 _STATE = f"""
 import django, json
 django.setup()
@@ -40,21 +40,31 @@ _NO_WAIT = "Writes: continue during the switch."
 def plan_deploy(
     cluster: Cluster, release: Release, lease_ttl: str, find_pending: Callable[..., Any], *, keeps_serving: bool
 ) -> Iterator[str]:
-    deployed = History(cluster).deployed
-    yield f"Release: {release.id}, {'as now' if release.id == deployed else f'in place of {deployed}'}."
+    yield _describe_switch(release, History(cluster).deployed)
     state = None
-    with suppress(DeployError):  # this deploy may repair a release that does not load
-        state = _read_state(cluster.primary) if cluster.primary else None
+    if cluster.primary:
+        # This deploy may repair a release that does not load.
+        with suppress(DeployError):
+            state = _read_state(cluster.primary)
     if state is None:
         yield "Migrations and writes: unknown, because no primary can load the deployed release."
     else:
         found = find_pending(applied=state["applied"])
         yield f"Migrations: {', '.join(found['names']) or 'none'}."
-        yield from _describe_migrating(cluster, found, keeps_serving=keeps_serving) if found["names"] else [_NO_WAIT]
+        if found["names"]:
+            yield from _describe_migrating(cluster, found, keeps_serving=keeps_serving)
+        else:
+            yield _NO_WAIT
         if found["has_later_migrations"]:
             yield "Warning: the database has migrations that this release lacks, so the deploy may ask or refuse."
     yield from _describe_restarts(cluster, release, lease_ttl, cluster.machines)
     yield "Only the deploy shows whether the release installs and starts on the machines."
+
+
+def _describe_switch(release: Release, deployed: str) -> str:
+    if release.id == deployed:
+        return f"Release: {release.id}, as now."
+    return f"Release: {release.id}, in place of {deployed}."
 
 
 def _describe_migrating(cluster: Cluster, found: Mapping[str, Any], *, keeps_serving: bool) -> Iterator[str]:
@@ -70,10 +80,11 @@ def _describe_migrating(cluster: Cluster, found: Mapping[str, Any], *, keeps_ser
 
 
 def plan_rollback(cluster: Cluster, directory: Path) -> Iterator[str]:
-    history, primary = History(cluster), cluster.primary
-    target = rollback.choose_links(cluster, history)[0]
-    release = fetch_stored(cluster, target, directory, cluster.deploy.machines)[0]
-    yield f"Release: {release.id}, {'as now' if release.id == history.deployed else f'in place of {history.deployed}'}."
+    history = History(cluster)
+    primary = cluster.primary
+    target, _ = rollback.choose_links(cluster, history)
+    release, _ = fetch_stored(cluster, target, directory, cluster.deploy.machines)
+    yield _describe_switch(release, history.deployed)
     yield from OldSecrets.find(cluster, history.deployed, target).describe()
     sources = rollback.find_sources(cluster, history, {target, release.id})
     if primary is None or not {target, *sources} <= set(primary.facts.releases):
@@ -127,7 +138,8 @@ def _describe_hold(cluster: Cluster) -> str:
 
 def _describe_restarts(cluster: Cluster, release: Release, lease_ttl: str, up: list[Machine]) -> Iterator[str]:
     """`up` are the machines whose nodes will run."""
-    if stopped := [machine for machine in up if machine not in cluster.running]:
+    stopped = [machine for machine in up if machine not in cluster.running]
+    if stopped:
         yield f"Node starts: {names(stopped)}."
     if cluster.primary is None:
         yield "Node restarts: unknown until there is a primary."
@@ -141,7 +153,7 @@ def _order_restarts(cluster: Cluster, changed: list[Machine], lease_ttl: str, up
     if lease_ttl and running_ttls - {"", lease_ttl}:
         return f"{names(changed)}, all at once, because LEASE_TTL changes. Requests wait meanwhile."
     if all(switching.can_restart(cluster, up, each) for each in changed):
-        pause = " Writes pause when the primary restarts." * (cluster.primary in changed)
+        pause = " Writes pause when the primary restarts." if cluster.primary in changed else ""
         return f"{names(changed)}, one by one.{pause}"
     return "postponed, because the cluster would lose its majority."
 

@@ -6,6 +6,7 @@ import json
 import re
 import subprocess
 import time
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -83,26 +84,34 @@ def show_logs(cluster: Cluster, console: Console, node: str | None, selection: S
     machines = deployed(cluster)
     if node is not None:
         machines = [chosen(cluster, machines, node)]
-    for error in () if node else cluster.absent.values():
-        console.note(str(error))
+    if not node:
+        for error in cluster.absent.values():
+            console.note(str(error))
     found = cluster.each(lambda machine: machine.ask(*_JOURNAL, *selection.as_arguments()), machines)
-    entries = [_parse_entry(machine, line) for machine, output in found.items() for line in output.split("\n")[::-1]]
-    for entry in sorted(filter(None, entries), key=lambda entry: entry.time):
+    entries: list[_Entry] = []
+    for machine, output in found.items():
+        # journalctl has printed the newest line first.
+        entries.extend(_parse_entries(machine, reversed(output.split("\n"))))
+    for entry in sorted(entries, key=lambda entry: entry.time):
         console.note(str(entry))
 
     def follow(machine: Machine) -> None:
         command = machine.command(*_JOURNAL, "--follow", "--lines=0")
         with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, encoding="utf-8") as process:
-            for entry in filter(None, (_parse_entry(machine, line) for line in process.stdout or ())):
+            for entry in _parse_entries(machine, process.stdout or ()):
                 console.note(str(entry))
 
     if follows and selection.until is None:
         cluster.each(follow, machines)
 
 
-def _parse_entry(machine: Machine, line: str) -> _Entry | None:
-    if not line.startswith("{"):
-        return None
+def _parse_entries(machine: Machine, lines: Iterable[str]) -> Iterator[_Entry]:
+    for line in lines:
+        if line.startswith("{"):
+            yield _parse_entry(machine, line)
+
+
+def _parse_entry(machine: Machine, line: str) -> _Entry:
     fields = json.loads(line)
     message = fields.get("MESSAGE") or ""
     # The journal gives a list of bytes for text with control characters, which must not reach the terminal.

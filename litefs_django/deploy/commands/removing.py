@@ -27,7 +27,8 @@ def find_lost(cluster: Cluster) -> list[str]:
     """Return the names to give up: none if new machines have replaced enough of them."""
     cluster.read_status()
     lost = [machine.name for machine in cluster.absent]
-    if running := list(filter(cluster.answers, lost)):
+    running = list(filter(cluster.answers, lost))
+    if running:
         raise DeployError(f"{running[0]} is not lost: its node runs. Repair its SSH access.")
     if cluster.primary is not None and lost:
         raise DeployError("The site has a primary. Use `litefs_deploy replace` or `litefs_deploy remove`.")
@@ -48,7 +49,7 @@ def find_lost(cluster: Cluster) -> list[str]:
 def check_voters(cluster: Cluster, names: Sequence[str]) -> None:
     """Raise DeployError if two voters would remain without these nodes. Nodes that only read do not count."""
     voters = [name for name in cluster.members if name not in names]
-    if len(voters) == 2 < len(cluster.members):
+    if len(voters) == 2 and len(cluster.members) > 2:
         raise DeployError(
             f"Only {voters[0]} and {voters[1]} would vote, and two tolerate no failure. First add a machine, or let a "
             'node that only reads vote: "manage.py litefs_deploy manage litefs_members --add NODE".'
@@ -79,16 +80,22 @@ class Removal:
         if cluster.newest is None:
             raise DeployError("The first deploy is not complete. Change MACHINES, and deploy.")
         self._nodes = cluster.newest.read_release(history.deployed).nodes
-        if new := sorted(set(remaining.machines) - set(self._nodes)):
+        new = sorted(set(remaining.machines) - set(self._nodes))
+        if new:
             raise DeployError(f"{new[0]} is not deployed yet. Take it out of MACHINES until this command has finished.")
         last = history.last
         self._continues = last.removes_machines and not last.is_done
         self._previous = last.previous if self._continues else history.plan(history.deployed).previous
 
     def remove(self, names: Sequence[str], file: str, save: Callable[[], None]) -> None:
-        cluster, last = self._cluster, self._history.last
-        known = [*cluster.deploy.machines, *self._nodes, *(() if last.is_done else last.values)]
-        if unknown := [name for name in names if name not in known]:
+        cluster = self._cluster
+        last = self._history.last
+        known = [*cluster.deploy.machines, *self._nodes]
+        if not last.is_done:
+            # An interrupted removal may have taken its nodes out of both lists.
+            known.extend(last.values)
+        unknown = [name for name in names if name not in known]
+        if unknown:
             raise DeployError(f"There is no node {unknown[0]!r}. Choose from: {', '.join(cluster.deploy.machines)}.")
         self._check_only_leaving(names)
         if not (self._continues or last.is_done or self._history.is_switched):
@@ -107,14 +114,15 @@ class Removal:
         self._switch(self._install(), "--remove", names)
 
     def recover(self, file: str, save: Callable[[], None]) -> None:
-        cluster, console = self._cluster, self._console
+        cluster = self._cluster
+        console = self._console
         survivors = [machine for machine in cluster.data_nodes if machine.facts.generation]
         if cluster.primary is None:
             check_lost(cluster, survivors[0], self._remaining.machines)
             if warning := describe_survivors(cluster, self._history.deployed, self._environment_file):
                 console.note(warning)
             lost = [name for name in cluster.deploy.machines if name not in self._remaining.machines]
-            removal = f" This removes {', '.join(lost)} from {file}." * bool(lost)
+            removal = f" This removes {', '.join(lost)} from {file}." if lost else ""
             console.confirm(
                 f"The site continues with the data of {installing.names(survivors)}. Writes that only other machines "
                 f"have are lost.{removal} Make sure that the lost machines stay off: they could become a second site."
@@ -134,14 +142,17 @@ class Removal:
 
     def _check_data(self, release: Release) -> None:
         """Raise DeployError if an interrupted operation has changed the data, but switched only lost machines."""
-        cluster, history, primary = self._cluster, self._history, self._cluster.wait_for_primary()
+        cluster = self._cluster
+        history = self._history
+        primary = cluster.wait_for_primary()
         if history.has_unsettled_data:
             raise DeployError("The site has a primary again, but saves nothing yet.")
         page = installing.page_arguments(release) | {"path": ""}
         if not primary.task(release.id, "trial", **page).get("has_later_migrations"):
             return
         known = primary.task(release.id, "known_migrations")
-        for id in (id for id in history.others if id in primary.facts.releases):
+        installed = [id for id in history.others if id in primary.facts.releases]
+        for id in installed:
             if primary.task(id, "plan_way_back", known=known)["names"]:
                 cluster.store_intent(history.plan(id, generation=cluster.next_generation()))
                 raise DeployError(
@@ -151,7 +162,8 @@ class Removal:
         self._console.note(f"Warning: the database has migrations that release {release.id} lacks. Deploy newer code.")
 
     def _check_only_leaving(self, names: Sequence[str]) -> None:
-        if missing := sorted(set(self._nodes).difference(self._remaining.machines, names)):
+        missing = sorted(set(self._nodes).difference(self._remaining.machines, names))
+        if missing:
             raise DeployError(
                 f'LITEFS_DEPLOY["MACHINES"] lacks {missing[0]}. Update this checkout, or use `litefs_deploy remove`.'
             )
@@ -164,7 +176,7 @@ class Removal:
         self._cluster.store_intent(replace(intent, generation=self._cluster.next_generation()))
 
     def _end_membership(self, name: str, names: Sequence[str]) -> None:
-        """Also stop the node. Its Caddy passes visitors on until the machine is turned off."""
+        """Remove a member, and stop its node. Its Caddy passes visitors on until the machine is turned off."""
         cluster = self._cluster
         staying = [each for each in cluster.running if each.name not in names]
         cluster.wait_until_healthy(staying)
@@ -174,13 +186,15 @@ class Removal:
         if name in cluster.members:
             successor.manage("litefs_members", f"--remove={name}")
             cluster.read_status()
-        for machine in (each for each in cluster.machines if each.name == name):
-            machine.change("stop")
-            machine.change("remove_dns")
+        for machine in cluster.machines:
+            if machine.name == name:
+                machine.change("stop")
+                machine.change("remove_dns")
 
     def _install(self) -> Release:
         """Install the deployed release without the machines."""
-        cluster, remaining = self._cluster, self._remaining.machines
+        cluster = self._cluster
+        remaining = self._remaining.machines
         cluster.forget(self._remaining)
         with self._console.step("Checking the remaining machines"):
             preflight.check_machines(cluster)
@@ -192,6 +206,9 @@ class Removal:
     def _switch(self, release: Release, action: str, names: Sequence[str] = ()) -> None:
         switch = Switch(self._cluster, self._console, release, self._plan(release.id, action, names))
         switch.begin()
-        switch.one_by_one() if switch.is_needed else switch.verify()
+        if switch.is_needed:
+            switch.one_by_one()
+        else:
+            switch.verify()
         switch.complete(self._cluster.machines)
         finish(self._cluster, self._console, release, self._dns)

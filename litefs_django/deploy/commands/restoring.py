@@ -26,7 +26,8 @@ from litefs_django.deploy.rollout.old_secrets import IN_THE_DATA, OldSecrets
 from litefs_django.deploy.rollout.rebuilding import record_key
 from litefs_django.deploy.rollout.switching import Switch
 
-# Not a task: those of earlier releases fail in the same way for missing migrations as for any other error.
+# Not a task, because 32061063 and older would lack it.
+# `litefs_migrate --check` has the same exit code for missing migrations as for any other error.
 _FITS = f"""
 import django, json
 django.setup()
@@ -48,7 +49,9 @@ class Restore:
         self, cluster: Cluster, console: Console, typed: str, temporary: Path, options: Sequence[str] = ()
     ) -> None:
         self._options = options
-        self._cluster, self._console, self._typed = cluster, console, typed
+        self._cluster = cluster
+        self._console = console
+        self._typed = typed
         self._install = partial(installing.install_stored, cluster, console, directory=temporary)
         self.primary = cluster.require_primary("`litefs_deploy restore`")
         self._history = history = History(cluster)
@@ -56,11 +59,17 @@ class Restore:
         if history.is_removing:
             raise DeployError("`litefs_deploy restore` cannot run while another command is unfinished.")
         assert cluster.newest is not None
-        self.current, self._previous = cluster.newest.facts.current, cluster.newest.facts.previous
+        self.current = cluster.newest.facts.current
+        self._previous = cluster.newest.facts.previous
         is_same = last.action == "--restore" and typed in (*last.values, last.moment)
         continues = is_same and (not last.is_done or bool(history.late))
         self.needs_only_switch = continues and (history.is_switched or not last.changes_data)
-        self.moment, self._earlier = (last.moment, last.target) if continues else (typed, self._previous)
+        if continues:
+            self.moment = last.moment
+            self._earlier = last.target
+        else:
+            self.moment = typed
+            self._earlier = self._previous
 
     def find_earlier(self, nodes: list[str]) -> str:
         """Return the release for data from before the current one's migrations, or ""."""
@@ -69,7 +78,10 @@ class Restore:
 
     def run(self, *, replaces_secrets: bool = False) -> None:
         cluster = self._cluster
-        release, switch = self._switch_again() if self.needs_only_switch else self._replace_data(replaces_secrets)
+        if self.needs_only_switch:
+            release, switch = self._switch_again()
+        else:
+            release, switch = self._replace_data(replaces_secrets)
         switch.complete(cluster.running)
         cluster.each(lambda machine: machine.change("configure_public", release.id), cluster.data_nodes, may_die=True)
         record_key(cluster, self._console, release)
@@ -98,12 +110,15 @@ class Restore:
         return release, switch
 
     def _replace_data(self, replaces_secrets: bool) -> tuple[Release, Switch]:
-        console, primary, release = self._console, self.primary, self._install(self.current)
+        console = self._console
+        primary = self.primary
+        release = self._install(self.current)
         with console.step("Reading the backup"):
             found = primary.task(release.id, "restore_copies", moment=self.moment)
             size = int(primary.ask("size_of", str(layout.RESTORED)))
             require_space(self._cluster, 2 * size, "The restore needs")  # for the transaction, and the database
             fits = _fits(primary, release.id)
+        # 482b8005 and older do not report the exact moment.
         exact = found.get("moment", self._typed)
         if self.last.action == "--restore" and self.last.is_done and exact == self.last.moment:
             problem = (
@@ -117,7 +132,9 @@ class Restore:
                 f"Warning: release {release.id} has an earlier version of litefs_django. {MAY_BE_REUSED} To prevent "
                 "that, deploy this version first."
             )
-        release, previous = (release, self._previous) if fits else self._choose_for_older_data(release)
+        previous = self._previous
+        if not fits:
+            release, previous = self._choose_for_older_data(release)
         console.note(IN_THE_DATA)
         is_begun = self.last.action == "--restore" and not self.last.is_done and self.last.target == release.id
         secrets = OldSecrets.find(self._cluster, self.current, release.id)

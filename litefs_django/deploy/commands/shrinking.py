@@ -14,7 +14,8 @@ _COPIES = 4  # litefs_shrink's, and the reader's
 
 def shrink(cluster: Cluster, console: Console, alias: str) -> None:
     cluster.require_all("`litefs_deploy shrink`")
-    primary, servers = cluster.require_primary("`litefs_deploy shrink`"), cluster.data_nodes
+    primary = cluster.require_primary("`litefs_deploy shrink`")
+    servers = cluster.data_nodes
     sizes = primary.task(primary.facts.current, "sizes")
     if alias not in sizes:
         raise DeployError(

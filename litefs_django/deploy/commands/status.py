@@ -39,7 +39,8 @@ def deployed(cluster: Cluster, stack: ExitStack | None = None) -> list[Machine]:
 
 
 def chosen(cluster: Cluster, machines: Sequence[Machine], node: str) -> Machine:
-    if (machine := cluster.find(node)) not in machines:
+    machine = cluster.find(node)
+    if machine not in machines:
         raise DeployError(f"{machine} does not run this site yet. Deploy first.")
     return machine
 
@@ -89,8 +90,11 @@ def show_status(cluster: Cluster, console: Console, *, is_brief: bool = False) -
     elif set(lacking) - {problem.node for problem in cluster.problems if problem.rule in _NOT_SERVING}:
         flaws.append("Not all machines serve the newest release. Start those that are down, and deploy.")
     problems = cluster.list_problems(*flaws, *health.worker_problems(cluster, release))
-    console.note(f"Not healthy:\n{problems}" if problems else "Healthy.")
-    return int(bool(problems))
+    if problems:
+        console.note(f"Not healthy:\n{problems}")
+        return 1
+    console.note("Healthy.")
+    return 0
 
 
 def _show_releases(cluster: Cluster, console: Console, release_id: str) -> list[str]:
@@ -121,6 +125,7 @@ def _show_origins(console: Console, machines: Sequence[Machine]) -> None:
 def _describe_origin(machine: Machine, id: str) -> str:
     release = machine.read_release(id)
     if not release.packed_at:
+        # 5fa90df5 and older record neither the commit nor the date.
         return f"commit not recorded, installed {format_moment(int(machine.ask('installed_at', id)))}"
     packed = f"packed {format_moment(release.packed_at)}"
     if not release.commit:

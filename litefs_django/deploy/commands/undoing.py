@@ -14,7 +14,7 @@ from litefs_django.deploy.machines.machine import Machine
 
 _BACKUP_TIMEOUT = 30  # seconds
 _KEPT = layout.STATE / "litefs/replaced"
-# Not a task, because earlier releases would lack it. The arguments are the timeout, the second and the databases.
+# Not a task, because 32061063 and older would lack it. The arguments are the timeout, the second and the databases.
 CHECK = f"""
 import contextlib, django, json, sqlite3, sys, time
 django.setup()

@@ -22,7 +22,8 @@ def update(cluster: Cluster, console: Console) -> None:
     cluster.require_all("`litefs_deploy upgrade-os`")
     with console.step("Looking for updates"):
         found = cluster.each(lambda machine: machine.change("needs_update"))
-    if machines := [machine for machine in cluster.running if found[machine]]:
+    machines = [machine for machine in cluster.running if found[machine]]
+    if machines:
         if len(cluster.data_nodes) == 1:
             console.confirm("The site is down while its machine reboots. Continue")
         elif not all(cluster.has_majority(set(cluster.machines) - {machine}) for machine in machines):

@@ -125,9 +125,11 @@ assert list(_KEYS) == [each.name.upper() for each in fields(DeploySettings)]
 
 
 def _describe_invalid(key: str, value: object) -> str:
-    for name in value if key == "DOMAINS" and isinstance(value, list) else ():
-        if isinstance(name, str) and not _matches(_DOMAIN)(name) and (advice := _domain_advice(name)):
-            return f"{name!r} is not valid. {advice}"
+    if key == "DOMAINS" and isinstance(value, list):
+        invalid_names = [name for name in value if isinstance(name, str) and not _matches(_DOMAIN)(name)]
+        for name in invalid_names:
+            if advice := _domain_advice(name):
+                return f"{name!r} is not valid. {advice}"
     return f"{value!r} is not valid. Write {_KEYS[key][1]}."
 
 
@@ -145,7 +147,9 @@ def _domain_advice(name: str) -> str:
     encoded = ".".join(it if it.isascii() else f"xn--{it.encode('punycode').decode()}" for it in host.split("."))
     if not _matches(_DOMAIN)(encoded):
         return ""
-    return f"Write {'only the name, in lower case' if host.isascii() else 'its ASCII form'}: {encoded!r}."
+    if host.isascii():
+        return f"Write only the name, in lower case: {encoded!r}."
+    return f"Write its ASCII form: {encoded!r}."
 
 
 def parse_deploy_settings(raw: Mapping[str, Any]) -> DeploySettings:
@@ -155,7 +159,8 @@ def parse_deploy_settings(raw: Mapping[str, Any]) -> DeploySettings:
             near = get_close_matches(key.upper(), _KEYS, n=1)
             hint = f"Did you mean {near[0]!r}?" if near else f"The keys are: {', '.join(_KEYS)}."
             raise DeployError(f'LITEFS_DEPLOY["{key}"] is not a known key. {hint}')
-        if not _KEYS[key][0](value):
+        is_valid, _ = _KEYS[key]
+        if not is_valid(value):
             raise DeployError(f'LITEFS_DEPLOY["{key}"]: {_describe_invalid(key, value)}')
     for key in ("DOMAINS", "MACHINES"):
         if not raw.get(key):

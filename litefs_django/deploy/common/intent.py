@@ -22,7 +22,7 @@ _NOUNS = {
 
 @dataclass(frozen=True, kw_only=True)
 class Intent:
-    """Each machine has a copy, which earlier and later versions of litefs_django read, too. Releases are ids, or ""."""
+    """An operation, of which each machine has a copy. All versions since 001e453a read it. Releases are ids, or ""."""
 
     action: str = ""  # a key of SUBCOMMANDS; "" for a deploy
     values: Sequence[str] = ()  # of that subcommand

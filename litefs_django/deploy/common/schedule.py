@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from contextlib import suppress
 from datetime import UTC, datetime
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
@@ -13,11 +12,19 @@ _ALL_DAY = re.compile(r"minutely|hourly|(\*-\*-\* +)?\*:\S+", re.IGNORECASE)
 
 def lacks_zone(when: str) -> bool:
     """Return True if the time depends on the zone of the machine."""
-    with suppress(ZoneInfoNotFoundError, ValueError, OSError):
-        if (last := when.strip().rpartition(" ")[2]).upper() != "UTC":
-            ZoneInfo(last)
+    when = when.strip()
+    _, _, last_word = when.rpartition(" ")
+    return not _is_zone(last_word) and not _ALL_DAY.fullmatch(when)
+
+
+def _is_zone(word: str) -> bool:
+    if word.upper() == "UTC":
+        return True
+    try:
+        ZoneInfo(word)
+    except (ZoneInfoNotFoundError, ValueError, OSError):
         return False
-    return not _ALL_DAY.fullmatch(when.strip())
+    return True
 
 
 def in_zone(when: str, zone: str) -> str:

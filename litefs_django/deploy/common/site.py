@@ -60,7 +60,9 @@ class Site:
 
 def read_result(output: str) -> Any:
     """Return the result in the output of `litefs_deploy --task`."""
-    return json.loads(output.rpartition(layout.RESULT)[2].partition("\n")[0])
+    _, _, after_marker = output.rpartition(layout.RESULT)
+    line, _, _ = after_marker.partition("\n")
+    return json.loads(line)
 
 
 def local_databases() -> dict[str, Path]:

@@ -22,11 +22,16 @@ def shorten(text: str) -> str:
         error = traceback["error"].strip()
         frames = re.findall(r'(File "[^\n]*", line \d+[^\n]*)(?:\n[ \t]+(?!File ")(\S[^\n]*))?', traceback[0])
         of_apps = [frame for frame in frames if not _OF_FRAMEWORK.search(frame[0])]
-        place, source = ([frame for frame in of_apps if "-packages/" not in frame[0]] or of_apps or frames)[-1]
-        if (key := f"{place} {error}") in seen:
+        of_site = [frame for frame in of_apps if "-packages/" not in frame[0]]
+        preferred = of_site or of_apps or frames
+        place, source = preferred[-1]
+        key = f"{place} {error}"
+        if key in seen:
             return ""
         seen.add(key)
-        return "".join([f"  {place}\n", f"    {source}\n" * (source not in ("", error)), error])
+        if source in ("", error):
+            return f"  {place}\n{error}"
+        return f"  {place}\n    {source}\n{error}"
 
     shortened = _TRACEBACK.sub(replace, _CHAIN.sub("\n", text))
     return re.sub(r"\n{3,}", "\n\n", shortened) if seen else text

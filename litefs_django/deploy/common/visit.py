@@ -25,7 +25,7 @@ _ADMIN = "/admin/login/"
 _CHECK_PATH = 'LITEFS_DEPLOY["CHECK_PATH"]'
 _REFUSALS = (401, 403, 405, 406, 429)  # a site that works can answer so
 _MAX_REDIRECTS = 10
-_MAX_PAGE = 2 << 20  # bytes
+_MAX_PAGE = 2 * 1024 * 1024  # bytes
 _MAX_IMAGES = 20
 _CONNECTIONS = 6
 _CROWD_TIMEOUT = 60.0  # seconds
@@ -74,9 +74,11 @@ def fetch(connect: Callable[[str], socket.socket], url: str, headers: Mapping[st
     Repeat it for up to a minute while the server refuses it as overloaded.
     """
     deadline = time.monotonic() + _CROWD_TIMEOUT
-    while (response := _fetch_once(connect, url, headers)).is_overloaded and time.monotonic() < deadline:
+    while True:
+        response = _fetch_once(connect, url, headers)
+        if not response.is_overloaded or time.monotonic() >= deadline:
+            return response
         time.sleep(0.1)
-    return response
 
 
 def _fetch_once(connect: Callable[[str], socket.socket], url: str, headers: Mapping[str, str]) -> Response:
@@ -100,16 +102,19 @@ def _fetch_once(connect: Callable[[str], socket.socket], url: str, headers: Mapp
 
 def _path_of(url: str) -> str:
     parts = urlsplit(url)
-    return (parts.path or "/") + (parts.query and f"?{parts.query}")
+    path = parts.path or "/"
+    return f"{path}?{parts.query}" if parts.query else path
 
 
 def _join(base: str, reference: str) -> str:
     """Return an absolute URL in printable ASCII; "" for an invalid one."""
-    with suppress(ValueError):
+    try:
         url = urldefrag(urljoin(base, quote(reference.strip(), safe=punctuation))).url
+        # Python checks the port only when it is read.
         urlsplit(url).port  # noqa: B018
-        return url
-    return ""
+    except ValueError:
+        return ""
+    return url
 
 
 def _is_local(url: str) -> bool:
@@ -137,12 +142,18 @@ class _Assets(HTMLParser):
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
         values = {name: (value or "").strip() for name, value in attrs}
         reference = values.get("href" if tag in ("base", "link") else "src")
-        self._open_templates += tag == "template"
-        if self._open_templates or not reference or not (url := _join(self._base, reference)):
+        if tag == "template":
+            self._open_templates += 1
+        # A browser loads nothing inside a <template>.
+        if self._open_templates or not reference:
             return
+        url = _join(self._base, reference)
+        if not url:
+            return
+        kind = _kind_of(tag, values)
         if tag == "base":
             self._base = url
-        elif (kind := _kind_of(tag, values)) == "image":
+        elif kind == "image":
             self.kinds.setdefault(url, kind)
         elif kind:
             self.kinds[url] = kind
@@ -153,21 +164,27 @@ class _Assets(HTMLParser):
 
 
 def _find_assets(url: str, page: Response) -> dict[str, str]:
-    parser, html = _Assets(url), page.html or ""
+    parser = _Assets(url)
+    html = page.html or ""
     with suppress(AssertionError):  # for an unknown "<![" section
         parser.feed(html)
     kinds = parser.kinds
     if "upgrade-insecure-requests" in page.policy + html:
         kinds = {re.sub("^http:", "https:", each): kind for each, kind in kinds.items()}
-    for image in [each for each, kind in kinds.items() if kind == "image"][_MAX_IMAGES:]:
+    images = [asset for asset, kind in kinds.items() if kind == "image"]
+    for image in images[_MAX_IMAGES:]:
         del kinds[image]
     return kinds
+
+
+def _has_path(path: str) -> bool:
+    return path != ""
 
 
 class Visit:
     """One visitor, with cookies. It requests only the assets whose path passes `checks_asset`."""
 
-    def __init__(self, get: Get, domains: Sequence[str], checks_asset: Callable[[str], bool] = bool) -> None:
+    def __init__(self, get: Get, domains: Sequence[str], checks_asset: Callable[[str], bool] = _has_path) -> None:
         self._get = get
         self._domains = domains
         self._checks_asset = checks_asset
@@ -176,11 +193,16 @@ class Visit:
 
     def check(self, path: str) -> Findings:
         """Load the page with its assets from the first domain, and the page alone from the others."""
-        path = "/" if path.startswith("/litefs/") else path  # Caddy hides these from visitors
+        if path.startswith("/litefs/"):
+            # Caddy hides these paths from visitors.
+            path = "/"
         self._check_page(self._domains[0], path)
         for domain in self._domains[1:]:
             url, page = self.follow(f"https://{domain}{path}")
-            if page and page.status != 404 and (flaw := _page_flaw(url, page)):  # it may have other pages
+            if page is None or page.status == 404:
+                # This domain may have other pages.
+                continue
+            if flaw := _page_flaw(url, page):
                 self._found.flaws[domain] = flaw
         return self._found
 
@@ -203,7 +225,8 @@ class Visit:
         elif page is None:
             found.warnings.append(f"{path} redirects to {urlsplit(url).netloc}, which was not checked.")
         elif flaw := _page_flaw(url, page):
-            found.flaws[domain], found.is_down = flaw, page.status != 404
+            found.flaws[domain] = flaw
+            found.is_down = page.status != 404
         elif page.status in _REFUSALS:
             found.warnings.append(f"{url} {page}, so no page was checked. Name a public one in {_CHECK_PATH}.")
         else:
@@ -225,9 +248,10 @@ class Visit:
             response = self._get(url, headers)
             self._cookies |= {each.partition("=")[0]: each.partition(";")[0] for each in response.cookies}
             if not response.location:
-                break
+                return last, response
             url = _join(url, response.location)
-        return last.partition("?")[0] if response.location else last, response
+        without_query, _, _ = last.partition("?")
+        return without_query, response
 
     def _check_assets(self, url: str, page: Response) -> None:
         kinds = _find_assets(url, page)
@@ -245,7 +269,9 @@ class Visit:
             return "is on the visitor's own computer. Turn the development mode off, and build the assets."
         if url.startswith("http:") and kind != "image":
             return "is blocked by browsers. Load it with https://."
-        response = self.follow(url, "*/*")[1] if self._checks_asset(urlsplit(url).path) else None
+        if not self._checks_asset(urlsplit(url).path):
+            return ""
+        _, response = self.follow(url, "*/*")
         if response is None or response.status == 429:
             return ""
         if 200 <= response.status < 300:
@@ -274,6 +300,8 @@ def _page_flaw(url: str, page: Response) -> str:
         404: f"Add the page, or name another one in {_CHECK_PATH}.",
     }
     if page.is_loop:
-        own = " Also check SECURE_PROXY_SSL_HEADER, and the site's own redirects." * bool(page.location)
-        return f"{url} {page}. {PROXY_FIX}{own}"
+        flaw = f"{url} {page}. {PROXY_FIX}"
+        if page.location:
+            flaw += " Also check SECURE_PROXY_SSL_HEADER, and the site's own redirects."
+        return flaw
     return f"{url} {page}. {fixes.get(page.status, 'See `litefs_deploy logs`.')}"

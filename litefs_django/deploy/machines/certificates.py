@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from contextlib import suppress
 
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines.cluster import Cluster
@@ -24,15 +23,20 @@ def order_error(machine: Machine, domain: str) -> str:
     """Return the error of Caddy's last order for this domain, normally in the authority's words, or ""."""
     last = challenge = ""
     for line in machine.ask("certificate_errors", domain).splitlines():
-        with suppress(ValueError, KeyError, TypeError):
+        try:
             entry = json.loads(line)
-            problem = entry.get("problem")  # the Caddy of Debian 12 has only "error"
+            # The Caddy of Debian 12 has only "error".
+            problem = entry.get("problem")
             text = f"{problem['type']} - {problem['detail']}" if problem else entry["error"]
-            if entry["logger"] in ("tls.obtain", "tls.renew"):  # ends an order, and may omit why its challenge failed
-                last = challenge or text
-                challenge = ""
-            else:
-                last = challenge = text
+            ends_order = entry["logger"] in ("tls.obtain", "tls.renew")
+        except (ValueError, KeyError, TypeError):
+            continue
+        if ends_order:
+            # This entry may omit why the order's challenge has failed.
+            last = challenge or text
+            challenge = ""
+        else:
+            last = challenge = text
     return " ".join(last.split())
 
 
@@ -49,14 +53,18 @@ class _Opening:
     def run(self) -> None:
         cluster = self._cluster
         cluster.each(self._has_all, cluster.data_nodes, may_die=True)
-        # One by one if a certificate is missing: a challenge can pass through any machine, and a reload resets it.
-        for group in [[each] for each in cluster.data_nodes] if self._lacking() else [cluster.data_nodes]:
+        groups = [cluster.data_nodes]
+        if self._lacking():
+            # One by one, because a challenge can pass through any machine, and a reload resets it.
+            groups = [[machine] for machine in cluster.data_nodes]
+        for group in groups:
             cluster.each(self._configure, group, may_die=True)
         wait_for(self._catch_up, _RETRY_TIME, pause=1.0)
         # Each of Caddy's attempts can create an account.
         changed = [machine for machine in cluster.data_nodes if machine not in self._unchanged]
         cluster.each(lambda machine: machine.change("forget_account_urls"), changed, may_die=True)
-        if reasons := cluster.each(self._explain, self._lacking(), may_die=True):
+        reasons = cluster.each(self._explain, self._lacking(), may_die=True)
+        if reasons:
             raise DeployError(
                 "\n".join(reasons.values()) + "\n\nThe release runs, but HTTPS fails without a certificate. The "
                 "authority must reach port 80 at each address of the domain, also those of IPv6. If it names a rate "
@@ -68,6 +76,7 @@ class _Opening:
         return [machine for machine in self._cluster.data_nodes if self._missing[machine]]
 
     def _has_all(self, machine: Machine) -> bool:
+        """Ask the machine for its missing certificates, and remember them. Return True if there are none."""
         self._missing[machine] = machine.ask("without_certificate", *self._domains).split()
         return not self._missing[machine]
 
@@ -83,7 +92,10 @@ class _Opening:
 
     def _catch_up(self) -> bool:
         def catch_up(machine: Machine) -> None:
-            if not self._has_all(machine) and self._copy_to(machine):
+            if self._has_all(machine):
+                return
+            has_copied = self._copy_to(machine)
+            if has_copied:
                 self._configure(machine)
 
         for machine in self._lacking():
@@ -94,7 +106,9 @@ class _Opening:
         """Copy the missing certificates that another machine has, each only once. Return True if there was one."""
         has_copied = False
         for domain in self._missing[machine]:
-            if (machine, domain) not in self._copied and (files := self._fetch(domain)):
+            if (machine, domain) in self._copied:
+                continue
+            if files := self._fetch(domain):
                 machine.change("receive_certificate", data=files)
                 self._copied.add((machine, domain))
                 has_copied = True
@@ -102,9 +116,14 @@ class _Opening:
 
     def _fetch(self, domain: str) -> bytes:
         for source in self._cluster.data_nodes:
-            with suppress(Unreachable):
-                if domain not in self._missing[source] and (files := source.call("send_certificate", domain)):
-                    return files
+            if domain in self._missing[source]:
+                continue
+            try:
+                files = source.call("send_certificate", domain)
+            except Unreachable:
+                continue
+            if files:
+                return files
         return b""
 
     def _explain(self, machine: Machine) -> str:

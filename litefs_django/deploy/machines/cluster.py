@@ -53,6 +53,7 @@ class Cluster:
             self.lock = partial(Machine.lock, token=secrets.token_hex(8), owner=_owner(), stack=stack)
 
         def reach(machine: Machine) -> None:
+            # This resolves the host name, and raises Unreachable if that fails.
             machine.address  # noqa: B018
             if stack is not None:
                 self.lock(machine)
@@ -60,8 +61,11 @@ class Cluster:
         # One machine decides between two deploys that begin together. The other one stops there.
         first = None
         if stack is not None:
-            by_name = sorted(self.machines, key=lambda machine: machine.name)
-            first = next((machine for machine in by_name if self._attempt(reach, machine)), None)
+            for machine in sorted(self.machines, key=lambda machine: machine.name):
+                is_locked = self._attempt(reach, machine)
+                if is_locked:
+                    first = machine
+                    break
 
         def connect(machine: Machine) -> None:
             if machine is not first:
@@ -103,7 +107,8 @@ class Cluster:
 
     def require_all(self, command: str) -> None:
         """Raise DeployError unless all nodes run this version of litefs_django, and are in sync."""
-        if down := [*self.absent, *(each for each in self.machines if each not in self.running)]:
+        down = [*self.absent, *(each for each in self.machines if each not in self.running)]
+        if down:
             raise DeployError(f"{command} needs all nodes, but {down[0]} is down. Start it, or replace it.")
         for machine in self.machines:
             self.require_this_version(machine, command)
@@ -115,7 +120,8 @@ class Cluster:
 
     def has_majority(self, machines: Iterable[Machine]) -> bool:
         """Return True if these machines include most of the voters. Before a status is read, all count as voters."""
-        return 2 * sum(machine.name in self.members for machine in machines) > len(self.members)
+        voters = [machine for machine in machines if machine.name in self.members]
+        return 2 * len(voters) > len(self.members)
 
     def give_up(self, machine: Machine, reason: Unreachable) -> None:
         self.absent[machine] = reason
@@ -143,7 +149,9 @@ class Cluster:
         self, function: Callable[[Machine], T], machines: Iterable[Machine] | None = None, *, may_die: bool = False
     ) -> dict[Machine, T]:
         """Call a function for all machines at once. With `may_die`, go on without a minority that is unreachable."""
-        chosen = [each for each in (self.machines if machines is None else machines) if each not in self.absent]
+        if machines is None:
+            machines = self.machines
+        chosen = [machine for machine in machines if machine not in self.absent]
         futures = {machine: run_in_thread(partial(function, machine)) for machine in chosen}
         wait(futures.values())
         results = {}
@@ -173,15 +181,22 @@ class Cluster:
 
     @property
     def intent(self) -> Intent | None:
-        """The last operation; None if an earlier litefs_django ran it. It is done only if all copies say so."""
+        """The last operation, or None if it has stored no intent. It is done only if all copies say so."""
         copies = [machine.facts.intent for machine in self.machines if machine.facts.intent]
-        last = max(copies, key=lambda intent: (intent.generation, not intent.is_done, intent.undo_second), default=None)
-        return None if last is None or (self.newest and self.newest.facts.generation > last.generation) else last
+        if not copies:
+            return None
+        last = max(copies, key=lambda intent: (intent.generation, not intent.is_done, intent.undo_second))
+        if self.newest and self.newest.facts.generation > last.generation:
+            # 482b8005 and older switch without storing an intent.
+            return None
+        return last
 
     @property
     def generation(self) -> int:
         """The highest one of a switch or an intent; 0 before the first deploy."""
-        return max(it.generation for machine in self.machines for it in (machine.facts, machine.facts.intent) if it)
+        of_switches = [machine.facts.generation for machine in self.machines]
+        of_intents = [machine.facts.intent.generation for machine in self.machines if machine.facts.intent]
+        return max(of_switches + of_intents)
 
     def next_generation(self) -> int:
         # Also higher than that of an interrupted deploy, which only an absent machine may know.
@@ -212,7 +227,8 @@ class Cluster:
     @property
     def running(self) -> list[Machine]:
         """The machines whose node answers, the primary last."""
-        return sorted((each for each in self.machines if self.answers(each.name)), key=lambda it: it is self.primary)
+        answering = [machine for machine in self.machines if self.answers(machine.name)]
+        return sorted(answering, key=lambda machine: machine is self.primary)
 
     @property
     def primary(self) -> Machine | None:
@@ -221,14 +237,16 @@ class Cluster:
     @property
     def members(self) -> Sequence[str]:
         """The nodes that vote. In a new cluster, these are all."""
-        return list((self.status.get("lease") or {}).get("voters") or self.deploy.machines)
+        lease = self.status.get("lease") or {}
+        return list(lease.get("voters") or self.deploy.machines)
 
     def answers(self, name: str) -> bool:
         return bool(self._node(name).get("answers"))
 
     def positions(self, machine: Machine) -> dict[str, Position]:
         """Return the position of each database by the last status; none if the node has not answered."""
-        return {name: Position.parse(text) for name, text in (self._node(machine.name).get("positions") or {}).items()}
+        texts = self._node(machine.name).get("positions") or {}
+        return {name: Position.parse(text) for name, text in texts.items()}
 
     def _node(self, name: str) -> Mapping[str, Any]:
         return next((node for node in self.status.get("nodes", ()) if node["name"] == name), {})
@@ -238,11 +256,13 @@ class Cluster:
         primary = self.primary
         self.status = {}
         for machine in sorted(self.machines, key=lambda each: (-each.facts.generation, each is not primary)):
-            with suppress(Unreachable):
+            try:
                 status = machine.read_status()
-                if status.get("lease"):
-                    self.status = status
-                    return
+            except Unreachable:
+                continue
+            if status.get("lease"):
+                self.status = status
+                return
 
     def wait_until_healthy(self, machines: Sequence[Machine], timeout: float = _HEALTH_TIMEOUT) -> None:
         """Wait until these machines are in sync with a primary. Other problems do not stop a deploy."""
@@ -266,10 +286,11 @@ class Cluster:
 
     @property
     def problems(self) -> list[Problem]:
-        """The problems that litefs_status has found, except for `unfinished`. Earlier releases give them no ids."""
+        """The problems that litefs_status has found, except for `unfinished`."""
         if "problems" in self.status:
             found = [from_json(Problem, each) for each in self.status["problems"]]
             return [problem for problem in found if problem.rule is not Rule.UNFINISHED]
+        # 5aab46b reports only texts, without ids.
         return [Problem(reason) for reason in self.status.get("reasons", ["No node is running."])]
 
     def list_problems(self, *more: str, without: Rule | None = None) -> str:

@@ -31,9 +31,16 @@ class DeployedSecrets:
         facts = machine.facts
         variables = read_variables(machine, facts.current)
         fields = json.loads(machine.ask("release_file", facts.current, "release.json"))
-        replaced, time = fields.get("replaced_secrets", []), fields.get("requirements_time", "")
-        warnings = fields.get("known_warnings", ())
-        return cls(variables, replaced, facts.secret_key, facts.litefs_secret, time, warnings)
+        return cls(
+            variables=variables,
+            generated_key=facts.secret_key,
+            salt=facts.litefs_secret,
+            # 5aab46b lacks these two keys.
+            replaced=fields.get("replaced_secrets", []),
+            requirements_time=fields.get("requirements_time", ""),
+            # 482b8005 and older lack this one.
+            known_warnings=fields.get("known_warnings", ()),
+        )
 
     def changed(self, new: Mapping[str, str]) -> list[str]:
         """Return the names of the variables that are added, changed or removed."""
@@ -41,16 +48,25 @@ class DeployedSecrets:
 
     def losses(self, new: Mapping[str, str], key_names: Collection[str]) -> list[str]:
         """Return the changes that need the owner's consent. The site takes its SECRET_KEY from one of `key_names`."""
-        changed, old = self.changed(new), self.variables
+        changed = self.changed(new)
+        old = self.variables
+        removed = [name for name in changed if old.get(name) and not new.get(name)]
+        reverted = [name for name in changed if self._digest(name, new.get(name)) in self.replaced]
         keys = [name for name in changed if name in key_names and new.get(name)]
-        kinds = {
-            "remove {}": [name for name in changed if old.get(name) and not new.get(name)],
-            "return {} to an earlier value": [it for it in changed if self._digest(it, new.get(it)) in self.replaced],
-            "change {}, which logs all users out, breaks signed links to uploads and makes encrypted data unreadable": [
-                name for name in keys if new[name] != old.get(name, old.get("SECRET_KEY", self.generated_key))
-            ],
-        }
-        return [text.format(", ".join(names)) for text, names in kinds.items() if names]
+        # A new variable changes nothing if it has the key that the site already uses.
+        old_key = old.get("SECRET_KEY", self.generated_key)
+        changed_keys = [name for name in keys if new[name] != old.get(name, old_key)]
+        losses = []
+        if removed:
+            losses.append(f"remove {', '.join(removed)}")
+        if reverted:
+            losses.append(f"return {', '.join(reverted)} to an earlier value")
+        if changed_keys:
+            losses.append(
+                f"change {', '.join(changed_keys)}, which logs all users out, breaks signed links to uploads and makes "
+                "encrypted data unreadable"
+            )
+        return losses
 
     def replaced_after(self, new: Mapping[str, str]) -> list[str]:
         """Return `replaced` for a release with these variables."""

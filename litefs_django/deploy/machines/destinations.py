@@ -14,14 +14,20 @@ _PARTS = re.compile(r"(https?://)?(?P<user>[^/]*@)?(?P<host>[\w.-]+|\[[\w:.]+\])
 def check_destinations(machines: Mapping[str, str]) -> None:
     """Raise DeployError with the form that works, for a destination such as root@HOST:2222."""
     for name, destination in machines.items():
-        if (advice := _advice(destination)) and not _resolves(destination):  # an alias may have any form
+        advice = _advice(destination)
+        # An alias in ~/.ssh/config may have any form.
+        if advice and not _resolves(destination):
             raise DeployError(f'LITEFS_DEPLOY["MACHINES"]["{name}"]: ssh cannot connect to {destination!r}. {advice}')
 
 
 def _advice(destination: str) -> str:
-    if not (parts := _PARTS.fullmatch(destination.removeprefix("ssh://") if "[" in destination else destination)):
+    text = destination.removeprefix("ssh://") if "[" in destination else destination
+    parts = _PARTS.fullmatch(text)
+    if not parts:
         return ""
-    user, host, port = parts["user"] or "", parts["host"].strip("[]"), parts["port"]
+    user = parts["user"] or ""
+    host = parts["host"].strip("[]")
+    port = parts["port"]
     if port and ":" in host:  # OpenSSH 9.2 rejects an IPv6 address after ssh://
         return f"Add 'Host {host}' with 'Port {port}' to ~/.ssh/config. Write {user + host!r}."
     meant = f"ssh://{user}{host}:{port}" if port else user + host

@@ -22,12 +22,17 @@ def wait_for_records(cluster: Cluster, changed: Collection[str]) -> None:
     """Wait until the records show these new and former addresses, or the provider fails. `check_records` reports."""
 
     def are_settled() -> bool:
-        keeper = _find_keeper(cluster, states := read_states(cluster))
+        states = read_states(cluster)
+        keeper = _find_keeper(cluster, states)
         if keeper and set(changed).isdisjoint(keeper.unsettled) and set(keeper.addresses) - set(keeper.unsettled):
             return True
         return bool(_failure(states))
 
-    wait_for(are_settled, _START_TIMEOUT + 2 * RETURN_DELAY * bool(changed), pause=1)
+    timeout = _START_TIMEOUT
+    if changed:
+        # A new address gets its record only after it has served for RETURN_DELAY.
+        timeout += 2 * RETURN_DELAY
+    wait_for(are_settled, timeout, pause=1)
 
 
 def wait_until_listed(cluster: Cluster, machine: Machine, *, is_listed: bool) -> None:
@@ -37,8 +42,11 @@ def wait_until_listed(cluster: Cluster, machine: Machine, *, is_listed: bool) ->
 
     def has_changed() -> bool:
         keeper = _find_keeper(cluster, read_states(cluster))
-        listed = {it.address for records in keeper.records.values() for it in records} if keeper else ()
-        return keeper is not None and own.isdisjoint(listed) != is_listed
+        if keeper is None:
+            return False
+        listed = {record.address for records in keeper.records.values() for record in records}
+        has_record = not own.isdisjoint(listed)
+        return has_record == is_listed
 
     if not wait_for(has_changed, _LISTING_TIMEOUT, pause=1):
         raise DeployError(
@@ -49,7 +57,8 @@ def wait_until_listed(cluster: Cluster, machine: Machine, *, is_listed: bool) ->
 
 def check_records(cluster: Cluster, states: Collection[State]) -> Findings:
     """Return the problems that litefs_status does not report."""
-    if (keeper := _find_keeper(cluster, states)) is None:
+    keeper = _find_keeper(cluster, states)
+    if keeper is None:
         reason = _failure(states) or "Check that a majority of the machines is up, and complete a deploy."
         return Findings({"dns": f"No machine manages the records of all domains. {reason}"})
     found = Findings()
@@ -66,11 +75,13 @@ def check_records(cluster: Cluster, states: Collection[State]) -> Findings:
 
 def _check_domains(keeper: State, ttl: int, found: Findings) -> None:
     for domain, records in keeper.records.items():
+        others = [record.address for record in records if record.address not in keeper.addresses]
         if not any(record.address in keeper.addresses for record in records):
             found.flaws[domain] = f"{domain} points to none of the site's machines."
-        elif others := [record.address for record in records if record.address not in keeper.addresses]:
+        elif others:
             found.warnings.append(f"{domain} also points to {', '.join(others)}, which is not a machine of the site.")
-        if (longest := max((record.ttl or 0 for record in records), default=0)) > ttl:
+        longest = max((record.ttl or 0 for record in records), default=0)
+        if longest > ttl:
             found.warnings.append(
                 f"Visitors can use the record of a dead machine for {longest} s. Lower the TTL of {domain} at your "
                 'provider, or raise LITEFS_DEPLOY["DNS_TTL"].'
@@ -79,7 +90,8 @@ def _check_domains(keeper: State, ttl: int, found: Findings) -> None:
 
 def read_states(cluster: Cluster) -> list[State]:
     texts = cluster.each(lambda each: each.ask("content", str(layout.DNS_STATE)), cluster.data_nodes, may_die=True)
-    return [state for text in texts.values() if (state := State.parse(text))]
+    states = [State.parse(text) for text in texts.values()]
+    return [state for state in states if state is not None]
 
 
 def _find_keeper(cluster: Cluster, states: Collection[State]) -> State | None:
@@ -87,4 +99,8 @@ def _find_keeper(cluster: Cluster, states: Collection[State]) -> State | None:
 
 
 def _failure(states: Collection[State]) -> str:
-    return next((each.message for state in states for each in state.problems if each.rule is Rule.DNS_FAILS), "")
+    for state in states:
+        for problem in state.problems:
+            if problem.rule is Rule.DNS_FAILS:
+                return problem.message
+    return ""

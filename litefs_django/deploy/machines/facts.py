@@ -51,8 +51,8 @@ class Facts:
     last_served: str = ""  # the release that it had when it was pinned; "" unless it is pinned
     generation: int = 0  # of its last switch; 0 before the first one
     intent: Intent | None = None
-    format: int = 0  # of the current release
-    keeps_files: bool = False
+    format: int = 0  # of the current release; 0 for 5aab46b
+    keeps_files: bool = False  # False for 5aab46b, which deletes the site's files with their release
 
     service: str = ""  # systemd's state of litefs_run
     started_format: int = 0  # of the release of litefs_run
@@ -64,7 +64,11 @@ class Facts:
     def parse(cls, text: str) -> Facts:
         lines = (line.partition("=") for line in text.split("\n"))  # the site can write "\r"
         found = {name.lower(): value.strip() for name, _, value in lines}
-        values = {it.name: _PARSERS[str(it.type)](found.get(it.name.removeprefix("has_"), "")) for it in fields(cls)}
+        values = {}
+        for fact in fields(cls):
+            parse = _PARSERS[str(fact.type)]
+            printed_name = fact.name.removeprefix("has_")
+            values[fact.name] = parse(found.get(printed_name, ""))
         return cls(**values)  # type: ignore[arg-type]
 
     @property
@@ -74,7 +78,9 @@ class Facts:
     @property
     def serving(self) -> str:
         """The release that serves visitors."""
-        return "".join(self.server[1:2]) if self.server_state == "serving" else ""
+        if self.server_state != "serving" or len(self.server) < 2:
+            return ""
+        return self.server[1]
 
     @property
     def is_pinned(self) -> bool:

@@ -6,7 +6,6 @@ import errno
 import re
 import socket
 from collections.abc import Iterator
-from contextlib import suppress
 
 from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError, Refusals
@@ -29,8 +28,10 @@ def ports_of(machine: Machine) -> dict[int, str]:
 
 
 def check_firewalls(cluster: Cluster) -> None:
-    """A firewall that rejects looks like a free port, so the machines that have never been used listen for a moment."""
-    fresh, refusals = [machine for machine in cluster.machines if not machine.facts.node], Refusals()
+    """Check the ports of the new machines, from the other machines and from this computer."""
+    refusals = Refusals()
+    # A firewall that rejects looks like a free port, so the machines that have never been used listen for a moment.
+    fresh = [machine for machine in cluster.machines if not machine.facts.node]
     listeners = cluster.each(lambda machine: machine.ask("listen", *map(str, ports_of(machine))), fresh)
     listening = [machine for machine, answer in listeners.items() if answer]
 
@@ -56,16 +57,24 @@ def _untried_ports(machine: Machine, other: Machine) -> list[int]:
 
 
 def _blocked_ports(machine: Machine, cluster: Cluster, listening: list[Machine]) -> Iterator[str]:
-    targets = {f"{it.address}/{port}": (it, port) for it in cluster.machines for port in _untried_ports(machine, it)}
-    lines = machine.ask("failing_ports", *targets).splitlines() if targets else []
-    failures = dict(line.partition(" ")[::2] for line in lines)
+    targets = {}
+    for other in cluster.machines:
+        for port in _untried_ports(machine, other):
+            targets[f"{other.address}/{port}"] = (other, port)
+    if not targets:
+        return
+    failures = {}
+    for line in machine.ask("failing_ports", *targets).splitlines():
+        target, _, reason = line.partition(" ")
+        failures[target] = reason
     for target, (other, port) in targets.items():
         if target in failures and (failures[target] != "refused" or other in listening):
             yield f"port {port} of {other.name}"
 
 
 def _check_from(machine: Machine, cluster: Cluster, listening: list[Machine]) -> None:
-    if blocked := sorted(_blocked_ports(machine, cluster, listening)):
+    blocked = sorted(_blocked_ports(machine, cluster, listening))
+    if blocked:
         raise DeployError(
             f"{machine} cannot reach {', '.join(blocked)}. Open the TCP ports {layout.RELAY_PORT} and "
             f"{layout.PROXY_PORT} for {', '.join(each.address for each in cluster.machines)}. {_OWN_FIREWALL} On AWS, "
@@ -115,6 +124,8 @@ def describe_drop(machine: Machine, caddyfile: str) -> str:
 
 
 def _accepts(address: str, port: int) -> bool:
-    with suppress(OSError), socket.create_connection((address, port), _TIMEOUT):
-        return True
-    return False
+    try:
+        with socket.create_connection((address, port), _TIMEOUT):
+            return True
+    except OSError:
+        return False

@@ -50,7 +50,7 @@ def visit_site(
         side = PublicSide(machine, public_address(machine, release.domain))
         found = visit(side, may_be_closed=has_balancer)
         if not side.is_reached and not is_caddy_running(machine):
-            # As in litefs_status, which lacks it if the node is down or has an earlier release.
+            # As in litefs_status, which lacks this problem if the node is down or runs 5aab46b.
             return Findings({"caddy": Rule.CADDY_DOWN.problem("Caddy is not running.", machine.name).with_fix})
         found.warnings += _disk_uses(machine, release)
         return found
@@ -78,7 +78,8 @@ def _disk_uses(machine: Machine, release: Release) -> list[str]:
         text = machine.call("as_site", *command, may_fail=True).decode(errors="replace")
     except DeployError:  # other checks report a machine that has died
         return []
-    uses = ", ".join(sorted(set(filter(str.isprintable, text.splitlines())))[:_MAX_LINES])
+    lines = sorted({line for line in text.splitlines() if line.isprintable()})
+    uses = ", ".join(lines[:_MAX_LINES])
     return [f"({media_root.ID}) {media_root.PROBLEM}: {uses}. {media_root.FIX}"] if uses else []
 
 
@@ -94,7 +95,8 @@ def refuse_new_flaws(cluster: Cluster, release: Release, flaws: Mapping[str, str
         return
     address = None if cluster.deploy.balancer else public_address(cluster.primary, release.domain)
     running = PublicSide(cluster.primary, address).visit(_domains(release), release.check_path)
-    if not running.is_down and (new := [text for key, text in flaws.items() if key not in running.flaws]):
+    new = [text for key, text in flaws.items() if key not in running.flaws]
+    if new and not running.is_down:
         listed = "\n- ".join(_shorten(new))
         raise DeployError(
             f"Release {release.id} would fail for visitors:\n- {listed}\n\n"
@@ -106,9 +108,11 @@ def worker_problems(cluster: Cluster, release: Release) -> list[str]:
     """Wait until the workers have run for some seconds, or fail. Return what the cluster's status lacks."""
     if not release.workers or any(problem.rule is Rule.WORKER_EXITS for problem in cluster.problems):
         return []
-    if (primary := cluster.primary) is None:
+    primary = cluster.primary
+    if primary is None:
         return ["The workers were not checked, because no primary answers."]
-    source, directory = Path(worker_check.__file__).read_text("utf-8"), f"{RELEASES}/{primary.facts.current}"
+    source = Path(worker_check.__file__).read_text("utf-8")
+    directory = f"{RELEASES}/{primary.facts.current}"
     faults = json.loads(primary.ask("/usr/bin/python3", "-I", "-c", source, directory))
     return [Rule.WORKER_EXITS.problem(f"{primary.name}: {fault}", fix=worker_check.FIX).with_fix for fault in faults]
 

@@ -35,7 +35,7 @@ _READ_SCRIPT = 'LC_ALL=C; read -r size && read -r -N "$size" script'
 _RUN_SCRIPT = ("bash", "--norc", "-c", f'echo {_BEGIN} >&2; {_READ_SCRIPT} && eval "$script"')
 _HEARTBEAT = 5.0  # seconds
 _SSH_FAILED = 255
-_HAS_ALL_TASKS = 6  # the format of the first release that has them
+_HAS_ALL_TASKS = 6  # the format of 482b8005; 5aab46b lacks some tasks
 
 
 def resolve_destination(destination: str) -> str:
@@ -46,11 +46,18 @@ def resolve_destination(destination: str) -> str:
         raise DeployError("litefs_deploy needs ssh, which is not on PATH. Install OpenSSH.") from None
     if configuration.returncode:
         raise DeployError(f"ssh does not accept {destination!r}: {configuration.stderr.strip()}")
-    host = dict(line.partition(" ")[::2] for line in configuration.stdout.splitlines())["hostname"]
+    options = {}
+    for line in configuration.stdout.splitlines():
+        name, _, value = line.partition(" ")
+        options[name] = value
+    host = options["hostname"]
     try:
-        return str(min(socket.getaddrinfo(host, None, type=socket.SOCK_STREAM))[4][0])
+        answers = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
         raise Unreachable(f"Cannot resolve {host} ({error}). Correct the host name.") from error
+    # Each answer begins with its family, and AF_INET is less than AF_INET6.
+    *_, socket_address = min(answers)
+    return str(socket_address[0])
 
 
 class Call(NamedTuple):
@@ -101,18 +108,22 @@ class Machine:
     def lock(self, token: str, owner: str, stack: ExitStack) -> None:
         """Keep other deploys away until `stack` closes. Later calls use the same connection."""
         # The path of a socket is limited to about 100 bytes, and TMPDIR is long on macOS.
-        self._control_path = f"{stack.enter_context(tempfile.TemporaryDirectory(dir='/tmp'))}/ssh"
+        directory = stack.enter_context(tempfile.TemporaryDirectory(dir="/tmp"))
+        self._control_path = f"{directory}/ssh"
         errors = stack.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
         command = self.command(*_RUN_SCRIPT, options=("-T", "-oControlMaster=yes"))
         # In its own session, so that Ctrl-C leaves the order of the end to this process.
         process = subprocess.Popen(
-            command, 0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, start_new_session=True
+            command, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, start_new_session=True
         )
         stack.callback(_end, process)
         assert process.stdout is not None
         _send(process, _script("hold_lock", token, owner))
         printed = b""
-        while not (line := process.stdout.readline()).startswith(b"lock taken"):
+        while True:
+            line = process.stdout.readline()
+            if line.startswith(b"lock taken"):
+                break
             if line.startswith(b"locked by"):
                 holder = line.decode(errors="replace").strip()
                 raise DeployError(f"Another deploy is running: {self.name} is {holder}. Wait until it ends.")
@@ -120,7 +131,8 @@ class Machine:
                 raise self._as_error(process.wait(), errors, printed)
             printed += line
         self._token = token
-        stack.callback(Loop("deploy-lock", lambda: _send(process, b"\n"), _HEARTBEAT).start().stop)
+        heartbeat = Loop("deploy-lock", lambda: _send(process, b"\n"), _HEARTBEAT).start()
+        stack.callback(heartbeat.stop)
 
     def read_facts(self) -> None:
         self._store_facts(self.ask("facts"))
@@ -136,11 +148,14 @@ class Machine:
 
     def read_status(self) -> Mapping[str, Any]:
         """Return the JSON of litefs_status; nothing if it cannot run."""
-        if self.facts.current:
-            output = self.call("status", self.facts.current, may_fail=True)
-            with suppress(ValueError, IndexError):
-                return dict(json.loads(output.splitlines()[-1]))
-        return {}
+        if not self.facts.current:
+            return {}
+        output = self.call("status", self.facts.current, may_fail=True)
+        try:
+            # The site may print other lines before it.
+            return dict(json.loads(output.splitlines()[-1]))
+        except (ValueError, IndexError):
+            return {}
 
     def read_release(self, id: str) -> Release:
         return Release.parse(self.call("release_file", id, MANIFEST))
@@ -201,13 +216,13 @@ class Machine:
 
     def _as_error(self, code: int, errors: IO[bytes], output: bytes) -> DeployError:
         errors.seek(0)
-        texts = (each.decode(errors="replace").rpartition(_BEGIN)[2].strip() for each in (errors.read(), output))
-        text = next(filter(None, texts), "")
+        text = _after_login(errors.read()) or _after_login(output)
         if code == _SSH_FAILED:
             return self._as_ssh_error(text)
         if text.rpartition("\n")[2].startswith(("sudo:", "sudo-rs:")) or "sudo: not found" in text:
             return DeployError(f"{self}: {text}. Use root, or a user who may run sudo without a password.")
-        return DeployError(f"On {self.name}:\n{text.replace('CommandError: ', '') or f'exit code {code}'}")
+        reason = text.replace("CommandError: ", "") or f"exit code {code}"
+        return DeployError(f"On {self.name}:\n{reason}")
 
     def _as_ssh_error(self, text: str) -> DeployError:
         if "REMOTE HOST IDENTIFICATION HAS CHANGED" in text:
@@ -225,6 +240,12 @@ class Machine:
         return Unreachable(f"{self} is unreachable: {text or 'the connection was closed'}")
 
 
+def _after_login(output: bytes) -> str:
+    """Return the output of a command, without that of the login scripts."""
+    _, _, text = output.decode(errors="replace").rpartition(_BEGIN)
+    return text.strip()
+
+
 def _script(*call: str, input_size: int = 0) -> bytes:
     text = f"{_SCRIPT.read_text('utf-8')}\nINPUT_SIZE={input_size}\n{shlex.join(call)}\n"
     script = text.encode(errors="surrogateescape")
@@ -237,9 +258,12 @@ def _run(command: list[str], output: IO[bytes], **streams: Any) -> int:
         assert isinstance(process.stdout, io.BufferedReader)
         try:
             login = b""
-            while (line := process.stdout.readline()) and not line.endswith(f"{_BEGIN}\n".encode()):
+            while line := process.stdout.readline():
+                if line.endswith(f"{_BEGIN}\n".encode()):
+                    break
                 login += line
-            output.write(b"" if line else login)
+            else:
+                output.write(login)
             while part := process.stdout.read1():
                 output.write(part)
                 output.flush()

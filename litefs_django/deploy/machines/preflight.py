@@ -49,8 +49,10 @@ def check_machines(cluster: Cluster) -> None:
     _check_enough_answer(cluster)
     by_address: dict[str, Machine] = {}
     for machine in cluster.machines:
-        if (other := by_address.setdefault(machine.address, machine)) is not machine:
+        if machine.address in by_address:
+            other = by_address[machine.address]
             raise DeployError(f"{other} and {machine} have the same address. Each node needs its own machine.")
+        by_address[machine.address] = machine
     checks = (_check_system, partial(check_owner, cluster), _check_ports)
     of_machines = [partial(check, machine) for machine in cluster.machines for check in checks]
     _run_all(*of_machines, partial(check_firewalls, cluster))
@@ -64,7 +66,9 @@ def _check_enough_answer(cluster: Cluster) -> None:
         is_first = cluster.machines and not cluster.newest
         needed = "The first deploy needs all machines" if is_first else "A deploy needs a majority of the machines"
         reasons = "\n".join(map(str, cluster.absent.values()))
-        way_on = " If they are lost for good, run `litefs_deploy abandon-lost`." * bool(cluster.newest)
+        way_on = ""
+        if cluster.newest:
+            way_on += " If they are lost for good, run `litefs_deploy abandon-lost`."
         if cluster.retired:
             way_on += " If they were removed from the site, update this checkout, and keep them off."
         raise DeployError(f"{reasons}\n{needed}. Start them, or correct their addresses.{way_on}")
@@ -75,7 +79,8 @@ def _check_members(cluster: Cluster) -> None:
         if not machine.facts.current or machine.facts.service == "inactive":
             raise DeployError(f"{machine} replaces a machine whose node still runs. Turn the old machine off first.")
     will_bootstrap = cluster.is_recovering and cluster.primary is None
-    if (removed := sorted(set(cluster.members) - set(cluster.deploy.machines))) and not will_bootstrap:
+    removed = sorted(set(cluster.members) - set(cluster.deploy.machines))
+    if removed and not will_bootstrap:
         raise DeployError(
             f'{removed[0]} is a member of the cluster, but not in LITEFS_DEPLOY["MACHINES"]. Put it back, and run '
             f"`litefs_deploy remove {removed[0]}`. If a majority is lost, run `litefs_deploy abandon-lost`."
@@ -88,7 +93,8 @@ def check_operation(cluster: Cluster, action: str) -> None:
         _check_not_retired(cluster, machine)
     if action not in ("--change-secret", "--download") and any(each.facts.next_secret for each in cluster.machines):
         raise DeployError(_HALF_CHANGED_SECRET)
-    if action in ("--shrink", "--update") and (pinned := [it for it in cluster.machines if it.facts.is_pinned]):
+    pinned = [machine for machine in cluster.machines if machine.facts.is_pinned]
+    if action in ("--shrink", "--update") and pinned:
         command = f"`litefs_deploy {word_for(action)}`"
         raise DeployError(f"{command} cannot run: an interrupted command has left {pinned[0].name} without a server.")
 
@@ -119,7 +125,9 @@ def _check_system(machine: Machine) -> None:
 
 
 def check_owner(cluster: Cluster, machine: Machine) -> None:
-    facts, reference = machine.facts, _find_reference(cluster)
+    """Raise DeployError unless the machine is unused, or is this node of this site."""
+    facts = machine.facts
+    reference = _find_reference(cluster)
     fix = "Correct its address, or reinstall the machine if you no longer need its data."
     if facts.next_secret:
         raise DeployError(_HALF_CHANGED_SECRET)
@@ -146,9 +154,9 @@ def _find_reference(cluster: Cluster) -> Machine | None:
 
 
 def _check_ports(machine: Machine) -> None:
-    listeners = [each.partition(":")[::2] for each in machine.facts.listeners]
     for port, own in ports_of(machine).items():
-        for found, program in listeners:
+        for listener in machine.facts.listeners:
+            found, _, program = listener.partition(":")
             if found == str(port) and not (machine.facts.node and program.startswith(own)):
                 raise DeployError(
                     f"On {machine}, {program or 'another program'} listens on port {port}, which the site needs. "
@@ -166,9 +174,13 @@ def known_addresses(cluster: Cluster) -> dict[str, str]:
 def _check_absent(cluster: Cluster) -> None:
     known = known_addresses(cluster)
     for machine, error in cluster.absent.items():
-        if machine.name not in known or vars(machine).get("address", known[machine.name]) != known[machine.name]:
-            older = " If it was removed from the site, update this checkout." * bool(cluster.retired)
-            raise DeployError(f"{error}\nStart this new machine, or correct its address in MACHINES.{older}")
+        # The cached property has no value if the host name has not resolved, and would raise an error again.
+        address = vars(machine).get("address")
+        if machine.name not in known or address not in (None, known[machine.name]):
+            message = f"{error}\nStart this new machine, or correct its address in MACHINES."
+            if cluster.retired:
+                message += " If it was removed from the site, update this checkout."
+            raise DeployError(message)
         if cluster.answers(machine.name):
             raise DeployError(f"{error}\nIts node is running, and would keep the old release. Repair its SSH access.")
 
@@ -176,15 +188,18 @@ def _check_absent(cluster: Cluster) -> None:
 def _check_python(cluster: Cluster, requirements: Requirements) -> None:
     for machine in cluster.machines:
         version = machine.facts.python or _DEBIAN_PYTHONS.get(machine.facts.os)
-        if version and tuple(int(part) for part in version.split(".")[:2]) < requirements.python:
-            older = ", or require an older version"
-            if "pyproject.toml" in requirements.python_reason:
-                older = f', or write ">={".".join(version.split(".")[:2])}" there and update the lock file'
-            raise DeployError(
-                f"{machine} has Python {version}, but {requirements.python_reason} needs "
-                f"{'.'.join(map(str, requirements.python))}. Use a newer version of Debian or Ubuntu on it"
-                f"{'' if requirements.python_reason == 'litefs_django' else older}."
-            )
+        if not version:
+            continue
+        major_and_minor = version.split(".")[:2]
+        if tuple(map(int, major_and_minor)) >= requirements.python:
+            continue
+        fix = "Use a newer version of Debian or Ubuntu on it"
+        if "pyproject.toml" in requirements.python_reason:
+            fix += f', or write ">={".".join(major_and_minor)}" there and update the lock file'
+        elif requirements.python_reason != "litefs_django":
+            fix += ", or require an older version"
+        needed = ".".join(map(str, requirements.python))
+        raise DeployError(f"{machine} has Python {version}, but {requirements.python_reason} needs {needed}. {fix}.")
 
 
 def _check_domains(cluster: Cluster, warn: Callable[[str], None]) -> None:
@@ -195,7 +210,8 @@ def _check_domains(cluster: Cluster, warn: Callable[[str], None]) -> None:
     records = ", ".join(sorted({machine.address for machine in cluster.data_nodes}))
     for domain in cluster.deploy.domains:
         found = _resolve(domain, records)
-        if not (others := sorted(each for each in found if ip_address(each) not in map(ip_address, own))):
+        others = sorted(address for address in found if ip_address(address) not in map(ip_address, own))
+        if not others:
             continue
         problem = f"{domain} points to {', '.join(others)}, where no machine of the site answers."
         if cluster.newest is None or len(others) == len(found):

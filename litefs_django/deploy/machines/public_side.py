@@ -22,9 +22,11 @@ _UNKNOWN_AUTHORITY = (2, 18, 19, 20, 21)  # X509_V_ERR_* of OpenSSL
 
 def addresses_of(domain: str) -> list[str]:
     """Return the addresses in DNS, those of IPv4 first."""
-    with suppress(OSError):
-        return [str(each[4][0]) for each in sorted(socket.getaddrinfo(domain, None, type=socket.SOCK_STREAM))]
-    return []
+    try:
+        answers = socket.getaddrinfo(domain, None, type=socket.SOCK_STREAM)
+    except OSError:
+        return []
+    return [str(socket_address[0]) for *_, socket_address in sorted(answers)]
 
 
 def addresses_of_machines(machines: Sequence[Machine]) -> set[str]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Self
@@ -26,9 +25,10 @@ class _File:
     @classmethod
     def parse(cls, text: str | bytes) -> Self | None:
         """Return None for a text that is not such a file."""
-        with suppress(ValueError, TypeError):
+        try:
             return from_json(cls, json.loads(text))
-        return None
+        except (ValueError, TypeError):
+            return None
 
     def as_text(self) -> str:
         return json.dumps(asdict(self), sort_keys=True)
@@ -56,10 +56,12 @@ class _Expiring(_File):
 
     @classmethod
     def read_from(cls, path: Path) -> Self | None:
-        with suppress(OSError):
+        """Return None if the file is unreadable, invalid or expired."""
+        try:
             found = cls.parse(path.read_bytes())
-            return found if found and time.monotonic() < found.expires else None
-        return None
+        except OSError:
+            return None
+        return found if found and time.monotonic() < found.expires else None
 
     def write_to(self, path: Path) -> None:
         part = path.with_name(f".{path.name}")

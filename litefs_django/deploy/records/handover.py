@@ -21,7 +21,9 @@ _TEST_RECORDS = (Record("A", "192.0.2.1"), Record("A", "192.0.2.2"))  # reserved
 
 def inspect(session: Session) -> Sequence[Record]:
     """Return the domain's records, with its CNAME. Raise ProviderError if visitors get others. Change nothing."""
-    domain, aliases, answers = session.domain, session.list("CNAME"), session.ask_name_servers()
+    domain = session.domain
+    aliases = session.list("CNAME")
+    answers = session.ask_name_servers()
     if aliases or domain.is_proxied:  # the name servers may give the addresses of the target, or of the proxy
         return [*session.records, *aliases]
     if answers.anywhere - addresses_of(session.records) and not _uses_wildcard(session):
@@ -94,7 +96,8 @@ def _cleaning_up(session: Session) -> Iterator[None]:
 
 def _expect(session: Session, records: Sequence[Record], ttl: int) -> None:
     answers = session.wait_until(lambda answers: not answers.differences(records), describe(records))
-    if (longest := max(record.ttl or 0 for record in answers.records)) > ttl:
+    longest = max(record.ttl or 0 for record in answers.records)
+    if longest > ttl:
         raise UnsuitableProvider(
             f"its name servers give a TTL of {longest} s instead of {ttl} s, so visitors would use a dead machine for "
             f'that long. To accept that, set LITEFS_DEPLOY["DNS_TTL"] to {longest}. Or use another provider'
@@ -113,13 +116,15 @@ def adopt(session: Session, verdicts: Verdicts) -> None:
         except Exception:
             error.add_note("The old records could not be restored, so the domain may have no address now")
         raise
-    session.remove(old := plan.removals(session.records, verdicts))
+    old = plan.removals(session.records, verdicts)
+    session.remove(old)
     if old and not session.domain.is_proxied:  # a certificate authority tries only one of the addresses
         session.wait_until(lambda answers: answers.anywhere.isdisjoint(addresses_of(old)), f"lost {describe(old)}")
 
 
 def _publish(session: Session, aliases: Sequence[Record], verdicts: Verdicts) -> None:
-    domain, wanted = session.domain, plan.additions([], verdicts)
+    domain = session.domain
+    wanted = plan.additions([], verdicts)
     for alias in aliases:  # a name with a CNAME can have no other record
         session.change(partial(domain.replace, alias), wanted[0])
     session.add(plan.additions([*session.records, *wanted[: len(aliases)]], verdicts))

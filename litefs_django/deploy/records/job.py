@@ -7,7 +7,6 @@ import re
 import signal
 import sys
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import asdict
 from typing import Any
 from urllib.parse import quote, quote_plus
@@ -21,6 +20,7 @@ from litefs_django.deploy.records.request import STEP_TIMEOUT, Job, Listing
 from litefs_django.deploy.records.session import PermitLost, Session, StartStep
 
 _OWNERS_CHANGES = ("prove", "adopt", "rewrite")
+_MAX_ERROR = 300  # characters
 _NOT_SECRET = re.compile(r".*(server|endpoint|entrypoint|zone_id)")
 
 
@@ -35,6 +35,9 @@ def run(job: Job, config: Config, name: str, verdicts: Verdicts, start_step: Sta
         zone = config.zones.get(name, "")
         session = open_session(handover.unused_name(zone) if job == "prove" else name, zone)
         records = _perform(job, session, verdicts, config.ttl, open_session)
+    except PermitLost:
+        # Another machine continues the job. This one only reports what it has last seen.
+        records = session.records
     except Exception as error:
         return _as_result(error, config)
     domain = session.domain
@@ -44,18 +47,19 @@ def run(job: Job, config: Config, name: str, verdicts: Verdicts, start_step: Sta
 def _perform(
     job: Job, session: Session, verdicts: Verdicts, ttl: int, open_session: Callable[[str, str], Session]
 ) -> Sequence[Record]:
-    with suppress(PermitLost):
-        match job:
-            case "inspect":
-                return handover.inspect(session)
-            case "prove":
-                handover.prove(session, ttl)
-            case "adopt":
-                handover.adopt(session, verdicts)
-                session.rewrite(verdicts, ttl)
-            case "sync" | "test":
-                session.sync(verdicts)
-        if job in ("rewrite", "test") and not session.rewrite(verdicts, ttl):
+    match job:
+        case "inspect":
+            return handover.inspect(session)
+        case "prove":
+            handover.prove(session, ttl)
+        case "adopt":
+            handover.adopt(session, verdicts)
+            session.rewrite(verdicts, ttl)
+        case "sync" | "test":
+            session.sync(verdicts)
+    if job in ("rewrite", "test"):
+        has_written = session.rewrite(verdicts, ttl)
+        if not has_written:
             zone = session.domain.zone
             name = handover.routine_name(session.domain.name, zone) if job == "test" else handover.unused_name(zone)
             handover.prove_token(open_session(name, zone))
@@ -64,22 +68,37 @@ def _perform(
 
 def _as_result(error: BaseException, config: Config) -> dict[str, Any]:
     text = str(error) if isinstance(error, ProviderError) else f"{type(error).__name__}: {error}"
-    responses = (getattr(each, "response", None) for each in (error, error.__cause__))
     retry_after = 0
-    if (response := next((each for each in responses if hasattr(each, "status_code")), None)) is not None:
+    response = _find_http_response(error)
+    if response is not None:
         text = f"HTTP status {response.status_code} {response.reason}: {response.text}"
-        retry_after = int(value) if (value := response.headers.get("Retry-After", "")).isdecimal() else 0
+        header = response.headers.get("Retry-After", "")
+        if header.isdecimal():
+            retry_after = int(header)
     if not isinstance(error, ProviderError):
-        text = " ".join(_without_secrets(text, config).split())[:300]
-    text = "".join(filter(str.isprintable, ". ".join([text, *getattr(error, "__notes__", ())])))
+        words = _without_secrets(text, config).split()
+        text = " ".join(words)[:_MAX_ERROR]
+    text = ". ".join([text, *getattr(error, "__notes__", ())])
+    text = "".join(filter(str.isprintable, text))
     return {"error": text, "retry_after": retry_after, "has_fix": isinstance(error, UnsuitableProvider)}
+
+
+def _find_http_response(error: BaseException) -> Any:
+    for candidate in (error, error.__cause__):
+        response = getattr(candidate, "response", None)
+        if hasattr(response, "status_code"):
+            return response
+    return None
 
 
 def _without_secrets(text: str, config: Config) -> str:
     """The site can read the error. Some providers have their token in the URL, or repeat it in a response."""
     values = [value for name, value in config.options.items() if not _NOT_SECRET.fullmatch(name)]
     parts = {part for value in values for part in (value, *re.findall(r"[^:\s]{8,}", value))}
-    forms = {form for it in parts for form in (it, quote(it), quote_plus(it), repr(it)[1:-1], json.dumps(it)[1:-1])}
+    forms: set[str] = set()
+    for part in parts:
+        # The text may have it escaped for a URL, for Python or for JSON.
+        forms.update([part, quote(part), quote_plus(part), repr(part)[1:-1], json.dumps(part)[1:-1]])
     for form in sorted(filter(None, forms), key=len, reverse=True):
         text = text.replace(form, "***")
     return text

@@ -71,7 +71,11 @@ def ask(zone: str, name: str, timeout: float = TIMEOUT) -> Answers:
         raise NoAnswer(f"cannot find the name servers of {zone} ({type(error).__name__})") from error
     futures = {server: run_in_thread(partial(_ask_server, server, name)) for server in servers}
     done = wait(futures.values(), deadline - time.monotonic()).done
-    found = {server: records for server, it in futures.items() if it in done and (records := it.result()) is not None}
+    found = {}
+    for server, future in futures.items():
+        records = future.result() if future in done else None
+        if records is not None:
+            found[server] = records
     if not found:
         raise NoAnswer(f"no name server of {zone} answers ({', '.join(servers)}). This network may block port 53")
     return Answers(found)

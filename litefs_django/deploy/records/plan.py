@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from enum import IntEnum
 from ipaddress import ip_address
@@ -33,9 +32,10 @@ class Record:
     @property
     def address(self) -> str:
         """The usual spelling of the address; the target of a CNAME."""
-        with suppress(ValueError):
+        try:
             return str(ip_address(self.content))
-        return self.content
+        except ValueError:
+            return self.content
 
     def __str__(self) -> str:
         return f"{self.type} {self.address}"
@@ -72,20 +72,23 @@ def break_tie(combined: Verdicts, views: Mapping[str, Verdicts], node: str) -> d
 
     If `node` is the one with the broken network, it cannot reach the provider anyway.
     """
-    is_tie = sum(map(bool, views.values())) == 2 and set(combined.values()) == {Verdict.DOWN}
-    return {**combined, **(views[node] if is_tie else {})}
+    judges = [name for name, view in views.items() if view]
+    if len(judges) == 2 and set(combined.values()) == {Verdict.DOWN}:
+        return {**combined, **views[node]}
+    return dict(combined)
 
 
 def additions(records: Collection[Record], verdicts: Verdicts) -> list[Record]:
     """Return the missing records of steady addresses. If no listed address serves, any that passes will do."""
-    listed, main = addresses_of(records), _main_type(verdicts)
+    listed = addresses_of(records)
+    main = _main_type(verdicts)
     is_urgent = main not in _types_with(Verdict.UNSURE, records, verdicts)
-    return [
-        Record(type_of(address), address)
-        for address, verdict in verdicts.items()
-        if address not in listed
-        and verdict >= (Verdict.PASSING if is_urgent and type_of(address) == main else Verdict.STEADY)
-    ]
+    missing = []
+    for address, verdict in verdicts.items():
+        needed = Verdict.PASSING if is_urgent and type_of(address) == main else Verdict.STEADY
+        if address not in listed and verdict >= needed:
+            missing.append(Record(type_of(address), address))
+    return missing
 
 
 def removals(records: Collection[Record], verdicts: Verdicts) -> list[Record]:
@@ -102,11 +105,15 @@ def removals(records: Collection[Record], verdicts: Verdicts) -> list[Record]:
 def unsettled(records: Collection[Record], verdicts: Verdicts) -> list[str]:
     """Return the addresses that are not both listed and serving, and the former ones that are still listed."""
     listed = addresses_of(records)
-    return [
-        address
-        for address, verdict in verdicts.items()
-        if (address in listed if verdict is Verdict.FORMER else address not in listed or verdict < Verdict.PASSING)
-    ]
+    addresses = []
+    for address, verdict in verdicts.items():
+        if verdict is Verdict.FORMER:
+            is_settled = address not in listed
+        else:
+            is_settled = address in listed and verdict >= Verdict.PASSING
+        if not is_settled:
+            addresses.append(address)
+    return addresses
 
 
 def _main_type(verdicts: Verdicts) -> str:

@@ -7,7 +7,7 @@ import ssl
 import threading
 import time
 from collections.abc import Collection, Iterable
-from contextlib import closing, suppress
+from contextlib import closing
 from functools import cache
 from http.client import HTTPConnection, HTTPException
 from math import inf
@@ -40,9 +40,12 @@ class History:
         self._departures: list[float] = []
 
     def record(self, now: float, *, has_passed: bool) -> None:
-        self._passes_since = min(self._passes_since, now) if has_passed else inf
         if has_passed:
-            self.passed_at = self._blameless_at = now
+            self._passes_since = min(self._passes_since, now)
+            self.passed_at = now
+            self._blameless_at = now
+        else:
+            self._passes_since = inf
 
     def excuse(self, now: float) -> None:
         self._blameless_at = now
@@ -50,8 +53,10 @@ class History:
     def verdict(self, now: float) -> Verdict:
         self._departures = [each for each in self._departures if now - each < _MEMORY]
         if now - self._blameless_at >= PATIENCE:
-            self._departures += [now] * self._was_steady
-            self._was_steady, self._passes_since = False, inf
+            if self._was_steady:
+                self._departures.append(now)
+            self._was_steady = False
+            self._passes_since = inf
             return Verdict.DOWN
         if self._passes_since == inf:
             return Verdict.UNSURE
@@ -66,7 +71,8 @@ class Prober:
     """Thread-safe, so that each address can have a thread."""
 
     def __init__(self, domains: Collection[str], addresses: Iterable[str]) -> None:
-        now, self.addresses = time.monotonic(), list(addresses)
+        now = time.monotonic()
+        self.addresses = list(addresses)
         self._histories = {domain: {address: History(now) for address in self.addresses} for domain in domains}
         self._certified_until: dict[tuple[str, str], float] = {}
         self._lock = threading.Lock()
@@ -75,8 +81,9 @@ class Prober:
         """Request one page, because all domains have the same server. Check each certificate once a minute."""
         certified = [domain for domain in self._histories if self._is_certified(domain, address)]
         has_served = bool(certified) and _serves(certified[0], address)
-        if not has_served:
-            self._certified_until[next(iter(certified), ""), address] = 0.0
+        if certified and not has_served:
+            # The certificate may be the cause, so the next visit checks it again.
+            self._certified_until[certified[0], address] = 0.0
         with self._lock:
             for domain, histories in self._histories.items():
                 histories[address].record(time.monotonic(), has_passed=has_served and domain in certified)
@@ -105,22 +112,25 @@ class Prober:
 
 
 def _serves(domain: str, address: str) -> bool:
-    with suppress(OSError, HTTPException), closing(HTTPConnection(domain)) as connection:
-        connection.sock = _connect(address, domain)
-        # With the domain as its host, the site's own redirects and passwords in Caddy would apply.
-        connection.request("GET", _PATH, headers={"Host": _HOST})
-        with connection.getresponse() as response:
-            response.read(1024)  # otherwise, Caddy logs an error
-            return response.status == 200
-    return False
+    try:
+        with closing(HTTPConnection(domain)) as connection:
+            connection.sock = _connect(address, domain)
+            # With the domain as its host, the site's own redirects and passwords in Caddy would apply.
+            connection.request("GET", _PATH, headers={"Host": _HOST})
+            with connection.getresponse() as response:
+                response.read(1024)  # otherwise, Caddy logs an error
+                return response.status == 200
+    except (OSError, HTTPException):
+        return False
 
 
 def _connect(address: str, domain: str) -> ssl.SSLSocket:
     """Raise OSError unless the address has a valid certificate for the domain."""
-    context = _public_context()
-    with suppress(FileNotFoundError):
-        if has_own_authority(layout.PUBLIC_CADDYFILE.read_text("utf-8")):
-            context = _context_without_authority(address, domain)
+    try:
+        caddyfile = layout.PUBLIC_CADDYFILE.read_text("utf-8")
+    except FileNotFoundError:
+        caddyfile = ""
+    context = _context_without_authority(address, domain) if has_own_authority(caddyfile) else _public_context()
     return _handshake(context, address, domain)
 
 
@@ -131,8 +141,10 @@ def _handshake(context: ssl.SSLContext, address: str, domain: str) -> ssl.SSLSoc
 
 def _context_without_authority(address: str, domain: str) -> ssl.SSLContext:
     """Return a context that trusts the address's own certificate. It still checks the names and the dates."""
-    any_certificate, context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    any_certificate.check_hostname, any_certificate.verify_mode = False, ssl.CERT_NONE
+    any_certificate = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    any_certificate.check_hostname = False
+    any_certificate.verify_mode = ssl.CERT_NONE
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     with _handshake(any_certificate, address, domain) as connection:
         context.load_verify_locations(cadata=connection.getpeercert(binary_form=True))
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN

@@ -32,7 +32,8 @@ _UNSUITABLE = {
 
 def check_options(provider: str, options: Mapping[str, str], env_file: str) -> None:
     """Raise DeployError for an unknown provider or option. Sends no request."""
-    place, providers = f'LITEFS_DEPLOY["DNS"]: {provider!r}', find_providers()
+    place = f'LITEFS_DEPLOY["DNS"]: {provider!r}'
+    providers = find_providers()
     if provider in _UNSUITABLE:
         raise DeployError(f"{place} {_UNSUITABLE[provider]}. Move the domain's DNS to another provider.")
     if provider not in providers.keys() - {"auto", "localzone"}:  # these two guess a provider, and edit a file
@@ -44,7 +45,8 @@ def check_options(provider: str, options: Mapping[str, str], env_file: str) -> N
     parser = ArgumentParser(add_help=False)
     load_provider_module(provider).Provider.configure_parser(parser)
     known = [f"{VARIABLE_PREFIX}{action.dest.upper()}" for action in parser._actions]
-    unknown = [name for option in options if (name := f"{VARIABLE_PREFIX}{option.upper()}") not in known]
+    given = [f"{VARIABLE_PREFIX}{option.upper()}" for option in options]
+    unknown = [name for name in given if name not in known]
     if unknown or not options:
         problem = f"does not read {', '.join(unknown)}" if unknown else "needs credentials"
         raise DeployError(f"{place} {problem}. In {env_file}, set those that your account needs: {', '.join(known)}.")
@@ -76,12 +78,16 @@ class Domain:
         return self.name
 
     def records(self, type: str) -> list[Record]:
-        return [
-            Record(type, content, int(each["ttl"]) if each.get("ttl") else None)
-            for each in self._provider.list_records(type, self._label)
-            if (each["type"], each["name"].lower().removeprefix("@.").rstrip(".")) == (type, self.name)
-            for content in (each["content"] if isinstance(each["content"], list) else [each["content"]])  # Route 53
-        ]
+        records = []
+        for entry in self._provider.list_records(type, self._label):
+            name = entry["name"].lower().removeprefix("@.").rstrip(".")
+            if entry["type"] != type or name != self.name:
+                continue
+            ttl = int(entry["ttl"]) if entry.get("ttl") else None
+            # Route 53 has one entry for all addresses.
+            contents = entry["content"] if isinstance(entry["content"], list) else [entry["content"]]
+            records += [Record(type, content, ttl) for content in contents]
+        return records
 
     def add(self, record: Record) -> None:
         """Without a TTL of its own, the record gets the configured one."""
@@ -115,7 +121,8 @@ class Cloudflare(Domain):
 
     def _list(self, type: str) -> list[dict[str, Any]]:
         found = list(self._provider._get(self._url, {"type": type, "name": self.name, "per_page": 100})["result"])
-        self.is_proxied |= any(each["proxied"] for each in found)
+        if any(entry["proxied"] for entry in found):
+            self.is_proxied = True
         return found
 
     def records(self, type: str) -> list[Record]:
@@ -161,11 +168,13 @@ class Hetzner(Domain):
 class NameServer(Domain):
     """RFC 2136, with the options of Lexicon's "ddns". In 3.25, that cannot list a record, and ignores refusals."""
 
-    supports_bare_domain = replaces_at_once = True
+    supports_bare_domain = True
+    replaces_at_once = True
     can_rewrite = True
 
     def __init__(self, config: Config, name: str, zone: str) -> None:
-        self.name, self._ttl = name, config.ttl
+        self.name = name
+        self._ttl = config.ttl
         try:
             self._server = str(ip_address(config.options.get("ddns_server", "")))
         except ValueError:

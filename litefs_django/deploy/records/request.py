@@ -33,21 +33,26 @@ class Listing:
 def request(job: Job, config: Config, domain: str, verdicts: Verdicts | None = None) -> Listing:
     """Raise ProviderError, whose message contains no secret."""
     order = {"job": job, "config": config.as_text(), "domain": domain, "verdicts": verdicts or {}}
-    command, pipe = [sys.executable, "-P", "-m", "litefs_django.deploy.records.job"], subprocess.PIPE
+    command = [sys.executable, "-P", "-m", "litefs_django.deploy.records.job"]
     # A provider may print its token. Ctrl-C must not end the job between a removal and an addition.
-    with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL, start_new_session=True) as child:
+    with subprocess.Popen(
+        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, start_new_session=True
+    ) as child:
         try:
             output = child.communicate(json.dumps(order | {"timeout": STEP_TIMEOUT}).encode())[0]
         except KeyboardInterrupt:
             child.send_signal(signal.SIGALRM)  # the job undoes its changes, while the deploy still has its locks
             child.wait()
             raise
-    if code := child.returncode:
-        raise ProviderError("timed out" if code == -signal.SIGALRM else f"exit code {code}")
+    if child.returncode == -signal.SIGALRM:
+        raise ProviderError("timed out")
+    if child.returncode:
+        raise ProviderError(f"exit code {child.returncode}")
     return parse_result(json.loads(output.splitlines()[-1]))
 
 
 def parse_result(result: dict[str, Any]) -> Listing:
     if "error" in result:
-        raise (UnsuitableProvider if result["has_fix"] else ProviderError)(result["error"], result["retry_after"])
+        error_class = UnsuitableProvider if result["has_fix"] else ProviderError
+        raise error_class(result["error"], result["retry_after"])
     return from_json(Listing, result)

@@ -44,26 +44,36 @@ class Service:
 
     def keep_records(self) -> None:
         for keeper in self._keepers:
-            if (verdicts := self._verdicts.get(keeper.domain)) is not None:
+            verdicts = self._verdicts.get(keeper.domain)
+            if verdicts is not None:
                 keeper.step(verdicts, may_change=may_change())
 
     def judge(self) -> State:
         view = self._prober.view()
         self._combine(view)
-        listed = {keeper.domain: records for keeper in self._keepers if (records := keeper.records) is not None}
-        unsettled = {it for name in listed for it in plan.unsettled(listed[name], self._verdicts[name])}
+        listed = {}
+        unsettled: set[str] = set()
+        for keeper in self._keepers:
+            # Other threads change the records, so they are read only once.
+            records = keeper.records
+            if records is not None:
+                listed[keeper.domain] = sorted(records, key=str)
+                unsettled.update(plan.unsettled(records, self._verdicts[keeper.domain]))
+            unsettled.update(keeper.unpublished)
         return State(
             expires=time.monotonic() + _STATE_LIFETIME,
             view=view,
             addresses=self._prober.addresses,
             problems=[*self._problems(), *self._down_addresses()],
-            records={domain: sorted(listed[domain], key=str) for domain in listed},
-            unsettled=sorted(unsettled.union(*(keeper.unpublished for keeper in self._keepers))),
+            records=listed,
+            unsettled=sorted(unsettled),
         )
 
     def _combine(self, view: View) -> None:
-        config, briefing = self._config, Briefing.read_from(layout.DNS_BRIEFING)
-        views = {**(briefing.views if briefing else {}), config.node: view}
+        config = self._config
+        briefing = Briefing.read_from(layout.DNS_BRIEFING)
+        views = dict(briefing.views) if briefing else {}
+        views[config.node] = view
         for domain in config.zones:
             votes = {
                 name: {address: Verdict(number) for address, number in each.get(domain, {}).items()}
@@ -76,20 +86,24 @@ class Service:
                 self._served_at[domain] = time.monotonic()
 
     def _problems(self) -> Iterator[Problem]:
-        config, node = self._config, self._config.node
+        config = self._config
+        node = config.node
         for text in failing_loops():
             yield Rule.DNS_FAILS.problem(text, node, "Read `litefs_deploy logs`.")
-        if keeper := next((each for each in self._keepers if each.error), None):
+        keeper = next((each for each in self._keepers if each.error), None)
+        if keeper:
             message = f"Cannot read or change the records of {keeper.domain} at {config.provider}: {keeper.error}"
             yield Rule.DNS_FAILS.problem(f"{message.rstrip('.')}.", node)
-        if domains := [name for name, last in self._served_at.items() if time.monotonic() - last > _BLIND_TIME]:
+        domains = [name for name, last in self._served_at.items() if time.monotonic() - last > _BLIND_TIME]
+        if domains:
             message = f"No machine gets /litefs/serving of {', '.join(domains)} from any address, so no record changes."
             yield Rule.DNS_FAILS.problem(message, node, "Check the certificates, port 443, and your own templates.")
 
     def _down_addresses(self) -> Iterator[Problem]:
         node = self._config.node
         for address in self._config.machines[node]:
-            if domains := [name for name, verdicts in self._combined.items() if verdicts[address] is Verdict.DOWN]:
+            domains = [name for name, verdicts in self._combined.items() if verdicts[address] is Verdict.DOWN]
+            if domains:
                 yield Rule.ADDRESS_DOWN.problem(f"{address} does not serve {', '.join(domains)} to visitors.", node)
 
 

@@ -48,9 +48,12 @@ class Session:
             given = [each for each in self.records if each.address in answers.anywhere]
             return set(given).intersection(removals) <= set(plan.removals(given, verdicts))
 
-        with suppress(NoAnswer):  # the machine's firewall may block them, and a dead address must still go
-            if removals and not self.domain.is_proxied and not can_remove(self.ask_name_servers(timeout=_GLANCE)):
-                self.wait_until(can_remove, "an address that serves", _SYNC_TIMEOUT)
+        if removals and not self.domain.is_proxied:
+            # The machine's firewall may block the name servers, and a dead address must still go.
+            with suppress(NoAnswer):
+                answers = self.ask_name_servers(timeout=_GLANCE)
+                if not can_remove(answers):
+                    self.wait_until(can_remove, "an address that serves", _SYNC_TIMEOUT)
         self.remove(removals)
 
     def rewrite(self, verdicts: Verdicts, ttl: int) -> bool:
@@ -58,7 +61,11 @@ class Session:
         own = [each for each in self.records if verdicts.get(each.address, Verdict.FORMER) >= Verdict.UNSURE]
         if not (own and self.domain.can_rewrite):
             return False
-        for record in [each for each in own if each.ttl not in (None, ttl)] or {it.type: it for it in own}.values():
+        to_write = [record for record in own if record.ttl not in (None, ttl)]
+        if not to_write:
+            one_per_type = {record.type: record for record in own}
+            to_write = list(one_per_type.values())
+        for record in to_write:
             self.change(self.domain.rewrite, record)
         self.records = self.list("A", "AAAA")
         return True
@@ -84,7 +91,9 @@ class Session:
         for pause in _LISTING_PAUSES:
             time.sleep(pause)
             self.records = self.list("A", "AAAA")
-            if not (failed := [it for it in changes if (it.address in addresses_of(self.records)) != are_listed]):
+            listed = addresses_of(self.records)
+            failed = [record for record in changes if (record.address in listed) != are_listed]
+            if not failed:
                 return
         raise ProviderError(f"the record {failed[0]} was not {'added' if are_listed else 'removed'}")
 
@@ -98,7 +107,8 @@ class Session:
         deadline = time.monotonic() + timeout
         while True:
             try:
-                if is_right(answers := self.ask_name_servers()):
+                answers = self.ask_name_servers()
+                if is_right(answers):
                     return answers
                 failure = ProviderError(f"{self.domain.name} should have {expected}, but after {timeout:g} s {answers}")
             except NoAnswer as error:

@@ -35,21 +35,35 @@ class DomainKeeper:
         self._answers: name_servers.Answers | None = None
         self._is_proxied = False
         self._failure = ""
-        self._asked_at = self._looked_at = self._next_test = self._retry_at = self._limited_until = -inf
         self._dead: set[str] = set()
-        self._changes_since = self._differs_since = self._fails_since = inf
+        self._asked_at = -inf  # the end of the last successful job
+        self._looked_at = -inf  # the last question to the name servers
+        self._next_test = -inf
+        self._retry_at = -inf
+        self._limited_until = -inf  # from the provider's Retry-After
+        # Each of these is the beginning of a state, or inf outside of that state.
+        self._changes_since = inf
+        self._differs_since = inf
+        self._fails_since = inf
 
     @property
     def records(self) -> Collection[Record] | None:
         """The records at the name servers, or else at the provider. None unless this machine changes them."""
-        listed, answers = self._listed, self._answers
-        return listed if listed is None or answers is None else answers.records
+        # Other threads replace both values, so each is read only once.
+        listed = self._listed
+        answers = self._answers
+        if listed is None or answers is None:
+            return listed
+        return answers.records
 
     @property
     def unpublished(self) -> set[str]:
         """The addresses in which a name server differs from the provider's listing."""
-        listed, answers = self._listed, self._answers
-        return set() if listed is None or answers is None else answers.differences(listed)
+        listed = self._listed
+        answers = self._answers
+        if listed is None or answers is None:
+            return set()
+        return answers.differences(listed)
 
     @property
     def error(self) -> str:
@@ -61,7 +75,8 @@ class DomainKeeper:
         """Query the name servers when a check is due. While a change is pending, query them at each call."""
         now = time.monotonic()
         if self._listed is None or self._is_proxied:
-            self._answers, self._looked_at = None, -inf
+            self._answers = None
+            self._looked_at = -inf
         elif now - self._looked_at >= _LOOK_INTERVAL or 0 <= now - self._differs_since < _TAKEOVER:
             self._looked_at = now
             try:
@@ -72,16 +87,22 @@ class DomainKeeper:
     def step(self, verdicts: Verdicts, *, may_change: bool) -> None:
         """Run a job at the provider, if one is due."""
         now = time.monotonic()
-        self._changes_since = min(self._changes_since, now) if may_change else inf
-        if not may_change:  # after a failover, a slow test must not delay the removal of the dead machine
-            self._listed, self._next_test = None, max(self._next_test, now + _TAKEOVER)
+        if may_change:
+            self._changes_since = min(self._changes_since, now)
+        else:
+            self._changes_since = inf
+            self._listed = None
+            # After a failover, a slow test must not delay the removal of the dead machine.
+            self._next_test = max(self._next_test, now + _TAKEOVER)
         self._differs_since = min(self._differs_since, now) if self.unpublished else inf
         dead = {address for address, verdict in verdicts.items() if may_change and verdict <= Verdict.DOWN}
         if dead - self._dead:  # the provider may have recovered during a long pause
-            self._retry_at, self._fails_since = -inf, inf
+            self._retry_at = -inf
+            self._fails_since = inf
         self._dead = dead
         if now >= max(self._retry_at, self._limited_until):
-            self._run(self._due_job(verdicts, now) if may_change else self._due_check(now), verdicts)
+            job = self._due_job(verdicts, now) if may_change else self._due_check(now)
+            self._run(job, verdicts)
 
     def _due_check(self, now: float) -> Job | None:
         return "list" if self._failure or now - self._asked_at >= self._for_all_domains(_TEST_INTERVAL) else None
@@ -114,11 +135,16 @@ class DomainKeeper:
         if job != "list":
             if set(listing.records) != self._listed:
                 logger.info("%s has %s", self.domain, describe(listing.records))
-            self._is_proxied, self._listed = listing.is_proxied, set(listing.records)
-        self._asked_at, self._failure, self._fails_since = time.monotonic(), "", inf
+            # This comes first, because `look` begins to ask the name servers as soon as there is a listing.
+            self._is_proxied = listing.is_proxied
+            self._listed = set(listing.records)
+        self._asked_at = time.monotonic()
+        self._failure = ""
+        self._fails_since = inf
         if job == "test":
             # The domains take turns, so that the token is tested each hour.
-            period, turn = self._for_all_domains(_TEST_INTERVAL), list(self._config.zones).index(self.domain)
+            period = self._for_all_domains(_TEST_INTERVAL)
+            turn = list(self._config.zones).index(self.domain)
             self._next_test = self._asked_at + period - (self._asked_at - turn * _TEST_INTERVAL) % period
 
     def _postpone(self, error: ProviderError) -> None:
@@ -126,7 +152,9 @@ class DomainKeeper:
         if str(error) != self._failure:
             logger.error("cannot read or change the records of %s: %s", self.domain, error)
         now = time.monotonic()
-        self._listed, self._failure, self._fails_since = None, str(error), min(self._fails_since, now)
+        self._failure = str(error)
+        self._listed = None
+        self._fails_since = min(self._fails_since, now)
         duration = now - self._fails_since
         long_pause = self._for_all_domains(min(duration / 10, _TEST_INTERVAL))
         self._retry_at = now + max(min(duration + _FIRST_RETRY, 60), long_pause)

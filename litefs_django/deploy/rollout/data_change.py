@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from litefs_django.deploy import layout
 from litefs_django.deploy.console import Console
@@ -30,11 +31,7 @@ def change_data(
     links = (intent.target, intent.previous, str(intent.generation))
     was_pinned = is_any_pinned(cluster)
     others = [machine for machine in cluster.machines if machine is not primary]
-
-    def pin(machine: Machine) -> None:
-        address = f"{primary.name}{layout.HOST_SUFFIX}:{layout.PROXY_PORT}"
-        machine.change(*(["pin"] if machine.is_witness else ["follow", *links, address]))
-
+    pin = partial(_pin, primary=primary, links=links)
     with holding(cluster, console, cluster.running):
         cluster.read_status()
         before = cluster.positions(primary)
@@ -58,6 +55,14 @@ def change_data(
     return output
 
 
+def _pin(machine: Machine, primary: Machine, links: tuple[str, str, str]) -> None:
+    """Keep the machine from starting a server. One with data switches by itself once the primary has switched."""
+    if machine.is_witness:
+        machine.change("pin")
+    else:
+        machine.change("follow", *links, f"{primary.name}{layout.HOST_SUFFIX}:{layout.PROXY_PORT}")
+
+
 def _is_unchanged(cluster: Cluster, positions: object) -> bool:
     cluster.read_status()
     return bool(positions) and cluster.primary is not None and cluster.positions(cluster.primary) == positions
@@ -66,12 +71,14 @@ def _is_unchanged(cluster: Cluster, positions: object) -> bool:
 def _cancel(cluster: Cluster, history: History) -> None:
     """Switch back to the current release. It needs a new generation, because a higher one may be published."""
     assert cluster.newest is not None
-    facts, generation = cluster.newest.facts, cluster.next_generation()
+    facts = cluster.newest.facts
+    generation = cluster.next_generation()
     machines = [machine for machine in cluster.machines if machine.facts.generation == facts.generation]
     intent = history.plan(facts.current, facts.previous, generation=generation)
     cluster.store_intent(intent)
     links = (facts.current, facts.previous, str(generation))
-    for call in (("configure", facts.current), ("switch_and_publish", *links), ("start_timers",)):
-        cluster.each(lambda machine: machine.change(*call), machines, may_die=True)  # noqa: B023
+    cluster.each(lambda machine: machine.change("configure", facts.current), machines, may_die=True)
+    cluster.each(lambda machine: machine.change("switch_and_publish", *links), machines, may_die=True)
+    cluster.each(lambda machine: machine.change("start_timers"), machines, may_die=True)
     if history.last.is_done or (history.last.changes_data and facts.current == history.good):
         cluster.mark_as_done()

@@ -25,7 +25,7 @@ from litefs_django.deploy.rollout.switching import Switch, can_forward_page
 
 
 class Rollout:
-    """`directory` is for temporary files."""
+    """Installs a release, tries it, and switches to it. `directory` is for temporary files."""
 
     def __init__(self, cluster: Cluster, console: Console, directory: Path) -> None:
         self._cluster = cluster
@@ -157,7 +157,10 @@ class Rollout:
         """Say which data the site starts with, and return what to copy. Raise DeployError if a backup is missing."""
         cluster = self._cluster
         note = self._console.note
-        if not ((backup or had_data) and cluster.wait_for_primary().task(release.id, "databases_with_tables")):
+        filled_databases = []
+        if backup or had_data:
+            filled_databases = cluster.wait_for_primary().task(release.id, "databases_with_tables")
+        if not filled_databases:
             if backup:
                 new_cluster.refuse_unless_new_site(cluster, backup)
             if data is None:
@@ -212,7 +215,8 @@ class Rollout:
                 raise
             return
         apps = {name.partition(".")[0] for name in known}
-        if lacking := [name for name in later if name.partition(".")[0] in apps]:
+        lacking = [name for name in later if name.partition(".")[0] in apps]
+        if lacking:
             problem = (
                 f"The database has migrations that this release lacks: {', '.join(lacking)}. Its queries may fail. "
                 "Merge the deployed version first, or use `litefs_deploy rollback`."

@@ -28,9 +28,15 @@ from litefs_django.deploy.records.request import Job, Listing, request
 def public_addresses(ssh_address: str, interfaces: Sequence[str]) -> list[str]:
     """Return a machine's address for each version of IP. Private ones count only if it has no public one."""
     known = [ip_address(each.partition("%")[0]) for each in (ssh_address, *interfaces)]
-    # Private addresses of IPv4 may belong to a bridge or a tunnel.
-    usable = [each for each in known if each.is_global] or [known[0], *(it for it in known if it.version == 6)]
-    return sorted({each.version: str(each) for each in reversed(usable) if not each.is_link_local}.values())
+    usable = [address for address in known if address.is_global]
+    if not usable:
+        # Except for that of ssh, private addresses of IPv4 may belong to a bridge or a tunnel.
+        usable = [known[0], *(address for address in known if address.version == 6)]
+    by_version: dict[int, str] = {}
+    for address in usable:
+        if not address.is_link_local:
+            by_version.setdefault(address.version, str(address))
+    return sorted(by_version.values())
 
 
 class DnsSetup:
@@ -49,13 +55,17 @@ class DnsSetup:
 
     def check(self) -> None:
         """Raise DeployError. The provider is asked only about a new domain or token, so its outage stops no deploy."""
-        cluster, deploy = self._cluster, self._cluster.deploy
+        cluster = self._cluster
+        deploy = cluster.deploy
         if not deploy.dns:
             return
         deployed = read_configs(cluster)
         same = next((each for each in deployed if each.provider == deploy.dns), None)
-        options = dns_options(deploy.environment_path(self._project)) or (same.options if same else {})
-        zones = {domain: zone for domain, zone in same.zones.items() if domain in deploy.domains} if same else {}
+        options: Mapping[str, str] = dns_options(deploy.environment_path(self._project))
+        zones = {}
+        if same is not None:
+            options = options or same.options
+            zones = {domain: zone for domain, zone in same.zones.items() if domain in deploy.domains}
         config = Config(provider=deploy.dns, options=options, ttl=deploy.dns_ttl, zones=zones, machines={})
         self._set_machines(config, deployed)
         self._check_domains(zones, has_new_token=same is not None and options != same.options)
@@ -77,11 +87,15 @@ class DnsSetup:
 
     def _set_machines(self, config: Config, deployed: Sequence[Config]) -> None:
         machines = self._addresses(deployed)
-        current, earlier = _addresses_in(machines), [_addresses_in(each.machines) for each in deployed]
-        former = sorted(set().union(*earlier, *(each.former for each in deployed)) - current)
-        self._config = replace(config, machines=machines, former=former)
+        current = _addresses_in(machines)
+        in_use: set[str] = set()
+        former: set[str] = set()
+        for deployed_config in deployed:
+            in_use.update(_addresses_in(deployed_config.machines))
+            former.update(deployed_config.former)
+        self._config = replace(config, machines=machines, former=sorted((in_use | former) - current))
         self._last = deployed[0] if deployed else None
-        self._new = current.difference(*earlier)
+        self._new = current - in_use
 
     def _addresses(self, deployed: Sequence[Config]) -> dict[str, Sequence[str]]:
         cluster = self._cluster
@@ -90,12 +104,15 @@ class DnsSetup:
         for machine in cluster.data_nodes:
             # Behind NAT, a machine keeps its public address if ssh now uses a private one.
             may_be_hidden = machine.facts.has_dns and not ip_address(machine.address).is_global
-            earlier = [each for each in found.get(machine.name, ()) if may_be_hidden and type_of(each) == "A"]
-            found[machine.name] = public_addresses(machine.address, [*machine.facts.addresses, *earlier])
+            addresses = list(machine.facts.addresses)
+            if may_be_hidden:
+                addresses += [address for address in found.get(machine.name, ()) if type_of(address) == "A"]
+            found[machine.name] = public_addresses(machine.address, addresses)
         return {name: found[name] for name in cluster.deploy.data_nodes if name in found}
 
     def _ask(self, job: Job, domain: str, verdicts: Mapping[str, Verdict] | None = None) -> Listing:
-        config, env_file = self._config, self._cluster.deploy.env_file
+        config = self._config
+        env_file = self._cluster.deploy.env_file
         assert config is not None
         if find_spec("lexicon") is None:
             raise DeployError(f'LITEFS_DEPLOY["DNS"] needs dns-lexicon. Run: {pip_command(["lexicon"])}')
@@ -124,17 +141,21 @@ class DnsSetup:
     def announce(self) -> None:
         """Print the changes that need the owner's consent."""
         for domain, listing in self._handovers.items():
-            verdicts, listed = self._verdicts(listing.records), {it.address: it for it in listing.records}
-            lines = [
-                f"  remove  {listed[address]}"
-                if verdict is Verdict.FORMER
-                else f"  {'keep  ' if address in listed else 'create'}  {type_of(address)} {address}"
-                for address, verdict in verdicts.items()
-            ]
-            ttl, old_ttl = self._cluster.deploy.dns_ttl, max((each.ttl or 0 for each in listing.records), default=0)
-            cached = [f"Visitors may use the present records for another {old_ttl} s."] * (old_ttl > ttl)
-            title = f"DNS records of {domain}, once the site runs, with a TTL of {ttl} s:"
-            self._console.note("\n".join([title, *sorted(lines), *cached]))
+            listed = {record.address: record for record in listing.records}
+            changes = []
+            for address, verdict in self._verdicts(listing.records).items():
+                if verdict is Verdict.FORMER:
+                    changes.append(f"  remove  {listed[address]}")
+                elif address in listed:
+                    changes.append(f"  keep    {type_of(address)} {address}")
+                else:
+                    changes.append(f"  create  {type_of(address)} {address}")
+            ttl = self._cluster.deploy.dns_ttl
+            lines = [f"DNS records of {domain}, once the site runs, with a TTL of {ttl} s:", *sorted(changes)]
+            old_ttl = max((record.ttl or 0 for record in listing.records), default=0)
+            if old_ttl > ttl:
+                lines.append(f"Visitors may use the present records for another {old_ttl} s.")
+            self._console.note("\n".join(lines))
 
     def confirm(self) -> None:
         """Get the owner's consent for the new domains."""
@@ -155,13 +176,15 @@ class DnsSetup:
         for domain in self._with_new_token:
             with self._console.step(f"Testing the new DNS token for {domain}"):
                 self._ask("rewrite", domain, self._verdicts([]))
-        for zone, domain in {listing.zone: domain for domain, listing in self._handovers.items()}.items():
+        one_domain_per_zone = {listing.zone: domain for domain, listing in self._handovers.items()}
+        for zone, domain in one_domain_per_zone.items():
             with self._console.step(f"Testing the DNS provider with a temporary name in {zone}"):
                 self._ask("prove", domain)
 
     def install(self, release: Release, program: str = "") -> None:
         """Install the service. Start it for the domains that the machines keep already."""
-        if (config := self._config) is None:
+        config = self._config
+        if config is None:
             return
         cluster = self._cluster
         self._program = program or hashlib.sha256(own_package.make_wheel() + config.provider.encode()).hexdigest()[:12]
@@ -175,7 +198,8 @@ class DnsSetup:
         """Point the new domains to the machines. Until this has succeeded, each deploy asks again."""
         cluster = self._cluster
         if self._config is None:
-            if running := [machine for machine in cluster.machines if machine.facts.has_dns]:
+            running = [machine for machine in cluster.machines if machine.facts.has_dns]
+            if running:
                 cluster.each(lambda machine: machine.change("remove_dns"), running, may_die=True)
                 self._console.note(
                     "The machines no longer manage the DNS records, and have deleted the token. Check that each "
@@ -205,10 +229,12 @@ class DnsSetup:
         return {*self._config.former, *(self._verdicts([]) if self._handovers else self._new)}
 
     def _configure(self, config: Config) -> None:
-        unit, last = render(self._project, "litefs-site-dns.service", {}), self._last
+        unit = render(self._project, "litefs-site-dns.service", {})
+        last = self._last
         if last is not None:
             config = replace(config, node=last.node, serial=last.serial)
-            config = replace(config, serial=last.serial + (config.as_text() != last.as_text()))
+            if config.as_text() != last.as_text():
+                config = replace(config, serial=last.serial + 1)
         self._last = config
 
         def configure(machine: Machine) -> None:

@@ -25,9 +25,13 @@ class History:
         """`has_failed` is True if this command has seen the release of the last operation fail."""
         facts = cluster.newest.facts if cluster.newest else Facts()
         self._cluster = cluster
-        self.last = last = cluster.intent or _guess_intent(cluster, facts)
+        last = cluster.intent or _guess_intent(cluster, facts)
+        self.last = last
         self.is_switched = facts.generation == last.generation
-        self.deployed = facts.current if self.is_switched else facts.last_served or facts.current
+        if facts.last_served and not self.is_switched:
+            self.deployed = facts.last_served
+        else:
+            self.deployed = facts.current
         self.is_removing = last.removes_machines and not self.is_switched
         # The pins come before the change of the data, and a switch after it.
         self.has_unsettled_data = last.changes_data and is_any_pinned(cluster) and not self.is_switched
@@ -38,8 +42,11 @@ class History:
         last = self.last
         if self._has_target_served(has_failed=has_failed):
             return last.target, last.previous, []
-        tried = [*[last.target] * (not last.has_good_target), current, *last.others]
-        return last.last_good, last.earlier, [id for id in dict.fromkeys(tried) if id not in ("", last.last_good)]
+        tried = [current, *last.others]
+        if not last.has_good_target:
+            tried.insert(0, last.target)
+        others = [id for id in dict.fromkeys(tried) if id not in ("", last.last_good)]
+        return last.last_good, last.earlier, others
 
     def _has_target_served(self, *, has_failed: bool) -> bool:
         last = self.last
@@ -52,7 +59,8 @@ class History:
         servers = [machine for machine in servers if machine.facts.server_state not in ("outdated", "held")]
         if not servers or any(machine.facts.serving != id for machine in servers):
             return False
-        return not any(self._cluster.each(lambda it: find_page_problem(it, it.read_release(id)), servers).values())
+        problems = self._cluster.each(lambda machine: find_page_problem(machine, machine.read_release(id)), servers)
+        return not any(problems.values())
 
     def plan(self, target: str, previous: str | None = None, **fields: Any) -> Intent:
         """Return the intent to switch to a release. By default, its rollback returns to the last other good one."""
@@ -77,7 +85,7 @@ def _find_behind(cluster: Cluster, generation: int) -> list[Machine]:
 
 
 def _guess_intent(cluster: Cluster, facts: Facts) -> Intent:
-    """Derive an intent from the links, because earlier versions of litefs_django store none."""
+    """Derive an intent from the links, because 482b8005 and older store none."""
     intent = Intent(generation=facts.generation, target=facts.current, previous=facts.previous, is_done=True)
     if facts.last_served not in ("", facts.current):  # a repair has stopped before its switch
         return replace(intent, generation=facts.generation + 1, last_good=facts.last_served, is_done=False)

@@ -17,13 +17,15 @@ _START_TIMEOUT = 3600.0  # seconds; a node may first have to copy or to migrate 
 
 
 def can_serve_reads(machine: Machine) -> bool:
-    """False if no server runs, or one of an earlier version of litefs_django."""
+    """Return True if a server runs, and can start a reader. 5aab46b has no readers."""
     facts = machine.facts
     return facts.serving == facts.current and machine.is_up_to_date and bool(facts.started_format)
 
 
 def primary_and_replicas(cluster: Cluster, machines: Sequence[Machine]) -> tuple[list[Machine], list[Machine]]:
-    return [it for it in machines if it is cluster.primary], [it for it in machines if it is not cluster.primary]
+    primary = [machine for machine in machines if machine is cluster.primary]
+    replicas = [machine for machine in machines if machine is not cluster.primary]
+    return primary, replicas
 
 
 @contextmanager
@@ -56,7 +58,8 @@ def holding(
     for group in reversed(primary_and_replicas(cluster, servers)):
         each(lambda machine: machine.change("hold_requests"), group)
     readers = each(use_copy, readers)
-    if failed := [machine for machine in able if machine not in readers and machine not in cluster.absent]:
+    failed = [machine for machine in able if machine not in readers and machine not in cluster.absent]
+    if failed:
         console.note(
             f"Warning: no read-only server runs on {names(failed)}, so reads wait there, too. See `litefs_deploy logs`."
         )
@@ -70,8 +73,9 @@ def wait_for_replication(cluster: Cluster, console: Console) -> None:
 
     def have_caught_up() -> bool:
         cluster.read_status()
-        positions = [found for machine in cluster.machines if (found := cluster.positions(machine))]
-        return bool(positions) and all(each == positions[0] for each in positions)
+        positions = [cluster.positions(machine) for machine in cluster.machines]
+        answers = [found for found in positions if found]
+        return bool(answers) and all(answer == answers[0] for answer in answers)
 
     if not wait_for(have_caught_up, 5 * layout.MAX_WAIT):
         console.note(
@@ -84,7 +88,8 @@ def await_server(machine: Machine, generation: int | None, console: Console, tim
     """Return the result of `await_server` in machine.sh, or "" after the timeout. Meanwhile, show the machine's log."""
 
     def look() -> str:
-        if not (state := machine.ask("await_server", str(generation or ""))):
+        state = machine.ask("await_server", str(generation or ""))
+        if not state:
             console.note(f"  {machine.name}: {machine.ask('recent_log', 'litefs-site', '1')}")
         return state
 
@@ -95,7 +100,8 @@ def await_servers(cluster: Cluster, console: Console, machines: Sequence[Machine
     """Wait until the servers of these machines run, unless they wait for a switch. Raise DeployError if one fails."""
 
     def wait(machine: Machine) -> None:
-        if (state := await_server(machine, machine.facts.generation, console)) == "outdated":
+        state = await_server(machine, machine.facts.generation, console)
+        if state == "outdated":
             raise DeployError(f"{machine.name} runs, but has missed a deploy or a rollback.{_how_to_catch_up(cluster)}")
         if state != "serving":
             log = machine.ask("recent_log", "litefs-site", "20")

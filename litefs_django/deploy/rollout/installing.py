@@ -58,7 +58,8 @@ def claim_machines(cluster: Cluster, variables: dict[str, str], removed: Collect
 def can_run(cluster: Cluster, id: str, nodes: Collection[str]) -> bool:
     """Return True if a stored release has these nodes, and besides them only retired ones."""
     own = set(find_stored(cluster, id).read_release(id).nodes)
-    return own - ({entry.partition(",")[0] for entry in cluster.retired} - set(nodes)) == set(nodes)
+    retired = {entry.partition(",")[0] for entry in cluster.retired}
+    return own.issuperset(nodes) and own.difference(nodes) <= retired
 
 
 def install_stored(
@@ -87,8 +88,9 @@ def fetch_stored(cluster: Cluster, id: str, directory: Path, nodes: Collection[s
 
 
 def find_stored(cluster: Cluster, id: str) -> Machine:
-    if found := next((machine for machine in cluster.machines if id in machine.facts.stored), None):
-        return found
+    for machine in cluster.machines:
+        if id in machine.facts.stored:
+            return machine
     raise DeployError(f"No machine that answers has release {id}.")
 
 
@@ -114,7 +116,10 @@ def _install_litefs(cluster: Cluster, console: Console) -> None:
 
 
 def _install_release(machine: Machine, release: Release, archive: Path) -> None:
-    packages = (*_PACKAGES, *(() if machine.is_witness else _FOR_DATA_NODES), *release.packages)
+    packages = list(_PACKAGES)
+    if not machine.is_witness:
+        packages.extend(_FOR_DATA_NODES)
+    packages.extend(release.packages)
     machine.change_files("install_release", release.id, release.venv, *packages, data=archive)
 
 

@@ -50,7 +50,8 @@ def rehearse(
     console.note(f"Migrations: {', '.join(found['names'])} ({result})")
     for sentence in found.get("untried", ()):
         console.note(f"Warning: {sentence}")
-    if lost := found.get("lost_columns"):  # an earlier litefs_django does not look for them
+    # 482b8005 and older do not look for these columns.
+    if lost := found.get("lost_columns"):
         verb = "would" if is_measured else "may"
         problem = (
             f"These migrations {verb} erase columns that this release lacks, with their data: {', '.join(lost)}. The "
@@ -88,7 +89,8 @@ def require_space(cluster: Cluster, size: int, subject: str, machines: Sequence[
     """Raise DeployError unless each node has this many bytes free, and some to spare."""
     needed = size + layout.SPARE_SPACE
     free = cluster.each(lambda machine: int(machine.ask("free_space")), machines or cluster.data_nodes, may_die=True)
-    if lacking := [f"{it.name} has {filesizeformat(bytes)}" for it, bytes in free.items() if bytes < needed]:
+    lacking = [f"{machine.name} has {filesizeformat(space)}" for machine, space in free.items() if space < needed]
+    if lacking:
         raise DeployError(
             f"{subject} {filesizeformat(needed)} of free disk space, but {' and '.join(lacking)}. The "
             "database is unchanged. Free space or enlarge the disk, and run the command again."

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
+from django.template.defaultfilters import pluralize
 from django.utils import timezone
 
 from litefs_django._litefs.system.paths import exists
@@ -57,7 +58,8 @@ class Clearance:
 
     def run(self, stack: ExitStack | None, *, is_new_site: bool) -> None:
         """Check the site and the machines at the same time. With a `stack`, lock the machines until it closes."""
-        cluster, refusals = self._cluster, self.refusals
+        cluster = self._cluster
+        refusals = self.refusals
         requirements = machines = None
         with refusals.collecting():
             requirements = find_requirements(self._file.project)
@@ -92,17 +94,21 @@ class Clearance:
         new = [text for text in self.warnings if digest(text) not in known]
         for text in (*new, *self._lasting):
             self._console.note(f"Warning: {text}")
-        if count := len(self.warnings) - len(new):
-            self._console.note(f"{count} known warning{'s' * (count > 1)}, which --dry-run shows.")
+        count = len(self.warnings) - len(new)
+        if count:
+            self._console.note(f"{count} known warning{pluralize(count)}, which --dry-run shows.")
         for text in self._next_runs:
             self._console.note(text)
         if self.builder is not None:
             self.builder.known_warnings = sorted(map(digest, self.warnings))
 
     def _check_names(self) -> None:
-        for machine in (each for each in self._cluster.machines if each.name in RESERVED_NAMES):
+        for machine in self._cluster.machines:
+            if machine.name not in RESERVED_NAMES:
+                continue
             problem = f'LITEFS_DEPLOY["MACHINES"]: {machine.name!r} is also the name of a file in each release.'
-            if machine.facts.current:  # earlier versions could deploy some of these names
+            if machine.facts.current:
+                # 482b8005 and older could deploy some of these names.
                 self._lasting.append(f"{problem} Add a machine with another name, and remove this one.")
             else:
                 self.refusals.add(f"{problem} Choose another name, like '{machine.name}1'.")
@@ -114,7 +120,8 @@ class Clearance:
         report = self._lasting.append if self._cluster.newest else self.refusals.add
         for machine in dropping:
             values = {"site": self.builder.site, "deploy": self._cluster.deploy, "node": machine.name}
-            if problem := firewalls.describe_drop(machine, render(self._file.project, "public.Caddyfile", values)):
+            caddyfile = render(self._file.project, "public.Caddyfile", values)
+            if problem := firewalls.describe_drop(machine, caddyfile):
                 report(problem)
 
     def _check_times(self, schedule: Mapping[str, str]) -> None:
@@ -136,7 +143,8 @@ class Clearance:
 
     def _environment(self, deployed: DeployedSecrets | None) -> Mapping[str, str]:
         """Return this computer's variables, or without a file those of the last deploy."""
-        path, old = self._cluster.deploy.environment_path(self._file.project), deployed.variables if deployed else {}
+        path = self._cluster.deploy.environment_path(self._file.project)
+        old = deployed.variables if deployed else {}
         if not exists(path):
             if old:
                 self._console.note(
@@ -165,7 +173,8 @@ class Clearance:
         )
         review = ReleaseReview(project, file.text, environment, self._temporary)
         review.run(self.refusals, requirements, has_several_processes=self._has_several_processes(environment))
-        self.needs_editing, self._secret_key = review.site is None, review.secret_key
+        self.needs_editing = review.site is None
+        self._secret_key = review.secret_key
         if review.secret_key == "":
             self.refusals.add(f"SECRET_KEY is empty. In {project.deploy.env_file}, give it a value or remove its line.")
         self.warnings += review.warnings
@@ -175,8 +184,9 @@ class Clearance:
         return ReleaseBuilder(review.site, requirements, review.files) if review.site and requirements else None
 
     def _has_several_processes(self, environment: Mapping[str, str]) -> bool:
-        """As in gunicorn.conf.py-tpl, each core has a worker."""
-        deploy, cores = self._cluster.deploy, max((each.facts.cores for each in self._cluster.data_nodes), default=0)
+        deploy = self._cluster.deploy
+        # As in gunicorn.conf.py-tpl, each core has a worker.
+        cores = max((machine.facts.cores for machine in self._cluster.data_nodes), default=0)
         workers = environment.get("WEB_CONCURRENCY") or str(cores)
         return len(deploy.data_nodes) > 1 or bool(deploy.workers) or workers != "1"
 
@@ -195,7 +205,7 @@ class Clearance:
         stopping = [each for each in findings if each.stops(is_first_deploy=is_first_deploy)]
         self.warnings += [str(each) for each in findings if each not in stopping]
         newest = self._cluster.newest
-        # The upgrade must go through: until then, a deploy with the old code deletes the files.
+        # The upgrade from 5aab46b must go through: until then, a deploy with that version deletes the site's files.
         if newest is not None and not newest.facts.keeps_files:
             self._lasting += [f"{each}\n\tLater deploys stop until you fix or silence this." for each in stopping]
         elif stopping:
@@ -214,8 +224,10 @@ class Clearance:
         """Name the variables that change, and ask before one is lost."""
         if self.builder is None or self.deployed is None:
             return
-        deployed, new = self.deployed, self.builder.site.environment
-        console, name = self._console, self._cluster.deploy.env_file
+        deployed = self.deployed
+        new = self.builder.site.environment
+        console = self._console
+        name = self._cluster.deploy.env_file
         if changed := deployed.changed(new):
             console.note(f"{name} changes these variables: {', '.join(changed)}")
         key_names = [each for each, value in new.items() if value == self._secret_key]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from contextlib import suppress
 from typing import Any
 
 from litefs_django.db.handed_out import MAY_BE_REUSED
@@ -27,9 +26,13 @@ def restored_moments(cluster: Cluster) -> dict[str, float]:
     texts = cluster.each(lambda machine: machine.ask("content", str(layout.RESTORED_MOMENTS)), cluster.data_nodes)
     moments: dict[str, float] = {}
     for text in texts.values():
-        with suppress(ValueError):  # this node has restored nothing
-            for file, moment in json.loads(text).items():
-                moments[file] = max(moment, moments.get(file, 0))
+        try:
+            restored = json.loads(text)
+        except ValueError:
+            # This node has restored nothing.
+            continue
+        for file, moment in restored.items():
+            moments[file] = max(moment, moments.get(file, 0))
     return moments
 
 

@@ -34,7 +34,7 @@ _EDITS_ARE_SKIPPED = "A deploy skips an applied migration even if you edit it, s
 class _WayBack:
     """The migrations that the release `source` has to unapply.
 
-    `own_code` is None for an earlier version of litefs_django, whose task `unapply` takes no `directory`.
+    `own_code` is None for 482b8005 and older, whose task `unapply` takes no `directory`.
     `kept` are the migrations that stay applied. 001e453a and older do not report them.
     `keeps_ids` is False for 5fa90df5 and older, where a dropped table starts again with the id 1.
     """
@@ -51,6 +51,13 @@ class _WayBack:
     def describe_kept(self) -> str:
         return f"Migrations that stay applied: {', '.join(self.kept or ())}. {_EDITS_ARE_SKIPPED}"
 
+    def as_call(self, known: Sequence[str], directory: str) -> Call:
+        """Return the call that copies the databases into `directory`, and unapplies the migrations."""
+        arguments: dict[str, object] = {"known": known}
+        if self.own_code is not None:
+            arguments["directory"] = directory
+        return Call.of_task(self.source, "unapply", arguments)
+
     def needing_consent(self, new: Sequence[str]) -> list[str]:
         """Return the migrations that a failed deploy, which has applied the `new` ones, must leave."""
         return [name for name in self.names if self.own_code is None or name in self.own_code or name not in new]
@@ -59,7 +66,8 @@ class _WayBack:
 def roll_back(cluster: Cluster, console: Console, directory: Path, *, replaces_secrets: bool) -> None:
     """Finish an interrupted rollback, undo a deploy that has not served, or return to the release before."""
     history = History(cluster)
-    last, (target, previous) = history.last, choose_links(cluster, history)
+    last = history.last
+    target, previous = choose_links(cluster, history)
     if history.late:
         console.note(f"The last rollback or restore has not reached {names(history.late)}. The site keeps its release.")
     if last.action == "--rollback" and last.is_done and target != history.good:
@@ -77,11 +85,17 @@ def choose_links(cluster: Cluster, history: History) -> tuple[str, str]:
     if history.is_removing or (history.has_unsettled_data and last.action != "--rollback"):
         raise DeployError("`litefs_deploy rollback` cannot run while another command is unfinished.")
     if last.action == "--rollback" and not last.is_done:
-        target, previous = last.target, last.previous
+        target = last.target
+        previous = last.previous
     elif history.late or history.others:
-        target, previous = history.good, history.before_good
+        target = history.good
+        previous = history.before_good
     else:
-        target, previous = history.before_good or history.good * _is_any_behind(cluster, history.good), ""
+        target = history.before_good
+        previous = ""
+        if not target and _is_any_behind(cluster, history.good):
+            # The site cannot go further back, but the machines with another release can still join it.
+            target = history.good
     if not target:
         raise DeployError("There is no release to roll back to: the machines keep only the one before the last deploy.")
     return target, previous
@@ -108,7 +122,8 @@ def roll_back_failure(
     try:
         cluster.each(Machine.read_facts, may_die=True)
         cluster.read_status()
-        history, links = History(cluster, has_failed=True), (failed.last_good, failed.earlier)
+        history = History(cluster, has_failed=True)
+        links = (failed.last_good, failed.earlier)
         release = _go_back(cluster, console, directory, history, links, machines, new)
         cluster.mark_as_done()
     except DeployError as second:
@@ -161,8 +176,7 @@ def _go_back(
     switch = Switch(cluster, console, release, intent)
     switch.begin()
     if way.names:
-        arguments = {"known": known} | ({} if way.own_code is None else {"directory": intent.copy})
-        call = Call.of_task(way.source, "unapply", arguments)
+        call = way.as_call(known, intent.copy)
         with console.step("Unapplying the migrations and switching, while writes wait"):
             change_data(cluster, console, history, primary, call, check_again)
             switch.verify()
@@ -189,10 +203,12 @@ def compare(
     known = task(target, "known_migrations")
     way = _find_way_back(task, sources, known, target)
     if way.kept is None and not way.names and primary.facts.serving in sources:
-        # A release that serves has applied all of its migrations.
-        way = replace(way, kept=sorted(set(task(primary.facts.serving, "known_migrations")) - set(known)))
+        # 001e453a and older do not report `kept`. But a release that serves has applied all of its migrations.
+        applied = set(task(primary.facts.serving, "known_migrations"))
+        way = replace(way, kept=sorted(applied - set(known)))
     starting = set(sources).intersection(currents) - {primary.facts.serving}
-    return way, known, any(set(task(id, "known_migrations")) - set(known) for id in starting)
+    may_migrate = any(set(task(id, "known_migrations")) - set(known) for id in starting)
+    return way, known, may_migrate
 
 
 def _find_way_back(task: Callable[..., Any], sources: Sequence[str], known: Sequence[str], target: str) -> _WayBack:
@@ -200,7 +216,8 @@ def _find_way_back(task: Callable[..., Any], sources: Sequence[str], known: Sequ
     ways = [from_json(_WayBack, task(id, "plan_way_back", known=known), source=id) for id in sources]
     longest = max(ways, key=lambda way: len(way.names), default=_WayBack())
     obstacles = [each for way in ways for each in way.obstacles]
-    obstacles += [f"release {longest.source} lacks {it}" for way in ways for it in way.names if it not in longest.names]
+    for way in ways:
+        obstacles += [f"release {longest.source} lacks {name}" for name in way.names if name not in longest.names]
     if longest.endangered:  # only in the release that unapplies: it may have migrations that the others lack
         obstacles.append(
             f"release {longest.source} lacks {', '.join(longest.endangered)}, which an earlier rollback may have left "
@@ -219,6 +236,7 @@ def _with_copy(intent: Intent, last: Intent, way: _WayBack, primary: Machine) ->
         intent = replace(intent, copy=last.copy, copied_on=last.copied_on)
     if not way.names:
         return intent
+    # 482b8005 and older choose the name themselves, so only its parent is known.
     name = "" if way.own_code is None else f"{datetime.now(UTC):%Y-%m-%dT%H%M%S}"
     copy = intent.copy or str(layout.STATE / "before_rollback" / name)
     return replace(intent, copy=copy, copied_on=list(dict.fromkeys([*intent.copied_on, primary.name])))
@@ -232,7 +250,8 @@ def _ask(console: Console, history: History, way: _WayBack, intent: Intent, new:
             "unapplied twice."
         )
         console.insist(problem, "Continue nevertheless")
-    if new is not None and (kept := way.needing_consent(new)):
+    kept = [] if new is None else way.needing_consent(new)
+    if kept:
         raise DeployError(
             f"These migrations stay applied unless you use `litefs_deploy rollback`: {', '.join(kept)}. They run "
             "your own code or SQL, or an earlier deploy has applied them."

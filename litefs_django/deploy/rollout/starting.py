@@ -59,7 +59,8 @@ def check_lost(cluster: Cluster, survivor: Machine, remaining: Collection[str]) 
     known = known_addresses(cluster).items()
     lost = {f"{address}/{layout.RELAY_PORT}": name for name, address in known if name not in remaining}
     failing = survivor.ask("failing_ports", *lost).split() if lost else []
-    if running := [name for target, name in lost.items() if target not in failing]:
+    running = [name for target, name in lost.items() if target not in failing]
+    if running:
         raise DeployError(
             f'{running[0]} is not lost: its node runs. Turn it off, or put it back into LITEFS_DEPLOY["MACHINES"] and '
             "deploy."
@@ -79,8 +80,9 @@ def _accept_data_loss(cluster: Cluster, survivors: list[Machine]) -> None:
     """If no node has all writes, choose the one with the most."""
 
     def promote() -> bool:
-        with suppress(DeployError):  # the nodes do not vote yet
-            if cluster.primary is None and all(each in cluster.running for each in survivors):
+        if cluster.primary is None and all(machine in cluster.running for machine in survivors):
+            # This fails while the nodes do not vote yet.
+            with suppress(DeployError):
                 cluster.successor(survivors).manage("litefs_promote", "--accept-data-loss", "--noinput")
         return cluster.is_healthy([])
 

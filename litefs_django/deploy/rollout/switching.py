@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
@@ -28,9 +27,10 @@ def can_forward_page(cluster: Cluster, release: Release) -> bool:
     primary = cluster.primary
     if primary is None or len(cluster.data_nodes) == 1 or not primary.facts.serving:
         return False
-    with suppress(Unreachable):
+    try:
         return is_caddy_running(primary) and not find_page_problem(primary, release)
-    return False
+    except Unreachable:
+        return False
 
 
 def find_page_problem(machine: Machine, release: Release) -> str:
@@ -86,7 +86,8 @@ class Switch:
         The `migrated` machines had no unapplied migration in the trial. The primary migrates anyway, for post_migrate.
         """
         primary_first = primary_first or not can_forward_page(self._cluster, self._release)
-        for machine in reversed(self._running) if primary_first else self._running:
+        machines = reversed(self._running) if primary_first else self._running
+        for machine in machines:
             with self._console.step(f"Switching {machine.name}"):
                 if needs_health:
                     self._cluster.wait_until_healthy(self._running)
@@ -120,7 +121,8 @@ class Switch:
 
     def _join(self, new: Sequence[Machine], stopped: Sequence[Machine]) -> None:
         self._start([machine for machine in new if machine in stopped])
-        for machine in (each for each in new if each.name not in self._release.readers):
+        voters = [machine for machine in new if machine.name not in self._release.readers]
+        for machine in voters:
             with self._console.step(f"Adding {machine.name} to the members"):
                 self._add_member(machine)
                 self._await_joining([machine])
@@ -145,7 +147,11 @@ class Switch:
                 cluster.each(lambda each: each.change("restart"), changed, may_die=True)
                 self._await(changed)
             return
-        while changed := [machine for machine in changed if machine not in cluster.absent]:
+        while True:
+            changed = [machine for machine in changed if machine not in cluster.absent]
+            if not changed:
+                return
+            # The primary restarts last.
             machine = min(changed, key=lambda each: each is cluster.primary)
             if not can_restart(cluster, self._running, machine):
                 self._console.note(
@@ -178,9 +184,14 @@ class Switch:
 
     def _await(self, machines: Sequence[Machine]) -> None:
         """Raise NotServing unless the machines serve the release."""
-        self._cluster.each(
-            lambda it: self._await_vote(it) if it.is_witness else self._await_server(it), machines, may_die=True
-        )
+
+        def await_start(machine: Machine) -> None:
+            if machine.is_witness:
+                self._await_vote(machine)
+            else:
+                self._await_server(machine)
+
+        self._cluster.each(await_start, machines, may_die=True)
         # Only now: a page that writes needs the primary's server, too.
         ready = (*self._cluster.members, *self._release.readers)
         servers = [each for each in machines if not each.is_witness and each.name in ready]
@@ -189,9 +200,15 @@ class Switch:
             self._cluster.each(self._check_page, group, may_die=True)
 
     def _await_vote(self, witness: Machine) -> None:
-        """A node votes only some seconds after its start. Until then, no other one may stop."""
-        is_member = witness.name in self._cluster.members
-        if is_member and not wait_for(lambda: (witness.read_status().get("lease") or {}).get("votes"), _READY_TIMEOUT):
+        """Wait until a witness votes, some seconds after its start. Until then, no other node may stop."""
+
+        def votes() -> bool:
+            lease = witness.read_status().get("lease") or {}
+            return bool(lease.get("votes"))
+
+        if witness.name not in self._cluster.members:
+            return
+        if not wait_for(votes, _READY_TIMEOUT):
             raise self._as_failure(witness, "does not vote")
 
     def _await_joining(self, machines: Sequence[Machine]) -> None:

@@ -8,6 +8,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from django.template.defaultfilters import pluralize
+
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.site import read_result
 from litefs_django.deploy.console import Console
@@ -58,14 +60,18 @@ def _with_uploads(surveys: Mapping[Machine, Survey]) -> list[Machine]:
 
 def _describe(cluster: Cluster, surveys: Mapping[Machine, Survey]) -> Iterator[str]:
     yield "Warning: the site has written files that it no longer sees. They are kept until you remove them:"
-    named, wanted = cluster.deploy.directories, set()
+    named = cluster.deploy.directories
+    wanted = set()
     for machine, survey in surveys.items():
         for group in survey.groups:
-            count, where = group["count"], repr(group["where"])[1:-1]
+            count = group["count"]
+            # The site has chosen this name, so its control characters are escaped.
+            where = repr(group["where"])[1:-1]
             examples = _examples(group["examples"], count)
             yield f"  {machine.name}: {_files(count)} in {where} ({_KINDS[group['kind']]}): {examples}"
             wanted.update(group["directories"])
-    if missing := sorted(each for each in wanted.difference(named) if each.isprintable()):
+    missing = sorted(each for each in wanted.difference(named) if each.isprintable())
+    if missing:
         yield "If the site needs them, add this to the machines' settings, and deploy again:"
         yield f'  LITEFS_DEPLOY["DIRECTORIES"] = {json.dumps([*named, *missing], ensure_ascii=False)}'
         if len(cluster.deploy.data_nodes) > 1:
@@ -105,12 +111,14 @@ def _share_ledger(cluster: Cluster) -> None:
         found = cluster.each(lambda each: each.change_files("site_files", "update_ledger", data=data), may_die=True)
         return {key: value for text in found.values() for key, value in json.loads(text).items()}
 
-    update(update({}))
+    all_entries = update({})
+    update(all_entries)
 
 
 def _files(count: int) -> str:
-    return f"{count} file{'s' * (count != 1)}"
+    return f"{count} file{pluralize(count)}"
 
 
 def _examples(names: Sequence[str], count: int) -> str:
-    return ", ".join(map(repr, names)) + ", ..." * (count > len(names))
+    listed = ", ".join(map(repr, names))
+    return f"{listed}, ..." if count > len(names) else listed
