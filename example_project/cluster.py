@@ -130,7 +130,8 @@ def serve(nodes: list[Node]) -> NoReturn:
     """Run until Ctrl-C. Raises NodeError if a node exits without being killed."""
     while True:
         for node in nodes:
-            if (code := node.take_exit_code()) == -signal.SIGKILL:
+            code = node.take_exit_code()
+            if code == -signal.SIGKILL:
                 print(f"{node.name} was killed.", flush=True)
             elif code is not None:
                 raise NodeError(f"{node.name} has exited ({exit_reason(code)}). Stopping the other nodes.")

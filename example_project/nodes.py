@@ -60,7 +60,8 @@ class Node(nodes.Node):
 
 def cluster(directory: Path, *, is_async: bool, show: bool) -> list[Node]:
     """Return three nodes that elect their primary. `is_async` selects ASGI."""
-    ports, key = dict(zip(NAMES, nodes.free_ports(len(NAMES)), strict=True)), secrets.token_urlsafe(50)
+    ports = dict(zip(NAMES, nodes.free_ports(len(NAMES)), strict=True))
+    key = secrets.token_urlsafe(50)
     return [
         Node(name, ports[name], {"SECRET_KEY": key, **variables}, is_async=is_async, show=show)
         for name, variables in nodes.node_variables(directory, ports).items()

@@ -234,7 +234,8 @@ class Scenario:
         self.write_on_all_nodes("after the switchover")
 
     def restart_the_primary(self) -> None:
-        old, survivors = self.primary, self.replicas
+        old = self.primary
+        survivors = self.replicas
         with self.step(f"stop {old.name}, the primary: another node becomes the primary"):
             old.stop()
             self.primary = find_primary(survivors)
@@ -244,7 +245,8 @@ class Scenario:
         self.restart(old)
 
     def kill_the_primary(self) -> None:
-        old, survivors = self.primary, self.replicas
+        old = self.primary
+        survivors = self.replicas
         began = time.monotonic()
         with self.step(f"kill all processes of {old.name}, the primary: another node becomes the primary"):
             old.kill()

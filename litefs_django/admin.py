@@ -99,7 +99,8 @@ class ClusterAdmin(ModelAdmin):
 
 def _rows(status: ClusterStatus, *, can_promote: bool) -> list[dict[str, Any]]:
     """Return a row of the template's table for each node."""
-    problems, now = {problem.node for problem in status.problems}, timezone.now()
+    problems = {problem.node for problem in status.problems}
+    now = timezone.now()
     return [
         {
             "status": each,

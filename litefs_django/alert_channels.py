@@ -46,7 +46,8 @@ def mail_problem() -> str:
     """Return why mail from mail_admins() would not arrive, or ""."""
     if not settings.ADMINS:
         return "ADMINS is empty"
-    if not (backend := mail_backend()):
+    backend = mail_backend()
+    if not backend:
         return 'MAILERS has no "default"'
     return f"the backend {backend!r} delivers no mail" if backend.startswith(_LOCAL_BACKENDS) else ""
 

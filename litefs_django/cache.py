@@ -35,7 +35,8 @@ class DatabaseCache(db.DatabaseCache):
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         """Leave expired entries in the table: another request may have just replaced them."""
-        if not (names := {self.make_and_validate_key(key, version): key for key in keys or ()}):
+        names = {self.make_and_validate_key(key, version): key for key in keys or ()}
+        if not names:
             return {}
         sql = (
             f"SELECT cache_key, value FROM {{}} WHERE expires > %s AND cache_key IN ({', '.join(['%s'] * len(names))})"
@@ -129,6 +130,7 @@ class DatabaseCache(db.DatabaseCache):
         return base64.b64encode(pickle.dumps(value, self.pickle_protocol)).decode()
 
     def _expiry(self, timeout: Any) -> datetime:
-        if (timestamp := self.get_backend_timeout(timeout)) is None:
+        timestamp = self.get_backend_timeout(timeout)
+        if timestamp is None:
             return datetime.max.replace(microsecond=0)
         return datetime.fromtimestamp(timestamp, UTC if settings.USE_TZ else None)

@@ -132,7 +132,8 @@ class DatabaseStorage(SqliteStorage):
 
         Return the receipt and the data of each task that waits to be repeated, and True if it was running until now.
         """
-        locks, running = f"{self.name}.lock.", [self.name, _RUNNING]
+        locks = f"{self.name}.lock."
+        running = [self.name, _RUNNING]
         self.sql("DELETE FROM kv WHERE queue = ? AND substr(key, 1, ?) = ?", [self.name, len(locks), locks], True)
         query = "SELECT id, data, timestamp > 0 FROM schedule WHERE queue = ? AND timestamp IN (0, ?) ORDER BY id"
         found = self.sql(query, running, results=True)
@@ -199,7 +200,8 @@ class DatabaseHuey(huey.Huey):
 
     def _repeat_interrupted(self) -> list[Task]:
         """Schedule the interrupted tasks, and return them. Count a crash for each if the last consumer has died."""
-        stored, run_id = self._stored_crashes.result_items(), current_run_id().encode()
+        stored = self._stored_crashes.result_items()
+        run_id = current_run_id().encode()
         has_crashed = stored.pop(_RUN_ID, None) == run_id
         self._stored_crashes.put_data(_RUN_ID, run_id)
         self._crashes = {task_id: int(count) for task_id, count in stored.items()}

@@ -23,7 +23,8 @@ def parse_moment(text: str, option: str = "--at", *, needs_date: bool = False, l
 
     `local` replaces TIME_ZONE. Raise CommandError.
     """
-    typed, found = f"{option} {text!r}", _MOMENT.fullmatch(text.strip())
+    typed = f"{option} {text!r}"
+    found = _MOMENT.fullmatch(text.strip())
     if needs_date and found is not None and not found["date"]:
         raise CommandError(f"{typed} needs a date. Write it like '2026-12-24 17:59:30'.")
     try:
@@ -39,7 +40,8 @@ def parse_moment(text: str, option: str = "--at", *, needs_date: bool = False, l
             f"{typed} is not a time of day on the 24-hour clock. Write it like '2026-12-24 17:59:30', "
             f"'2026-12-24 16:59:30Z', '2026-12-24 17:59:30+01:00'{today}."
         ) from None
-    if moment > (now := datetime.now(UTC)):
+    now = datetime.now(UTC)
+    if moment > now:
         raise CommandError(f"{typed} is in the future: it is {format_moment(now.timestamp(), local)} now.")
     return moment + timedelta(milliseconds=int((found["fraction"] or "999").ljust(3, "0")[:3]))
 

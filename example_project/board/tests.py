@@ -148,7 +148,8 @@ class UploadTests(TestCase):
             self.assertEqual(self.client.get(message.attachment.url).getvalue(), PICTURE)
 
     def test_the_same_name_twice(self) -> None:
-        first, second = self.post("a.txt", b"first"), self.post("a.txt", b"second")
+        first = self.post("a.txt", b"first")
+        second = self.post("a.txt", b"second")
 
         self.assertEqual((first.filename, second.filename), ("a.txt", "a.txt"))
         self.assertEqual(self.client.get(first.attachment.url).getvalue(), b"first")

@@ -39,7 +39,9 @@ class Overload:
 
 def add_up(parts: Iterable[Overload]) -> Overload:
     """Return the sum, with only the largest views, in descending order. Their names are short and printable."""
-    refused, seconds, hanging = 0, Counter[str](), Counter[str]()
+    refused = 0
+    seconds = Counter[str]()
+    hanging = Counter[str]()
     for part in parts:
         refused += part.refused
         for total, values in ((seconds, part.seconds_by_view), (hanging, part.hanging)):
@@ -79,7 +81,8 @@ def has_made_progress(run_path: Path, seconds: float) -> bool:
 
 def read(run_path: Path) -> Overload:
     """Return the sum of this node's current reports, and remove the expired ones. Never raise an error."""
-    directory, reports = run_path / DIRECTORY, []
+    directory = run_path / DIRECTORY
+    reports = []
     with suppress(OSError):
         _remove_expired(directory)
         for path in directory.glob("*.json"):

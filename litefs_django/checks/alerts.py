@@ -14,7 +14,8 @@ _TEST = "Then run: manage.py litefs_alerts --test"
 
 
 def _alerts() -> AlertsConfig | None:
-    return configured.alerts if (configured := valid_settings()) else None
+    configured = valid_settings()
+    return configured.alerts if configured else None
 
 
 @check("settings", _alerts, deploy=True)

@@ -79,10 +79,12 @@ def _owner(has_one_node: bool) -> str:
 
 def _local_caches(has_one_node: bool) -> dict[str, str]:
     """Return the BACKEND of each alias in CACHES that keeps its entries on one machine, or in one process."""
-    found, classes = {}, LocMemCache if has_one_node else (LocMemCache, FileBasedCache)
+    found = {}
+    classes = LocMemCache if has_one_node else (LocMemCache, FileBasedCache)
     for alias, entry in settings.CACHES.items():
         with suppress(ImportError, KeyError):  # Django reports it
-            if isinstance(backend := import_string(entry["BACKEND"]), type) and issubclass(backend, classes):
+            backend = import_string(entry["BACKEND"])
+            if isinstance(backend, type) and issubclass(backend, classes):
                 found[alias] = str(entry["BACKEND"])
     return found
 
@@ -99,7 +101,8 @@ def _session_problem(has_one_node: bool) -> str:
         return ""
     if issubclass(store, file.SessionStore) and not has_one_node:
         return "stores sessions in local files, so users are logged in on one node only."
-    alias, owner = settings.SESSION_CACHE_ALIAS, _owner(has_one_node)
+    alias = settings.SESSION_CACHE_ALIAS
+    owner = _owner(has_one_node)
     is_local = alias in _local_caches(has_one_node)
     if issubclass(store, cached_db.SessionStore) and (is_local or not has_one_node):
         # A replica that has not received the logout yet reads the session, and stores it in the cache again.

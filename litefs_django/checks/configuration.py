@@ -95,7 +95,8 @@ def check_backup_path(configured: LiteFSSettings) -> Iterator[CheckMessage]:
         return
     path = Path(unquote(urlsplit(configured.backup).path))
     for key, directory in (("MOUNT_PATH", configured.mount_path), ("DATA_PATH", configured.data_path)):
-        if (real := overlap(path, directory)) and real.is_relative_to(real_mount_path(directory)):
+        real = overlap(path, directory)
+        if real and real.is_relative_to(real_mount_path(directory)):
             yield Error(
                 f'LITEFS["BACKUP"]: {configured.backup!r} is in LITEFS["{key}"] {str(directory)!r}.',
                 hint="Choose a directory on another disk, or object storage.",

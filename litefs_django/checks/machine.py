@@ -99,7 +99,8 @@ def check_port(configured: LiteFSSettings) -> Iterator[CheckMessage]:
     problem = bind_problem(host, port)
     if problem is None:
         return
-    message, hint = f"{problem.strerror}.", 'Set "ADDRESS" to an address or host name of this machine.'
+    message = f"{problem.strerror}."
+    hint = 'Set "ADDRESS" to an address or host name of this machine.'
     if problem.errno == errno.EADDRINUSE:
         listener = find_listener(configured)
         if listener is None or listener.is_ours:

@@ -208,7 +208,8 @@ class _RawReader(io.RawIOBase):
 
     def _current_chunk(self) -> tuple[int, bytes]:
         """Return the start and the content of the chunk at the current position."""
-        position, rows = self._position, self._file.chunks
+        position = self._position
+        rows = self._file.chunks
         kept = read_ahead.take(self._key)  # the last one that was read, and those after it
         chunks = [(start, content) for start, content in kept if position < start + len(content)]
         if kept and kept[-1][0] + len(kept[-1][1]) == position:

@@ -74,7 +74,9 @@ def _respond(
         # Prevent the browser from guessing another content type, such as HTML.
         "X-Content-Type-Options": "nosniff",
     }
-    start, stop, status = 0, size, 200
+    start = 0
+    stop = size
+    status = 200
     if request.headers.get("If-Range", headers["ETag"]) == headers["ETag"] and (found := _find_range(request, stop)):
         start, stop = found
         if start >= stop:

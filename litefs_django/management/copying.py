@@ -226,12 +226,14 @@ def attach(reader: DatabaseWrapper, path: Path) -> Iterator[tuple[sqlite3.Cursor
     with ExitStack() as stack:
         connection = reader.connection
         connection.setup.is_custom = True  # prevents reuse
-        cursor, schema = sqlite3.Cursor(connection), _SCHEMA
+        cursor = sqlite3.Cursor(connection)
+        schema = _SCHEMA
         try:
             cursor.execute(f"ATTACH ? AS {schema}", [_uri(path, "mode=ro")])
         except sqlite3.Error:
             # SQLite cannot attach a database with a view on "main.table", or in another encoding.
-            cursor, schema = stack.enter_context(closing(open_plain_file(path, "mode=ro"))).cursor(), "main"
+            cursor = stack.enter_context(closing(open_plain_file(path, "mode=ro"))).cursor()
+            schema = "main"
         yield cursor, schema
 
 

@@ -27,7 +27,8 @@ def make_directory(database: DatabaseWrapper, command: str, on_replica: str) -> 
             f"LiteFS is not mounted at {database_file.settings.mount_path}: {database_file.mount.missing_hint()}"
         )
     if not database_file.mount.is_primary(database_file.path.name):
-        this, primary = database_file.settings.cluster.this_name, database_file.as_not_primary_error().primary
+        this = database_file.settings.cluster.this_name
+        primary = database_file.as_not_primary_error().primary
         where = f"The primary is {primary.name!r} ({primary.url or primary.address})." if primary else "None is known."
         raise CopyError(f"{this!r} is not the primary. {where} {on_replica}")
     directory = database_file.settings.data_path / "replaced"

@@ -81,7 +81,8 @@ class ResumableMigrate(migrate.Command):
         if self._running is None:
             return ""
         migration, steps = self._running
-        failure, database = f"Migration {migration} failed: {error}", connections[self._connection.alias]
+        failure = f"Migration {migration} failed: {error}"
+        database = connections[self._connection.alias]
         if self._is_committed:
             return f"{failure}\nIt was applied, and the error came after its commit."
         if found := progress.unfinished(database).get(str(migration)):

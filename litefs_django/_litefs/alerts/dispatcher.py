@@ -60,7 +60,8 @@ class Dispatcher:
 
     def take_heartbeat(self, view: View, now: float) -> bool:
         """Return True if this node must request HEARTBEAT_URL now."""
-        channel, reported = self._channels.get(HEARTBEAT_CHANNEL), self._ledger.of_kind("open")
+        channel = self._channels.get(HEARTBEAT_CHANNEL)
+        reported = self._ledger.of_kind("open")
         if channel is None or channel.is_busy or view.primary is None:
             return False
         if now < max(self._ready_at, channel.tried_at + times.HEARTBEAT - times.INTERVAL / 2):

@@ -99,7 +99,8 @@ class Tracker:
     def _end(self, now: float) -> None:
         overdue = {}
         for key, entry in self._ledger.of_kind("open").items():
-            if (calm := now - max(entry.seen_at, self._hidden_at.get(key, self._started_at))) > 0:
+            calm = now - max(entry.seen_at, self._hidden_at.get(key, self._started_at))
+            if calm > 0:
                 overdue[key] = calm - times.damped(times.CALM, entry.returns)
         # Wait a little for the other problems of the same event.
         if any(-times.CALM < each < 0 for each in overdue.values()) and max(overdue.values()) < times.CALM:

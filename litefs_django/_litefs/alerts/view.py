@@ -83,7 +83,8 @@ def make_view(facts: Facts) -> View:
 
     problems: dict[str, Problem] = {}
     for problem in find_problems(facts):
-        first = problems.get(key := key_of(problem))
+        key = key_of(problem)
+        first = problems.get(key)
         problems[key] = replace(first, message=f"{first.message} {problem.message}") if first else problem
     for name in sorted(young):  # a node in a crash loop may be up at each check
         restart = Rule.NODE_DOWN.problem(f"{name}: litefs_run has just started again.", name)

@@ -28,7 +28,8 @@ class WatchConfig:
 
 def write_config(settings: LiteFSSettings, command: Sequence[str]) -> None:
     """Write the file, readable only for its owner. Remove it if alerts are off."""
-    path, alerts = settings.run_path / _NAME, settings.alerts
+    path = settings.run_path / _NAME
+    alerts = settings.alerts
     if alerts is None or not (alerts.channels or alerts.heartbeat_url):
         path.unlink(missing_ok=True)
         return

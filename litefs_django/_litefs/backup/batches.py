@@ -77,11 +77,14 @@ class BatchReader:
 
         Transactions of the Unix second `current` are left out, because more of them may follow.
         """
-        last, first, pages = self.last, None, dict[int, bytes]()
+        last = self.last
+        first = None
+        pages = dict[int, bytes]()
         while (header := self._following(last)) is not None and header.time // SECOND != current:
             if last.last == until or (first and not self._is_together(first, header)):
                 break
-            file, limit = self._ltx / file_name(header.last), _MAX_SIZE // header.page_size
+            file = self._ltx / file_name(header.last)
+            limit = _MAX_SIZE // header.page_size
             # Another page size means a new database with the same name.
             if header.page_size != last.page_size or self._is_broken(header.last):
                 self._skipped = header.last
@@ -98,7 +101,8 @@ class BatchReader:
             if header.size < last.size:  # the last pages are lost, also if the database grows again
                 pages = {number: page for number, page in pages.items() if number <= header.size}
             pages |= changed
-            first, last = first or header, header
+            first = first or header
+            last = header
         if first is None:
             return None
         size = max_size(len(pages), last.page_size)
@@ -111,7 +115,8 @@ class BatchReader:
 
     def _finish(self, first: Header, last: Header, current: int | None) -> StoredHeader:
         begin = time_of(first, self.floor)
-        end, following = time_of(last, begin), self._following(last)
+        end = time_of(last, begin)
+        following = self._following(last)
         next_second = following.time // SECOND if following else current
         self.last, self.floor = last, end
         ends_second = next_second is not None and end // SECOND < next_second

@@ -103,7 +103,8 @@ class Bucket:
         return bytes(self._repeating(lambda: obstore.get_range(client, path, start=start, end=end), path))
 
     def _repeating(self, request: Callable[[], T], path: str | None = None) -> T:
-        began, pause = time.monotonic(), 0.0
+        began = time.monotonic()
+        pause = 0.0
         while True:
             try:
                 with self._errors(path):
@@ -115,13 +116,15 @@ class Bucket:
                     raise
                 if not pause:
                     logger.warning("%s. Retrying for %g s.", str(error).rstrip("."), patience)
-            time.sleep(pause := min(2 * pause or 0.25, 4.0))
+            pause = min(2 * pause or 0.25, 4.0)
+            time.sleep(pause)
 
     def write(self, path: str, content: Iterable[bytes], size: int, time: float | None = None) -> None:
         attributes = None
         if time is not None:
             attributes = {_TIME[urlsplit(self._url).scheme]: datetime.fromtimestamp(time, UTC).isoformat()}
-        start, rest = bytearray(), iter(content)
+        start = bytearray()
+        rest = iter(content)
         for chunk in rest:
             start += chunk
             if len(start) >= PART_SIZE:
@@ -234,7 +237,8 @@ def _connect(url: str, *, timeout: int, with_checksums: bool) -> ObjectStore:
     parts = urlsplit(url)
     parameters = {name: values[-1] for name, values in parse_qs(parts.query).items()}
     endpoint = parameters.get("endpoint", "")
-    if (name := endpoint_variable(url)) and not re.fullmatch(r"https?://[!-~]+", os.environ[name]):
+    name = endpoint_variable(url)
+    if name and not re.fullmatch(r"https?://[!-~]+", os.environ[name]):
         raise BackupError(
             f"{url} has no endpoint, so {name} applies, and {os.environ[name]!r} is not a URL. Correct the variable, "
             "or add ?endpoint=https://... to the URL"

@@ -72,7 +72,8 @@ class Catalog:
             try:
                 return work()
             except DamagedBackup as error:
-                if (file := self._listed.get(error.path or "")) is None or file in self.unusable:
+                file = self._listed.get(error.path or "")
+                if file is None or file in self.unusable:
                     raise
                 if not isinstance(error, LateFile):
                     logger.warning("%s", error)
@@ -85,7 +86,8 @@ class Catalog:
     @cached_property
     def histories(self) -> list[History]:
         """Oldest first, without those in `lost`. The first one may be empty."""
-        starts, mark = {0: HistoryStart(0), **read_starts(self.store)}, self.mark
+        starts = {0: HistoryStart(0), **read_starts(self.store)}
+        mark = self.mark
         if mark is not None and mark.start is not None:
             starts[mark.history] = mark.start
         for snapshot in self.all_snapshots:
@@ -211,10 +213,12 @@ def connect(last: int, files: Sequence[StoredFile]) -> Iterator[StoredFile]:
     for file in sorted(files):
         if file.first > last + 1 and candidate is not None:
             yield candidate
-            last, candidate = best, None
+            last = best
+            candidate = None
         if file.first > last + 1:
             return
         if file.last > best:
-            best, candidate = file.last, file
+            best = file.last
+            candidate = file
     if candidate is not None:
         yield candidate

@@ -43,7 +43,8 @@ class ChecksumWatch:
 
     def is_broken(self, txid: int) -> bool:
         """Return True, once, if the transactions up to this one do not match its checksum."""
-        if (pages := self._pages) is None:
+        pages = self._pages
+        if pages is None:
             return False
         try:
             pages.advance(txid)

@@ -67,7 +67,8 @@ class DatabaseBackup:
         `current` is the present Unix second, at whose beginning this node has been the primary. Its transactions are
         left out. With None, all are stored, and nothing is confirmed.
         """
-        is_complete, is_idle = self._read(current), not self._uploads
+        is_complete = self._read(current)
+        is_idle = not self._uploads
         if not is_idle:
             self.owner.check()
             self._upload()
@@ -99,7 +100,8 @@ class DatabaseBackup:
     def _read(self, current: int | None) -> bool:
         """Add batches to the uploads. Return True if none is left."""
         while len(self._uploads) < _MAX_UPLOADS and sum(each.batch.size for each in self._uploads) < _MAX_MEMORY:
-            if (batch := self.reader.read(current)) is None:
+            batch = self.reader.read(current)
+            if batch is None:
                 return True
             self._uploads.append(_Upload(batch, is_stored=batch.pages is None))
         return False

@@ -62,7 +62,8 @@ class Directory:
 
     def write(self, path: str, content: Iterable[bytes], size: int, time: float | None = None) -> None:
         self._check_mounted()
-        target, temporary = self._path / path, self._path / _TEMPORARY / token_hex(8)
+        target = self._path / path
+        temporary = self._path / _TEMPORARY / token_hex(8)
         try:
             with self._errors():
                 _make_directory(temporary.parent)

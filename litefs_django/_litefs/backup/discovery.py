@@ -47,7 +47,8 @@ def why_absent(catalog: Catalog, at: float | None, keep: float) -> str:
                 raise  # it has had one
             return "its backup has no snapshot"
         time = math.inf if at is None else at * SECOND
-        if (first := catalog.header(catalog.all_snapshots[0]).time) > time:
+        first = catalog.header(catalog.all_snapshots[0]).time
+        if first > time:
             if any(each.end and first <= each.end.until - keep * SECOND for each in catalog.histories):
                 raise  # earlier ones may have expired
             return "its backup begins after that time"

@@ -88,7 +88,8 @@ class Job:
             self._primary_until = second * SECOND - 1
             self._set(replace(self._status, complete_at=second), None)
         else:
-            if (maintenance := self._maintenance) is not None:
+            maintenance = self._maintenance
+            if maintenance is not None:
                 maintenance.start()
             if self._running is None and time.monotonic() >= self._ended_at + self._pause:
                 self._running = self._storing.submit(self._step)
@@ -97,10 +98,12 @@ class Job:
 
     def _is_idle(self) -> bool:
         """Return True if a step would change nothing. This needs one system call, and no request."""
-        backup, status = self._backup, self._status
+        backup = self._backup
+        status = self._status
         if backup is None or self._maintenance is None or self._maintenance.has_failed or self._is_interrupted:
             return False
-        mark, last = backup.owner.mark, backup.last
+        mark = backup.owner.mark
+        last = backup.last
         is_due = backup.owner.is_heartbeat_due if last.size else time.monotonic() > self._ended_at + _DELETED_INTERVAL
         if is_due or status.error or backup.needs_snapshot or mark.end is None:
             return False
@@ -166,7 +169,8 @@ class Job:
         """Store what is left. LiteFS's files still exist after it has stopped. Raise LiteFSError or OSError."""
         if self._running is not None:
             self._running.result()
-        backup, maintenance = self._backup, self._maintenance
+        backup = self._backup
+        maintenance = self._maintenance
         if backup is None:
             return
         if maintenance is not None:
@@ -190,7 +194,8 @@ class Job:
         self._primary_until = began * SECOND - 1
         if self._backup is None or self._maintenance is None:
             self._backup, self._maintenance = self._take_over()
-        backup, owner = self._backup, self._backup.owner
+        backup = self._backup
+        owner = self._backup.owner
         is_complete = backup.store_new(began)
         if self._cluster.nodes != owner.mark.nodes:
             owner.update(nodes=self._cluster.nodes)
@@ -250,6 +255,8 @@ class _MaintenanceRuns:
 
     def error(self) -> BackupError | None:
         """Return the current error. Raise Conflict if the backup has to be taken over again."""
-        if (last := self.last).done():
+        last = self.last
+        if last.done():
             last.result()
-        return BackupError(text) if (text := self._maintenance.error) else None
+        text = self._maintenance.error
+        return BackupError(text) if text else None

@@ -107,7 +107,9 @@ def encode(header: StoredHeader, pages: Iterable[Page]) -> Iterator[bytes]:
     )
     content = _with_crc(content[:_EXTENSION_AT] + _EXTENSION.pack(header.begin, header.term, header.ends_second))
     yield content
-    checksum, offset, index = crc64.go_iso(content), len(content), bytearray()
+    checksum = crc64.go_iso(content)
+    offset = len(content)
+    index = bytearray()
     for number, page in pages:
         start = _PAGE_HEADER.pack(number, 0)
         frame = lz4.frame.compress(page, content_checksum=True, store_size=False)
@@ -148,13 +150,18 @@ def _filled(content: bytes, chunks: Iterator[bytes], size: int) -> bytes:
 
 def _decode_pages(content: bytes, chunks: Iterator[bytes], page_size: int) -> Iterator[Page]:
     """A restore spends most of its time in this loop."""
-    crc, decompress, longest = crc64.go_iso, lz4.block.decompress, page_size + _OVERHEAD
-    checksum, at = crc(content[: HEADER.size]), HEADER.size
+    crc = crc64.go_iso
+    decompress = lz4.block.decompress
+    longest = page_size + _OVERHEAD
+    checksum = crc(content[: HEADER.size])
+    at = HEADER.size
     try:
         while True:
             if len(content) - at < longest:
-                content, at = _filled(content[at:], chunks, longest), 0
-            if (start := content[at : at + _PAGE_HEADER.size]) == _END_OF_PAGES:
+                content = _filled(content[at:], chunks, longest)
+                at = 0
+            start = content[at : at + _PAGE_HEADER.size]
+            if start == _END_OF_PAGES:
                 break
             (length,) = _BLOCK_SIZE.unpack_from(content, at)
             block = at + _BLOCK_SIZE.size
@@ -162,7 +169,8 @@ def _decode_pages(content: bytes, chunks: Iterator[bytes], page_size: int) -> It
             page = content[block:end] if length & _IS_UNCOMPRESSED else decompress(content[block:end], page_size)
             if len(page) != page_size:
                 raise FormatError("a page is incomplete")
-            checksum, at = crc(page, crc(start, checksum)), end + _FRAME_FOOTER_SIZE
+            checksum = crc(page, crc(start, checksum))
+            at = end + _FRAME_FOOTER_SIZE
             yield int.from_bytes(start[:4]), page
     except struct.error as error:
         raise FormatError("it is incomplete") from error
@@ -170,7 +178,8 @@ def _decode_pages(content: bytes, chunks: Iterator[bytes], page_size: int) -> It
         raise FormatError("a page cannot be decompressed") from error
     rest = content[at:]
     for chunk in chunks:  # in a damaged file, this can be most of it
-        checksum, rest = crc(rest[:-8], checksum), rest[-8:] + chunk
+        checksum = crc(rest[:-8], checksum)
+        rest = rest[-8:] + chunk
     if int.from_bytes(rest[-8:]) != crc(rest[:-8], checksum) | _CHECKSUM_FLAG:
         raise FormatError("its checksum is wrong")
 

@@ -85,7 +85,8 @@ class Maintenance:
         """Run the tasks that are due. Call this every second, in a thread of its own. Raise Conflict."""
         for task in self._tasks:
             self._owner.raise_if_stopped()
-            if (began := time.monotonic()) < task.due:
+            began = time.monotonic()
+            if began < task.due:
                 continue
             try:
                 task.run()
@@ -100,7 +101,8 @@ class Maintenance:
                 task.error, task.pause, task.due = "", 0.0, began + task.interval
 
     def _store_snapshot_if_due(self) -> None:
-        backup, now = self._backup, time.time()
+        backup = self._backup
+        now = time.time()
         self._follow_clock()
         if self._snapshot_at is None:
             self._snapshot_at = self._last_snapshot_time()
@@ -116,7 +118,9 @@ class Maintenance:
 
         If that was another node's clock, this one may be behind instead, and gets an hour to be corrected.
         """
-        reader, mark, now = self._backup.reader, self._owner.mark, int(time.time() * SECOND)
+        reader = self._backup.reader
+        mark = self._owner.mark
+        now = int(time.time() * SECOND)
         if reader.floor > now + MAX_SKEW and (
             reader.floor > self._first_floor or time.monotonic() > self._began + _HOUR
         ):
@@ -134,7 +138,8 @@ class Maintenance:
         floor = self._backup.reader.floor  # transactions that are stored during the copy are later than it
         with self._take_snapshot() as (taken, pages):
             header = stored_header(taken, time_of(taken, floor))
-            if isinstance(last := self._backup.last, StoredHeader) and last.last == header.last:
+            last = self._backup.last
+            if isinstance(last, StoredHeader) and last.last == header.last:
                 header = replace(header, ends_second=last.ends_second and last.time // SECOND == header.time // SECOND)
             self._backup.record.prepare_upload(header.last)
             for attempt in range(1, _UPLOAD_ATTEMPTS + 1):
@@ -153,7 +158,8 @@ class Maintenance:
         takeovers = [each for each in mark.takeovers if each.term > 1 or each.after]
         if self._checked is None or not takeovers:
             return
-        is_last_time, after = time.monotonic() > self._began + LATE_UPLOADS, min(each.after for each in takeovers)
+        is_last_time = time.monotonic() > self._began + LATE_UPLOADS
+        after = min(each.after for each in takeovers)
         for level in (0, SNAPSHOTS):
             files = self._store.files(level, mark.history, start=after + 1)
             files = [file for file in files if file.last > after and file not in self._checked]
@@ -198,7 +204,8 @@ class Maintenance:
 
     def _check_chain(self) -> None:
         """Ask for a snapshot if a file is gone that the last stored transaction needs."""
-        last, catalog = self._backup.last.last, Catalog(self._store)
+        last = self._backup.last.last
+        catalog = Catalog(self._store)
         history = replace(catalog.histories[-1], parent=None)
         ends = catalog.files(history, SNAPSHOTS)[-1:]
         ends += catalog.follow(history, ends[0].last).files if ends else []

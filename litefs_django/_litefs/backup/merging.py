@@ -62,13 +62,16 @@ class Merger:
     def _fill_gaps(self, files: Sequence[StoredFile], target: int) -> bool:
         """Store missing transactions again. Return True if there were any."""
         gaps: list[tuple[int, int, StoredFile | None]] = []
-        last, previous = self._merged[1], None
+        last = self._merged[1]
+        previous = None
         for file in (*sorted(files), None):
             first = file.first if file else target + 1
-            if first > (last := max(last, self._backup.skipped)) + 1:
+            last = max(last, self._backup.skipped)
+            if first > last + 1:
                 gaps.append((last + 1, first - 1, previous))
             if file is not None and file.last > last:
-                last, previous = file.last, file
+                last = file.last
+                previous = file
         for first, last, previous in gaps:
             self._repair(first, last, previous, f"{self._store.url} lacks the transactions {first:x} to {last:x}.")
         return bool(gaps)
@@ -127,7 +130,8 @@ class Merger:
             is_other = previous and header.first == previous.last + 1 and header.before != previous.after
             if is_other or is_late(header, self._backup.owner.mark.takeovers):
                 raise DamagedBackup(f"{file} in {self._store.url} is from a former primary.", file.path)
-        first, last = opened[0][0], opened[-1][0]
+        first = opened[0][0]
+        last = opened[-1][0]
         header = replace(last, first=first.first, before=first.before, begin=first.begin if first.term else 0)
         self._backup.owner.check()
         self._backup.owner.write(level, header, partial(merge, opened), 2 * sum(file.size for file in files))

@@ -39,13 +39,17 @@ def _describe(catalog: Catalog, history: History) -> RestorableRange | None:
     snapshots = _snapshots(catalog, history)
     if not snapshots:
         return None
-    top, newest, size, gaps = snapshots[0], 0, 0, []
+    top = snapshots[0]
+    newest = 0
+    size = 0
+    gaps = []
     for after, until, files in _days(catalog, history, snapshots):
         beginning = {file.first: file for file in sorted(files, key=lambda file: -file.level)}
         for file in sorted(files, key=lambda file: (file.last, file.level)):
             if not after < file.last <= until:
                 continue
-            newest, size = file.last, size + file.size * _is_own(file, history)
+            newest = file.last
+            size = size + file.size * _is_own(file, history)
             if file.first <= top.last + 1 <= file.last:
                 if file.level:  # level 0 does not reach this file
                     gaps += _gap(catalog, top, beginning.get(top.last + 1), file)
@@ -90,7 +94,8 @@ def _days(
 
 def _gap(catalog: Catalog, before: StoredFile, next_: StoredFile | None, after: StoredFile) -> list[tuple[int, int]]:
     """Return the times between two files, if a second ends there. `next_` begins right after the first one."""
-    start, stop = catalog.header(before).until, catalog.header(after).time
+    start = catalog.header(before).until
+    stop = catalog.header(after).time
     if next_ is not None:
         start = max(start, catalog.header(next_).begin - 1)
     return [(start, stop)] if (start + 1) // SECOND < stop // SECOND else []

@@ -98,7 +98,8 @@ def _try_plan(catalog: Catalog, history: History, time: int | None) -> Plan:
 
 def _follow(catalog: Catalog, history: History, time: int | None) -> tuple[StoredFile, StoredFile | None, Chain]:
     """Return the last snapshot up to this time, the earliest one after it, and the files that continue the first."""
-    following, limit = None, None
+    following = None
+    limit = None
     for snapshot in reversed(catalog.files(history, SNAPSHOTS)):
         taken = catalog.header(snapshot).time
         if time is None or taken <= time:
@@ -107,7 +108,8 @@ def _follow(catalog: Catalog, history: History, time: int | None) -> tuple[Store
             following = snapshot
         if taken > time + _COPY_TIME:
             limit = snapshot.last + 1
-    url, damaged = catalog.store.url, [file for file in catalog.damage_after(history, 0) if file.level == SNAPSHOTS]
+    url = catalog.store.url
+    damaged = [file for file in catalog.damage_after(history, 0) if file.level == SNAPSHOTS]
     if damaged:
         raise _NoSnapshot(str(catalog.unusable[damaged[0]]))
     if not catalog.all_snapshots:
@@ -142,7 +144,8 @@ def _with_nearest(
     error: NotInBackup, catalog: Catalog, history: History, time: int | None, *, is_named: bool
 ) -> NotInBackup:
     histories = [history] if is_named else catalog.histories
-    before, after = error.before, None
+    before = error.before
+    after = None
     for earlier in reversed(histories[: histories.index(history)]):
         if before is None:
             try:

@@ -18,7 +18,8 @@ _MARK = "litefs_django.json"
 _CLAIM = "litefs_django.claim.json"
 _HISTORIES = "histories"
 # Earlier versions accept only a mark of format 1. They can continue history 0, and would move all others to `lost`.
-_FIRST_VERSION, _VERSION = 1, 2
+_FIRST_VERSION = 1
+_VERSION = 2
 
 
 class End(NamedTuple):

@@ -85,7 +85,8 @@ def _restore(catalog: Catalog, target: Path, at: float | None, history: str | No
             offset = (number - 1) * page_size
             while page:  # a full disk accepts a part, and then raises
                 written = os.pwrite(database.fileno(), page, offset)
-                page, offset = page[written:], offset + written
+                page = page[written:]
+                offset = offset + written
         database.truncate(chosen.end.size * page_size)
     if chosen.end.size:
         leave_wal_mode(target)
@@ -94,11 +95,13 @@ def _restore(catalog: Catalog, target: Path, at: float | None, history: str | No
 
 def read_database(catalog: Catalog, plan: Plan, report: Report, part_size: int = _PART_SIZE) -> Iterator[Page]:
     """Yield each page of the database once, in any order. Raise BackupError, at the latest after the last page."""
-    store, files = catalog.store, plan.files[::-1]
+    store = catalog.store
+    files = plan.files[::-1]
     if not plan.end.after:
         raise BackupError(f"{files[0]} was not written by litefs-django. Restore it with `litestream restore`.")
     parts = _download(store, files, report, part_size)
-    checksum, size = EMPTY, plan.end.size
+    checksum = EMPTY
+    size = plan.end.size
     is_known = bytearray(size + 1)
     for file in files:
         catalog.watch(file)
@@ -117,7 +120,9 @@ def read_database(catalog: Catalog, plan: Plan, report: Report, part_size: int =
 
 def _download(store: BackupStore, files: Sequence[StoredFile], report: Report, part_size: int) -> Iterator[bytes]:
     """Yield the content of the files, in parts of this size."""
-    total, done, requested = sum(file.size for file in files), 0, 0
+    total = sum(file.size for file in files)
+    done = 0
+    requested = 0
     parts = deque(
         (file.path, start, min(file.size, start + part_size))
         for file in files

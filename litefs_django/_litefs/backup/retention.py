@@ -22,7 +22,8 @@ def delete_shortcuts(store: BackupStore) -> None:
 
 def delete_expired(store: BackupStore, keep: float) -> None:
     """Raise BackupError. Snapshots go first, so that an interruption leaves no moment that needs a deleted file."""
-    catalog, limit = Catalog(store), time.time() - keep
+    catalog = Catalog(store)
+    limit = time.time() - keep
     # Not more than two at once, so that a clock that is far ahead does not delete everything.
     old = catalog.avoiding_damage(partial(_snapshots_until, catalog, limit * SECOND))[:3]
     if not old:

@@ -46,7 +46,8 @@ def take_snapshot(litefs_url: str, database: str, ltx: Path, directory: Path) ->
     `ltx` is the directory with the database's transactions. Raise LiteFSApiError or OSError.
     """
     before = LtxFiles(ltx).last
-    if not (last := _transactions(ltx, before)[0]).size:  # LiteFS cannot export a deleted database
+    last = _transactions(ltx, before)[0]
+    if not last.size:  # LiteFS cannot export a deleted database
         yield replace(last, first=1, before=0), lambda: iter(())
         return
     connection = HTTPConnection(urlsplit(litefs_url).netloc, timeout=_TIMEOUT)
@@ -83,14 +84,16 @@ def _transactions(ltx: Path, txid: int) -> Sequence[Header]:
 
 def _check_space(directory: Path, headers: Sequence[Header]) -> None:
     """Raise NoSnapshot if the copy could fill the disk, which would stop LiteFS."""
-    size, free = headers[0].size * headers[0].page_size, free_space(directory)
+    size = headers[0].size * headers[0].page_size
+    free = free_space(directory)
     if free is not None and is_full(free - size):
         raise NoSnapshot(f"a snapshot needs {size / 1e6:,.0f} MB in {directory}, and {free / 1e6:,.0f} MB are free")
 
 
 def _copy_pages(response: HTTPResponse, page_size: int, copy: Any) -> tuple[int, int]:
     """Write LiteFS's copy. Return its size in pages, and LiteFS's checksum of it."""
-    number, checksum = 0, EMPTY
+    number = 0
+    checksum = EMPTY
     while len(page := response.read(page_size)) == page_size:
         number += 1
         copy.write(page)

@@ -84,7 +84,8 @@ class BackupStore:
         found = []
         for path, size, version in self.storage.files(directory + self._prefix.format(level), *bounds):
             if match := _NAME.fullmatch(path.rpartition("/")[2]):
-                first, last = int(match[1], 16), int(match[2], 16)
+                first = int(match[1], 16)
+                last = int(match[2], 16)
                 if history in (None, number := last >> _TXID_BITS):
                     found.append(StoredFile(first & _MAX_TXID, last & _MAX_TXID, level, number, size, path, version))
         return sorted(found, key=lambda file: (file.history, file.last, file.first))

@@ -105,7 +105,8 @@ class Successor:
 
     def _take_over(self, primary_since: float) -> DatabaseBackup:
         local = LtxFiles(self._ltx)
-        if (file := local.ending(local.last)) is None:
+        file = local.ending(local.last)
+        if file is None:
             raise BackupError(f"{self._ltx} contains no transactions.")
         newest = read_header(file)
         if self._record.memory.refusal:
@@ -142,7 +143,8 @@ class Successor:
 
     def _check(self, mark: Mark | None, found: _Comparison, newest: Header, *, has_all: bool) -> None:
         """Raise BackupError unless this node may take over now."""
-        url, permit = self._store.url, self._permit(mark, newest)
+        url = self._store.url
+        permit = self._permit(mark, newest)
         if found.last is not None and not found.last.after:
             raise BackupError(f'{url} contains the backup of another program. Set LITEFS["BACKUP"] to a new URL.')
         if permit is not None and permit.is_forced:
@@ -205,7 +207,8 @@ class Successor:
 
     def _refuse(self, mark: Mark | None, reason: str, *, needs_consent: bool = False) -> NoReturn:
         self._record.remember(refusal=reason, needs_consent=needs_consent)
-        if not (permit := self._record.permit()) or not permit.is_forced:  # an admin may just have granted that one
+        permit = self._record.permit()
+        if not permit or not permit.is_forced:  # an admin may just have granted that one
             self._record.revoke()
         is_rival = mark is not None and not _is_other(mark.cluster, self._cluster.cluster)
         if mark is not None and is_rival and time.monotonic() >= self._claimed_at + HEARTBEAT:
@@ -220,7 +223,9 @@ class Successor:
 
     def _continue(self, catalog: Catalog, found: _Comparison, local: LtxFiles, newest: Header) -> DatabaseBackup:
         """Continue the newest history; after a gap, with a snapshot."""
-        history, last, now = found.history, found.last, int(time.time())
+        history = found.history
+        last = found.last
+        now = int(time.time())
         recent = [each for each in history.takeovers if abs(now - each.at) < 2 * LATE_UPLOADS]
         mark = self._new_mark(catalog, found)
         mark = replace(
@@ -256,7 +261,8 @@ class Successor:
         return backup
 
     def _new_mark(self, catalog: Catalog, found: _Comparison) -> Mark:
-        cluster, former = self._cluster, catalog.mark or Mark(node="", cluster=None, token="")
+        cluster = self._cluster
+        former = catalog.mark or Mark(node="", cluster=None, token="")
         if former.uploading_at is not None:
             logger.warning("%s: %s.", self._store.url, UNFINISHED_UPLOAD)
         terms = [former.term, found.last.term if found.last else 0, *(each.term for each in found.history.takeovers)]
@@ -338,7 +344,8 @@ def _find_shared(catalog: Catalog, history: History, local: LtxFiles) -> StoredH
     snapshots = [file for file in catalog.files(history, SNAPSHOTS) if file.last <= local.last][-1:]
     files = catalog.files(history, 0, snapshots[0].last, local.last) if snapshots else []
     for file in reversed([*snapshots, *(file for file in files if file.last <= local.last)]):
-        if (checksum := local_checksum(local, file.last)) is None:
+        checksum = local_checksum(local, file.last)
+        if checksum is None:
             break
         if catalog.header(file).after == checksum:
             return catalog.header(file)

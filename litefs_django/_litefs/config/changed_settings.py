@@ -32,7 +32,8 @@ def as_text(settings: LiteFSSettings) -> dict[str, str]:
 def changes(before: Mapping[str, str], now: Mapping[str, str]) -> Iterator[str]:
     """Yield the differences between two results of `as_text`, for example `LITEFS["LEASE_TTL"] (3.0, now 5.0)`."""
     for key in sorted(before.keys() | now.keys()):
-        old, new = before.get(key, _DIGEST), now.get(key, _DIGEST)
+        old = before.get(key, _DIGEST)
+        new = now.get(key, _DIGEST)
         if old != new:
             yield key if _DIGEST in old + new else f"{key} ({old}, now {new})"
 

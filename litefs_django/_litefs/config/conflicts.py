@@ -71,7 +71,8 @@ def _check_ports(settings: LiteFSSettings) -> Iterator[SettingProblem]:
 
 
 def _check_primary(settings: LiteFSSettings) -> Iterator[SettingProblem]:
-    mode, primary = settings.leader_election, settings.cluster.primary
+    mode = settings.leader_election
+    primary = settings.cluster.primary
     if settings.has_fixed_primary and primary is None:
         yield SettingProblem("E005", 'LITEFS["PRIMARY"]', "is missing.", 'Write the name of one of LITEFS["NODES"].')
     elif not settings.has_fixed_primary and primary is not None:
@@ -138,7 +139,8 @@ def _check_witnesses(settings: LiteFSSettings) -> Iterator[SettingProblem]:
 
 def _check_priorities(settings: LiteFSSettings) -> Iterator[SettingProblem]:
     for node in settings.cluster.nodes:
-        setting, value = f'LITEFS["NODES"]["{node.name}"]["PRIORITY"]', f"is {node.priority}"
+        setting = f'LITEFS["NODES"]["{node.name}"]["PRIORITY"]'
+        value = f"is {node.priority}"
         if node.priority == DEFAULT_PRIORITY:
             continue
         if settings.has_fixed_primary:
@@ -159,7 +161,8 @@ def _check_priorities(settings: LiteFSSettings) -> Iterator[SettingProblem]:
 
 
 def _check_synchronous_mode(settings: LiteFSSettings) -> Iterator[SettingProblem]:
-    mode, setting = settings.synchronous_mode, 'LITEFS["SYNCHRONOUS_MODE"]'
+    mode = settings.synchronous_mode
+    setting = 'LITEFS["SYNCHRONOUS_MODE"]'
     if mode and not settings.supports_standby:
         yield SettingProblem(
             "E006",

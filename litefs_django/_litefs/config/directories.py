@@ -157,7 +157,9 @@ def _write_problem(directory: Path) -> str:
 
 def _followed(path: Path, stop: Path) -> Path:
     """Resolve symbolic links, except below `stop`."""
-    current, rest, links = Path("/"), list(path.parts[1:]), 0
+    current = Path("/")
+    rest = list(path.parts[1:])
+    links = 0
     while rest:
         current /= rest.pop(0)
         if current == stop:
@@ -170,7 +172,8 @@ def _followed(path: Path, stop: Path) -> Path:
         if links > _MAX_LINKS:
             break
         resolved = Path(os.path.normpath(current.parent / target))
-        current, rest = Path("/"), [*resolved.parts[1:], *rest]
+        current = Path("/")
+        rest = [*resolved.parts[1:], *rest]
     return current.joinpath(*rest)
 
 

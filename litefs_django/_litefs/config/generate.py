@@ -81,7 +81,8 @@ class ConfigGenerator:
         return self._litefs_address or NodeFile(self.settings.run_path).litefs_address() or "127.0.0.1:0"
 
     def _lease(self) -> dict[str, Any]:
-        cluster, consul = self.settings.cluster, self.settings.consul
+        cluster = self.settings.cluster
+        consul = self.settings.consul
         if self._is_raft:
             ttl = format_duration(self.settings.lease_ttl)
             consul_api = {"url": LEASE_URL, "key": LEASE_KEY, "ttl": ttl}

@@ -170,7 +170,8 @@ def service_urls(value: object) -> tuple[str, ...]:
 
 def split_urls(urls: str) -> list[str]:
     """Split at the spaces, commas and semicolons before a further URL. Otherwise, one service gets another's token."""
-    found, start = [], 0
+    found = []
+    start = 0
     for gap in _BETWEEN_URLS.finditer(urls):
         url = urls[start : gap.start()]
         if not _BUTTON_WITHOUT_LINK.search(url):

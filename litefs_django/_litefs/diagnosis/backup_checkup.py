@@ -30,7 +30,8 @@ from litefs_django._litefs.system.threads import run_in_thread
 _TIMEOUT = 10.0  # seconds for one step
 _SUBJECT = "backup"
 _HINT = "Check the URL, the credentials in the environment, and that a firewall lets this machine connect."
-_SMALL, _LARGE = "files/small", "files/large"
+_SMALL = "files/small"
+_LARGE = "files/large"
 _CONTENT = b"A test of litefs_check. It can be deleted."
 
 
@@ -38,7 +39,8 @@ def check_backup(settings: LiteFSSettings, cluster_id: str | None) -> list[Findi
     """Return what would prevent the backup. `cluster_id` is None before the node's first start."""
     url = settings.backup
     assert url is not None
-    name, directory = f'LITEFS["BACKUP"]: {redacted(url)}', None
+    name = f'LITEFS["BACKUP"]: {redacted(url)}'
+    directory = None
     if url.startswith("file:"):
         directory = Path(urlsplit(url).path)
         if not directory.is_dir():
@@ -102,7 +104,8 @@ def _check_access(storage: Storage, name: str, *, deletes: bool) -> Iterator[Fin
             hint = with_command(fix, DEPLOY) if fix in ENVIRONMENT_FIXES else fix
             yield Finding("error", _SUBJECT, f"{name}: cannot {what}: {reason}.", hint or _HINT)
             return
-    if (failure := _try(lambda: storage.delete([_SMALL, _LARGE]))) and deletes:
+    failure = _try(lambda: storage.delete([_SMALL, _LARGE]))
+    if failure and deletes:
         yield Finding("warning", _SUBJECT, f"{name}: cannot delete files: {failure[0]}.", DELETION_HINT)
 
 

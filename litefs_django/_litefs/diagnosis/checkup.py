@@ -50,10 +50,12 @@ _STOPPED = (Rule.NODE_DOWN, Rule.NO_PRIMARY, Rule.LEASE_UNKNOWN)
 def check_up(settings: LiteFSSettings) -> Iterator[Finding]:
     """Yield the state of each part of this node and of the cluster."""
     cluster = settings.cluster
-    generation, mount = NodeFile(settings.run_path).generation(), mount_state(settings.mount_path)
+    generation = NodeFile(settings.run_path).generation()
+    mount = mount_state(settings.mount_path)
     unresponsive_pid = supervisor_pid(settings.run_path) if generation is None else None
     with ThreadPoolExecutor(2) as pool:
-        listener, joining = pool.submit(find_listener, settings), pool.submit(_joining_problem, settings)
+        listener = pool.submit(find_listener, settings)
+        joining = pool.submit(_joining_problem, settings)
         facts = gather_facts(settings)
     state = LocalState(generation, mount, listener.result(), unresponsive_pid)
     facts = replace(facts, reports=[_without_foreign_litefs(report, settings, state) for report in facts.reports])
@@ -80,7 +82,8 @@ def check_up(settings: LiteFSSettings) -> Iterator[Finding]:
 def _cluster_id(data_path: Path, reports: Sequence[NodeReport]) -> str | None:
     """Return the id of this node's cluster; None before its first start."""
     with suppress(OSError):
-        if (own := read_cluster_id(data_path)) is not None:
+        own = read_cluster_id(data_path)
+        if own is not None:
             return own
     return next((report.info.cluster_id for report in reports if report.info and report.info.cluster_id), None)
 
@@ -104,7 +107,8 @@ def _joining_problem(settings: LiteFSSettings) -> str:
 
 def check_health(facts: Facts, state: LocalState) -> Iterator[Finding]:
     """Yield the problems of the cluster, and a summary for each subject that has none."""
-    problems, this = find_problems(facts), facts.settings.cluster.this_name
+    problems = find_problems(facts)
+    this = facts.settings.cluster.this_name
     if not state.is_running and not facts.answering:  # `check_supervisor` has said that this node is down
         problems = [each for each in problems if each.rule not in _STOPPED or each.node not in ("", this)]
     findings = [_as_finding(problem, facts, state) for problem in problems]
@@ -114,7 +118,8 @@ def check_health(facts: Facts, state: LocalState) -> Iterator[Finding]:
 
 
 def _as_finding(problem: Problem, facts: Facts, state: LocalState) -> Finding:
-    rule, is_here = problem.rule, problem.node == facts.settings.cluster.this_name
+    rule = problem.rule
+    is_here = problem.node == facts.settings.cluster.this_name
     if is_here and rule is Rule.NODE_DOWN:  # the checks of this machine have the cause, and its level
         is_expected = state.mount != "responds" or bool(state.listener and not state.listener.is_ours)
     elif is_here and rule is Rule.LEASE_UNKNOWN:

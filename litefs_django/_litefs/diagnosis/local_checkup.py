@@ -121,11 +121,14 @@ def check_supervisor(settings: LiteFSSettings, state: LocalState) -> Finding:
     if NodeFile(settings.run_path).is_forbidden:
         message = f"User {os.geteuid()} has no access to {settings.run_path}."
         return Finding("error", "supervisor", message, ACCESS_HINT)
-    if (pid := state.unresponsive_pid) is not None:
+    pid = state.unresponsive_pid
+    if pid is not None:
         if is_stopped(pid):
-            message, hint = f"litefs_run is suspended (process {pid}).", f"Run: kill -CONT {pid}"
+            message = f"litefs_run is suspended (process {pid})."
+            hint = f"Run: kill -CONT {pid}"
         else:
-            message, hint = f"litefs_run does not respond (process {pid}).", with_command("Restart it.", RESTART)
+            message = f"litefs_run does not respond (process {pid})."
+            hint = with_command("Restart it.", RESTART)
         return Finding("error", "supervisor", message, hint)
     if not state.is_running:
         command = "litefs_run --witness" if this.is_witness else "litefs_run -- COMMAND"
@@ -170,9 +173,11 @@ def check_mount(settings: LiteFSSettings, state: LocalState) -> Iterator[Finding
         process = f" (process {pid})" if pid is not None else ""
         yield Finding("ok", "mount", f"LiteFS responds on {path}{process}")
     elif state.mount == "hangs":
-        message, hint = f"LiteFS does not respond on {path}", "Kill its process: litefs_run restarts LiteFS."
+        message = f"LiteFS does not respond on {path}"
+        hint = "Kill its process: litefs_run restarts LiteFS."
         if pid is not None and is_stopped(pid):
-            message, hint = f"{message}: process {pid} is stopped", f"Run: kill -CONT {pid}"
+            message = f"{message}: process {pid} is stopped"
+            hint = f"Run: kill -CONT {pid}"
         yield Finding("error", "mount", f"{message}.", hint)
     elif state.mount == "stale":
         command = unmount_command(path) if shutil.which("fusermount3") else ("umount", "--lazy", "--", str(path))

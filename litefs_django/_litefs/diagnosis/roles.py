@@ -22,7 +22,8 @@ def role_reasons(supervisor: SupervisorStatus) -> dict[str, RoleReason]:
     primary = supervisor.node
     if lease is None or lease.holder != primary or primary not in lease.layout.priorities:
         return {}
-    layout, record = lease.layout, lease.in_sync or NO_RECORD
+    layout = lease.layout
+    record = lease.in_sync or NO_RECORD
     reasons = {name: _of_replica(name, primary, layout, record) for name in lease.reachable if name != primary}
     return {primary: _of_primary(primary, layout, supervisor), **reasons}
 

@@ -50,7 +50,8 @@ def backup_reports(facts: Facts) -> Iterator[BackupReport]:
     """Yield a report for each database if there is a backup. Without Raft, only the primary knows its state."""
     for name, supervisor in facts.supervisors.items() if facts.settings.backup else ():
         if supervisor.role == "primary" and supervisor.backup is not None:
-            statuses, uptime = parse(supervisor.backup), supervisor.uptime or 0.0
+            statuses = parse(supervisor.backup)
+            uptime = supervisor.uptime or 0.0
             now = supervisor.time or time.time()  # the times are of the primary's clock
             configured = [database.name for database in facts.settings.databases]
             for database in configured:

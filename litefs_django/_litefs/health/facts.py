@@ -53,7 +53,8 @@ class Facts:
 
 def gather_facts(settings: LiteFSSettings, timeout: float = 2.0, peers: Peers | None = None) -> Facts:
     """Return within twice `timeout` seconds, even if nodes do not answer. With `peers`, SECRET is not needed."""
-    peers, cluster = peers or peers_from_settings(settings), settings.cluster
+    peers = peers or peers_from_settings(settings)
+    cluster = settings.cluster
     relays = replace(peers, urls={node.name: node.relay_url for node in cluster.nodes})
     patience = timeout + 0.5  # a supervisor itself waits 1 s each for LiteFS and the lease process
     witness_clocks = {}  # they have no LiteFS to ask, and decide between two nodes with data
@@ -61,7 +62,8 @@ def gather_facts(settings: LiteFSSettings, timeout: float = 2.0, peers: Peers | 
     def ask_supervisor(name: str) -> SupervisorStatus:
         if name == cluster.this_name:
             return _read_own_status(settings, patience)
-        began, status = time.time(), ask_status(relays, name, patience)
+        began = time.time()
+        status = ask_status(relays, name, patience)
         if status.time and name not in peers.urls:
             witness_clocks[name] = status.time - time.time(), status.time - began
         return status

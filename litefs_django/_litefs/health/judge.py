@@ -31,7 +31,8 @@ def _lease_problems(facts: Facts) -> Iterator[Problem]:
         if status.lease is None and (status is facts.own or not status.error):
             reason = status.error or f"The lease process of {name} does not answer."
             yield Rule.LEASE_UNKNOWN.problem(f"The lease is unknown: {reason}", name)
-    if (lease := facts.lease) and lease.leader is None:
+    lease = facts.lease
+    if lease and lease.leader is None:
         message = f"No Raft leader (term {lease.term}), so no node can be primary. {lease.vote_status}"
         yield Rule.NO_MAJORITY.problem(message)
     elif lease and lease.members and 2 * len({*lease.members} & {*lease.reachable}) <= len(lease.members):
@@ -43,7 +44,8 @@ def _lease_problems(facts: Facts) -> Iterator[Problem]:
 
 
 def _voter_problems(facts: Facts) -> Iterator[Problem]:
-    if (lease := facts.lease) is None:
+    lease = facts.lease
+    if lease is None:
         return
     for name, reason in lease.refused.items():
         yield Rule.VOTER_REFUSED.problem(reason, name)

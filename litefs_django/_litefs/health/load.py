@@ -28,7 +28,8 @@ def overloaded_nodes(facts: Facts) -> list[str]:
 
 
 def load_problems(facts: Facts) -> Iterator[Problem]:
-    if not (names := overloaded_nodes(facts)):
+    names = overloaded_nodes(facts)
+    if not names:
         return
     total = add_up(facts.supervisor(name).overload for name in names)
     requests = f"{total.refused} request{'s' * (total.refused != 1)}"

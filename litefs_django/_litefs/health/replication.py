@@ -22,7 +22,8 @@ _NO_PRIMARY: dict[LeaderElectionMode, tuple[str, str | None]] = {
 
 
 def replication_problems(facts: Facts) -> Iterator[Problem]:
-    settings, reports = facts.settings, facts.reports
+    settings = facts.settings
+    reports = facts.reports
     for report in reports:
         if report.info is None:
             yield Rule.NODE_DOWN.problem(f"{report.name}: {report.error}", report.name)
@@ -72,7 +73,8 @@ def _named_primaries(facts: Facts) -> tuple[Collection[str | None], bool]:
     """Return the nodes that others consider the primary, and True if no other node can be."""
     if facts.settings.has_fixed_primary:
         return [facts.settings.cluster.primary], True
-    if (lease := facts.lease) is None:
+    lease = facts.lease
+    if lease is None:
         return [report.info.primary for report in facts.reports if report.info], False
     if lease.leader is not None:
         return [lease.holder], True
@@ -88,7 +90,8 @@ def _replica_problems(
         yield Rule.REPLICA_BEHIND.problem(f"{node} follows {followed}, but {primary.name} is primary.", node)
     yield from connection_problems(settings, node, followed, replica.lag)
     for name in sorted(primary.positions.keys() | replica.positions.keys()):
-        here, there = replica.positions.get(name), primary.positions.get(name)
+        here = replica.positions.get(name)
+        there = primary.positions.get(name)
         if here is None:
             yield Rule.REPLICA_BEHIND.problem(f"{name} is missing on {node}.", node)
         elif there is None:

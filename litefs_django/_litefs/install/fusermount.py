@@ -52,7 +52,8 @@ def main(arguments: list[str]) -> None:
 
 
 def _mount(directory: str, options: str) -> None:
-    if not (descriptor := os.environ.get("_FUSE_COMMFD", "")).isdigit():
+    descriptor = os.environ.get("_FUSE_COMMFD", "")
+    if not descriptor.isdigit():
         raise ValueError("$_FUSE_COMMFD is not a file descriptor: only LiteFS can run this")
     receiver = socket.socket(fileno=int(descriptor))
     try:

@@ -208,7 +208,8 @@ def ask_node(
             closing(host_names.create_connection((parts.hostname or "", parts.port or 0), timeout)) as connection,
             peers.identity.client_context(CONTROL).wrap_socket(connection) as server,
         ):
-            if (found := peer_name(server)) != name:
+            found = peer_name(server)
+            if found != name:
                 raise ConnectionError(f"connected to {found} instead")
             return _send_request(server, {"request": request, **arguments}, report)
     except (OSError, ValueError, KeyError) as error:

@@ -245,7 +245,8 @@ class LiteFSClient:
         connection.connect()
         if self._peer is not None:
             assert isinstance(connection.sock, ssl.SSLSocket)
-            if (found := peer_name(connection.sock)) != self._peer.name:
+            found = peer_name(connection.sock)
+            if found != self._peer.name:
                 raise ConnectionError(f"connected to {found} instead of {self._peer.name}")
 
     def _body(self, response: HTTPResponse, url: str, deadline: float) -> bytes:

@@ -75,7 +75,8 @@ def wait_for_address(settings: LiteFSSettings, report: Callable[[str], None]) ->
     Call `report` with the reason, and again when it changes. Return immediately for other problems, such as a port in
     use.
     """
-    node, reported = settings.cluster.this_node, ""
+    node = settings.cluster.this_node
+    reported = ""
     host = settings.relay_host if settings.has_relay else host_and_port(settings)[0]
     fix = f'correct LITEFS["NODES"]["{node.name}"]["ADDRESS"].'
     if settings.has_relay:
@@ -117,7 +118,8 @@ def find_listener(settings: LiteFSSettings) -> Listener | None:
 
 def check_litefs_port(settings: LiteFSSettings) -> None:
     """Raise SupervisorError with the name of the process that uses LiteFS's port. LiteFS does not log it."""
-    if (listener := find_listener(settings)) is not None:
+    listener = find_listener(settings)
+    if listener is not None:
         host, port = host_and_port(settings)
         raise SupervisorError(
             f'LITEFS["NODES"]["{settings.cluster.this_name}"]: LiteFS cannot listen on {host or "all addresses"}, port '

@@ -78,7 +78,8 @@ def write_atomically(path: Path, text: str) -> None:
 
     After `reserve_space`, the text is padded with spaces, and the write also works on a full disk.
     """
-    data, has_spare = text.encode(), exists(_spare_of(path))
+    data = text.encode()
+    has_spare = exists(_spare_of(path))
     try:
         # Padded, because this file becomes the spare at the next write on a full disk.
         _replace(path, data.ljust(RESERVED_SIZE) if has_spare else data)

@@ -13,7 +13,8 @@ from litefs_django._litefs.system.file_lock import has_green_threads
 
 # The number of the system call, on the architectures that LiteFS is built for. Both are little-endian.
 _NUMBER = {"x86_64": 202, "aarch64": 98}.get(platform.machine()) if sys.maxsize > 1 << 32 else None
-_WAIT, _WAKE = 0, 1
+_WAIT = 0
+_WAKE = 1
 _ALL = (1 << 31) - 1
 _WORD = 8  # bytes; the kernel compares the first four
 

@@ -227,7 +227,8 @@ class Launcher:
             node.show = True
         while True:
             for name, node in self._nodes.items():
-                if (code := node.take_exit_code()) is not None:
+                code = node.take_exit_code()
+                if code is not None:
                     self._console.note(f"{_last_lines(node)}{name} has ended ({nodes.exit_reason(code)}).")
                     self._publish()
             for name, action in self._workspace.requests():

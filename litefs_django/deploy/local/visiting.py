@@ -163,7 +163,8 @@ class _Visitor:
     def _get(self, url: str, headers: Mapping[str, str]) -> Response:
         """Thread-safe for static files."""
         parts = urlsplit(url)
-        if (name := static_name(unquote(parts.path))) is not None:
+        name = static_name(unquote(parts.path))
+        if name is not None:
             if find_static(name) is None:
                 self._not_found[url] = name
             return Response(404 if url in self._not_found else 200)

@@ -104,7 +104,8 @@ class Workspace:
     def request(self, name: str, action: str) -> None:
         """Let the launcher kill or start a node."""
         self.read()
-        (path := self.path / f"{name}.{action}").touch()
+        path = self.path / f"{name}.{action}"
+        path.touch()
         while exists(path):
             time.sleep(0.05)
             self.read()
@@ -113,7 +114,8 @@ class Workspace:
         """Yield each requested node and action. A request counts as done when the caller asks for the next one."""
         for name in NAMES:
             for action in ("kill", "start"):
-                if exists(path := self.path / f"{name}.{action}"):
+                path = self.path / f"{name}.{action}"
+                if exists(path):
                     yield name, action
                     path.unlink()
 

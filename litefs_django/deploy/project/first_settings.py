@@ -76,9 +76,12 @@ def _destinations(deploy: DeploySettings) -> set[tuple[str, bool]]:
 
 def settings_module(file: SettingsFile, first: FirstArguments, checkout: Loader, console: Console) -> str:
     """Return the text of the module."""
-    deploy, backup, module = replace(first.as_settings(), include=[]), first.backup_url(), _choose_module(file, first)
+    deploy = replace(first.as_settings(), include=[])
+    backup = first.backup_url()
+    module = _choose_module(file, first)
     console.note(f"The machines' settings extend {module}. To choose others, use --base-settings.")
-    environment, text = readable_variables(file.project / file.env_file), f"from {module} import *"
+    environment = readable_variables(file.project / file.env_file)
+    text = f"from {module} import *"
     loader = checkout.having(environment)
     loaded = loader.load_valid_settings(text, file.env_file)
     loader = loader.having(loaded.stand_ins)
@@ -156,7 +159,9 @@ def _debug_variable(loader: Loader, text: str, loaded: LoadedSettings) -> dict[s
 
 def _database_names(loaded: LoadedSettings, console: Console) -> dict[str, str]:
     """Return the file name of each database that gets the ENGINE, also if it replaces a server."""
-    own, local, names = loaded.values.get("DATABASES", {}), local_databases(), {}
+    own = loaded.values.get("DATABASES", {})
+    local = local_databases()
+    names = {}
     for alias, database in ({"default": {}} | own).items():
         engine = str(database.get("ENGINE", ""))
         if conf.uses_litefs(database):

@@ -126,7 +126,8 @@ class Loader:
         return loaded
 
     def load_valid_settings(self, text: str, env_file: str) -> LoadedSettings:
-        if (loaded := self.load_settings(text)).error:
+        loaded = self.load_settings(text)
+        if loaded.error:
             raise as_loading_error(f"{loaded.error}\nThe settings read their variables from {env_file}.")
         return loaded
 

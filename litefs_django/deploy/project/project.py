@@ -49,7 +49,8 @@ class Project:
 
     def matches(self, pattern: str) -> list[Path]:
         """Return the paths of an entry of INCLUDE."""
-        if os.path.exists(path := self.path(pattern)):
+        path = self.path(pattern)
+        if os.path.exists(path):
             return [path]
         return [self.path(name) for name in glob.glob(pattern, root_dir=self.directory, recursive=True)]
 
@@ -109,7 +110,8 @@ class Project:
     def written_paths(self) -> dict[str, Path]:
         """The directories and SQLite files into which the site seems to write, by their place in the settings."""
         replaced = (self.loaded.values.get("MEDIA_ROOT") or "", self.loaded.base.get("STATIC_ROOT") or "")
-        excluded, found = {*self._filled, *map(self.path, replaced), local_uploads()}, {}
+        excluded = {*self._filled, *map(self.path, replaced), local_uploads()}
+        found = {}
         for name, place, path in self.named_paths():
             parts = path.relative_to(self.root).parts
             if _NOT_WRITTEN.search(name) or path in excluded or _OF_JAVASCRIPT.intersection(parts):

@@ -78,7 +78,8 @@ class SettingsFile:
         for other in self.others():
             try:
                 theirs, their_settings = other.load(checkout)
-                domains, env_file = theirs.domains, theirs.env_file
+                domains = theirs.domains
+                env_file = theirs.env_file
                 backups = [their_settings.values["LITEFS"].get("BACKUP")]
             except DeployError:  # this computer may lack its packages or files, so any string in it counts
                 domains = backups = _STRING.findall(re.sub(r"(?m)^\s*#.*", "", other.text))
@@ -103,7 +104,8 @@ def choose_deployment(project: Path, name: str | None) -> SettingsFile:
     """Return the deployment that --deployment names, or that the settings of this command stand for."""
     if name is not None and not re.fullmatch(_NAME, name):
         raise DeployError(f"--deployment {name!r} is not valid. Use lower-case letters, digits and _, like staging.")
-    chosen, module = SettingsFile.read(project, name or PRODUCTION), settings.SETTINGS_MODULE or ""
+    chosen = SettingsFile.read(project, name or PRODUCTION)
+    module = settings.SETTINGS_MODULE or ""
     if not chosen.text or is_default_module(project, module):
         return chosen
     return _deployment_of(module, chosen, is_named=name is not None)
@@ -129,7 +131,8 @@ def check_variables(file: SettingsFile, loaded: LoadedSettings) -> None:
     """Raise DeployError if the settings read a variable that names another deployment, like DJANGO_ENV=staging."""
     others = {"staging", *(each.name for each in file.others())} - {file.name}
     for name in loaded.variables:
-        if (value := os.environ.get(name, "")).lower() in others:
+        value = os.environ.get(name, "")
+        if value.lower() in others:
             raise DeployError(
                 f"Cannot choose a deployment: {name}={value} does not select one. Nothing was changed.\n"
                 f"Add --deployment {file.name} or --deployment {value.lower()}."

@@ -65,7 +65,8 @@ def _trace(text: str, filename: str, base: str) -> dict[str, Any]:
 
     type(os.environ).__getitem__ = on_variable  # type: ignore[method-assign]
     sys.addaudithook(on_event)
-    before, failure = set(sys.modules), None
+    before = set(sys.modules)
+    failure = None
     namespace: dict[str, Any] = {"__name__": layout.SETTINGS_MODULE, "__file__": filename}
     namespace["__builtins__"] = vars(builtins) | {"__import__": import_and_copy}
     try:

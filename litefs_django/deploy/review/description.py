@@ -40,7 +40,8 @@ def describe(
     root: str, file: str, env_file: str, static_root: str | None, has_several_processes: bool = True
 ) -> dict[str, Any]:
     """`root` is the deployed directory, `file` the deployment's settings file, and `static_root` the site's own."""
-    litefs, copy = _online_settings(), Path(root)
+    litefs = _online_settings()
+    copy = Path(root)
     checks = _system_checks(len(litefs.cluster.data_nodes) == 1, has_several_processes)
     own: Any = settings
     deploy = parse_deploy_settings(json.loads(json.dumps({**own.LITEFS_DEPLOY, "ENV_FILE": env_file}, default=str)))
@@ -98,7 +99,8 @@ def cluster_warnings(*, has_one_node: bool, has_several_processes: bool) -> list
 
 
 def _site_fields(litefs: LiteFSSettings, copy: Path) -> dict[str, Any]:
-    asgi, media = getattr(settings, "ASGI_APPLICATION", None), Path(os.path.abspath(settings.MEDIA_ROOT or "/"))
+    asgi = getattr(settings, "ASGI_APPLICATION", None)
+    media = Path(os.path.abspath(settings.MEDIA_ROOT or "/"))
     extras = {"backup": litefs.backup, "prometheus": litefs.metrics, "alerts": litefs.alerts and litefs.alerts.urls}
     return {
         "node_settings": as_text(litefs) | mail_checks.alert_settings(litefs.alerts),

@@ -52,7 +52,8 @@ def _small_databases(shipped: LoadedSettings) -> dict[str, Path]:
 
 
 def _visit(project: Project, loader: Loader, temporary: Path, files: Mapping[str, Path]) -> Visited:
-    directory, deploy = Path(tempfile.mkdtemp(dir=temporary)), project.deploy
+    directory = Path(tempfile.mkdtemp(dir=temporary))
+    deploy = project.deploy
     try:
         for name, path in files.items():
             copy_database(path, directory / name)

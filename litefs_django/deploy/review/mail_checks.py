@@ -30,11 +30,13 @@ def check_mail(deploy: DeploySettings, file: str, senders: Sequence[str] = _SEND
     password = 'os.environ["EMAIL_PASSWORD"]'
     if settings.is_overridden("MAILERS"):  # type: ignore[misc]
         mailer: Mapping[str, Any] = own.MAILERS.get("default", {})
-        backend, host = mailer.get("BACKEND", _SMTP), mailer.get("OPTIONS", {}).get("host")
+        backend = mailer.get("BACKEND", _SMTP)
+        host = mailer.get("OPTIONS", {}).get("host")
         options = f'"host": "smtp.example.com", "port": 587, "use_tls": True, "username": "...", "password": {password}'
         lines = [f'MAILERS["default"] = {{"BACKEND": "{_SMTP}", "OPTIONS": {{{options}}}}}']
     else:
-        backend, host = own.EMAIL_BACKEND, own.EMAIL_HOST
+        backend = own.EMAIL_BACKEND
+        host = own.EMAIL_HOST
         lines = [f'EMAIL_BACKEND = "{_SMTP}"', 'EMAIL_HOST, EMAIL_PORT, EMAIL_USE_TLS = "smtp.example.com", 587, True']
         lines += [f'EMAIL_HOST_USER, EMAIL_HOST_PASSWORD = "...", {password}']
     rejected = [name for name in senders if is_rejected_sender(getattr(own, name))]

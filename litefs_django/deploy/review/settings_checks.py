@@ -45,7 +45,8 @@ class SettingsChecks:
         self._shipped = shipped
         self._copy = copy
         self._environment = environment
-        self._file, self._env_file = project.file, project.deploy.env_file
+        self._file = project.file
+        self._env_file = project.deploy.env_file
 
     def run(self, base: str) -> Iterator[Finding]:
         """`base` is the name of the site's own settings module."""
@@ -55,7 +56,8 @@ class SettingsChecks:
             yield from self._check_module(base)
             yield from self._check_debug()
             for name in ("SECRET_KEY", "STATIC_ROOT"):
-                if (old := self._shipped.base.get(name)) and old != self._shipped.values.get(name):
+                old = self._shipped.base.get(name)
+                if old and old != self._shipped.values.get(name):
                     yield from self._check_copies(name, old)
             yield from self._check_hosts(base)
             yield from self._check_replaced(base)
@@ -69,7 +71,9 @@ class SettingsChecks:
 
     def _check_sources(self) -> Iterator[Finding]:
         """Find the files and variables of this computer that the settings read, and the machines lack."""
-        project, shipped, here = self._project, self._shipped, self._project.loaded
+        project = self._project
+        shipped = self._shipped
+        here = self._project.loaded
         differing = [] if shipped.error else self._differing()
         if not shipped.error and not differing:
             return
@@ -101,7 +105,8 @@ class SettingsChecks:
             yield Finding(code, message, f"Add those that production needs to {self._env_file}.", lines)
 
     def _differing(self) -> list[str]:
-        here, shipped = self._project.loaded.values, self._shipped.values
+        here = self._project.loaded.values
+        shipped = self._shipped.values
         copy, root = (json.dumps(str(each))[1:-1] for each in (self._copy, self._project.root))
         texts = {name: json.dumps(shipped.get(name)) for name in {*here, *shipped} - {"SECRET_KEY"}}
         made_up = [json.dumps(each)[1:-1] for each in self._shipped.stand_ins.values() if each]
@@ -185,7 +190,8 @@ class SettingsChecks:
 
     def _check_replaced(self, module: str) -> Iterator[Finding]:
         """Name the values of the site's own settings that the machines do not get. Show none: they may be secrets."""
-        own, values = self._shipped.base, self._shipped.values
+        own = self._shipped.base
+        values = self._shipped.values
         places = [it for name in _COMPARED for it in _differences(name, own.get(name), values.get(name))]
         if places := list(filterfalse(_ALWAYS.fullmatch, places)):
             message = f"The machines replace or lack these values of {module}: {', '.join(places)}."
@@ -197,9 +203,11 @@ class SettingsChecks:
                 yield Finding("W117", message, f"If the machines need one, set it at the end of {self._file}.")
 
     def _check_local_urls(self) -> Iterator[Finding]:
-        variables, lines = {}, {}
+        variables = {}
+        lines = {}
         for name, place, text in self._shipped.texts():
-            if (local := _LOCAL_URL.fullmatch(text)) and not _ONLY_ALLOWS.search(name):
+            local = _LOCAL_URL.fullmatch(text)
+            if local and not _ONLY_ALLOWS.search(name):
                 url = f"https://{self._project.deploy.domains[0]}{(local['path'] or '').partition('?')[0]}"
                 if variable := next((it for it in self._shipped.variables if it in (place, f"DJANGO_{place}")), None):
                     variables[place] = f"{variable}={url}"

@@ -86,7 +86,8 @@ class Command(LiteFSCommand):
         if verify:
             with self.progress() as progress:
                 overview.verify(catalog, lambda path: progress.step(f"Reading {path}"))
-        if not (ranges := overview.overview(catalog)):
+        ranges = overview.overview(catalog)
+        if not ranges:
             self.stdout.write(f"{file}: no backup in {store.url}")
             return "Not all databases have a backup."
         mark = catalog.mark
@@ -143,14 +144,16 @@ class Command(LiteFSCommand):
         try:
             for file in reversed(files):  # the backup process begins the others after the first one
                 store = BackupStore(database_url(url, file))
-                record, former = NodeRecord(settings.data_path, file, store.url), read_mark(store)
+                record = NodeRecord(settings.data_path, file, store.url)
+                former = read_mark(store)
                 if former is not None and former.place == place_of(settings.data_path) and not record.memory.refusal:
                     self.log(f"{file}: this node already writes {store.url}.")
                 else:
                     granted[file] = record
                     record.grant(Permit(former.token if former else "", is_forced=True))
             for file, record in reversed(granted.items()):
-                where, deadline = database_url(url, file), time.monotonic() + _TAKEOVER_TIMEOUT
+                where = database_url(url, file)
+                deadline = time.monotonic() + _TAKEOVER_TIMEOUT
                 # The backup process removes the permit.
                 while record.permit() is not None:
                     if time.monotonic() > deadline:

@@ -61,7 +61,8 @@ def _check_choice_of_site(options: dict[str, Any]) -> None:
     """Refuse options that only seem to choose a site. Django accepts an abbreviated --settings, and ignores it."""
     if misplaced := [it for it in options["manage"] or () if re.match("--(deployment|sett(i|in|ings?)?)(=|$)", it)]:
         raise CommandError(f"Write {misplaced[0]} before `manage`, which passes all later arguments to its command.")
-    if (module := options["settings"]) not in (None, settings.SETTINGS_MODULE):
+    module = options["settings"]
+    if module not in (None, settings.SETTINGS_MODULE):
         raise CommandError(
             f"This command runs with {settings.SETTINGS_MODULE}, not {module}. Write --settings in full, or use "
             "--deployment."

@@ -71,7 +71,8 @@ def _export(database: DatabaseWrapper, target: Path, progress: InterruptibleProg
     database_file = database.database_file
     name = f"database {database.alias!r} ({database_file.path.name})"
     if database_file.mount.device() is not None and not database_file.mount.has_file(database_file.path.name):
-        if (position := database_file.mount.position(database_file.path.name)) and position.is_deletion:
+        position = database_file.mount.position(database_file.path.name)
+        if position and position.is_deletion:
             raise CopyError(f"The {name} was deleted. litefs_restore can restore it from a backup.")
         raise CopyError(f"Node {database_file.settings.cluster.this_name!r} does not have {name} yet.")
     copying.connect(database)

@@ -68,7 +68,8 @@ class Command(LiteFSCommand):
             sys.exit(f"{name} has stopped. Try again." if code is None else code)
         if action == "manage":
             sys.exit(node_commands.run_on_primary(workspace, [options["name"], *options["arguments"]], _TIMEOUT))
-        workspace.request(name := options["node"], action)
+        name = options["node"]
+        workspace.request(name, action)
         if action == "kill":
             self._say_down(name)
         elif wait_for(lambda: answers(nodes[name].port, "/litefs/liveness"), _TIMEOUT, pause=0.1):

@@ -30,7 +30,8 @@ class Command(LiteFSCommand):
             self.stdout.write(self.style.SUCCESS(result))
             return
         status = ask_own_status(settings.run_path, _TIMEOUT)
-        if not (lease := status.lease):
+        lease = status.lease
+        if not lease:
             raise CommandError(
                 status.error or "The lease process of this node does not respond. See the output of litefs_run."
             )

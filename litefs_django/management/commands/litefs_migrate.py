@@ -248,7 +248,8 @@ class Command(LiteFSCommand):
                 problems.append(f"{cluster.this_name}: {reason}")
             elif doubt := evidence.find_doubt():
                 problems.append(f"{cluster.this_name}: {describe_doubt(database.alias, doubt)}")
-            if (txid := _txid(database)) is not None:
+            txid = _txid(database)
+            if txid is not None:
                 local.append(_LocalDatabase(database.database_file.path.name, txid, lacks_migrations=bool(reason)))
         unreachable = []
         peers = peers_from_settings(conf.get_settings())

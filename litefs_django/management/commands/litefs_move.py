@@ -52,7 +52,9 @@ class Command(BaseCommand):
         with old.execute_wrapper(_refuse_query):
             call_command("migrate", run_syncdb=True, skip_checks=False, interactive=False, verbosity=0)
         self._step = "listing the tables"
-        tables, sequences, rows = find_tables(old), set(), 0
+        tables = find_tables(old)
+        sequences = set()
+        rows = 0
         with connection.constraint_checks_disabled(), transaction.atomic():
             with protect_from_triggers(tables):
                 for table in tables:
@@ -99,9 +101,11 @@ def _draft() -> Iterator[None]:
         name = cursor.execute("PRAGMA database_list").fetchone()[2]
     if not name:
         raise CommandError('The "default" database is in memory. Set its NAME to a new file.')
-    file, settings = Path(name), dict(connection.settings_dict)
+    file = Path(name)
+    settings = dict(connection.settings_dict)
     is_on_litefs = getattr(connection, "is_on_litefs", False)
-    parent, prefix = conf.read().data_path if is_on_litefs else file.parent, f"{file.name}.unfinished-"
+    parent = conf.read().data_path if is_on_litefs else file.parent
+    prefix = f"{file.name}.unfinished-"
     connection.close()
     for stale in parent.glob(f"{glob.escape(prefix)}*"):  # of a process that was killed
         shutil.rmtree(stale, ignore_errors=True)

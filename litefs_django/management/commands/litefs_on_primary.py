@@ -26,7 +26,8 @@ class Command(LiteFSCommand):
     def handle(self, *, name: str, arguments: list[str], **options: object) -> None:
         refuse_litefs_on_windows()
         # The timers of litefs_deploy record the result, unless they find this file.
-        marker, is_primary = os.environ.pop("LITEFS_SKIPPED_FILE", ""), False
+        marker = os.environ.pop("LITEFS_SKIPPED_FILE", "")
+        is_primary = False
         try:
             is_primary = _is_primary(name)
         finally:

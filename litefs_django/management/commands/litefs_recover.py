@@ -114,7 +114,8 @@ class Command(LiteFSCommand):
         """Return True if this node has the database with more than the schema's page, or its deletion."""
         files = ltx_files(self._settings.data_path, file)
         with suppress(FileNotFoundError):  # a snapshot has replaced the file
-            return (last := files.ending(files.last)) is not None and read_header(last).size != 1
+            last = files.ending(files.last)
+            return last is not None and read_header(last).size != 1
         return False
 
     def _open(self, file: str) -> Catalog:

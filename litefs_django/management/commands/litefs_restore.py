@@ -37,7 +37,8 @@ class Command(LiteFSCommand):
         # This needs packages that only sites with a backup have.
         from litefs_django._litefs.backup.restore import restore
 
-        file, output = find_file(name), Path(output)
+        file = find_file(name)
+        output = Path(output)
         _check_output(output)
         with command_errors(f"{output} was not created."), self.progress() as progress:
             store = open_store(base, file)

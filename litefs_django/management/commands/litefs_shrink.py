@@ -52,7 +52,8 @@ class Command(LiteFSCommand):
         name = f"{database.alias!r} ({database.database_file.path.name})"
         with command_errors(_UNCHANGED):
             directory = replacing.make_directory(database, "litefs_shrink", "Run litefs_shrink there.")
-            if not (size := copying.database_size(database)):
+            size = copying.database_size(database)
+            if not size:
                 raise CommandError(f"Database {name} has no tables.")
             replacing.check_room(directory, _COPIES * size + replacing.wal_size(database), "litefs_shrink")
             if interactive and not confirm(
@@ -80,9 +81,11 @@ def _shrink(database: DatabaseWrapper, path: Path, progress: InterruptibleProgre
             raise CopyError("A program such as dbshell has written meanwhile. Run the command again.")
 
     def steps() -> tuple[int, int]:
-        first, pages = position(), page_count(database.connection)
+        first = position()
+        pages = page_count(database.connection)
         _compact(reader, path, progress)
-        if (used := path.stat().st_size // page_size) < pages:
+        used = path.stat().st_size // page_size
+        if used < pages:
             free_pages.append(path, page_size, pages)
             replacing.write_pages(database, path, buffer, progress, "Writing", partial(check_unchanged, first))
             if position() == first:
@@ -123,13 +126,17 @@ def _empty_wal(database: DatabaseWrapper, progress: InterruptibleProgress) -> No
 
 
 def _cut_off(database: DatabaseWrapper, page_size: int, used: int, progress: InterruptibleProgress) -> None:
-    file, lock = database.database_file, 1 + secrets.randbits(62)
-    name, litefs = file.path.name, LiteFSClient(ConfigGenerator(file.settings).local_url, _API_TIMEOUT)
-    if (position := file.mount.position(name)) is None:
+    file = database.database_file
+    lock = 1 + secrets.randbits(62)
+    name = file.path.name
+    litefs = LiteFSClient(ConfigGenerator(file.settings).local_url, _API_TIMEOUT)
+    position = file.mount.position(name)
+    if position is None:
         raise CopyError(f"{file.path} was removed.")
     stored = file.settings.data_path / "dbs" / name / "database"
     transaction = free_pages.cut_off(stored, page_size, used, position, partial(progress.step, "Shrinking"))
-    index, is_applying = f"{file.path}-shm", False
+    index = f"{file.path}-shm"
+    is_applying = False
     index_size = os.stat(index).st_size
     try:
         _lock(litefs, name, lock, progress)

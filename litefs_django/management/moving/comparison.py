@@ -21,7 +21,8 @@ from litefs_django.management.moving.tables import BATCH, ChangedValueError, Tab
 
 def compare(old: BaseDatabaseWrapper, table: Table) -> int:
     """Return the number of rows. Raise ChangedValueError or ValueError if the two databases differ."""
-    before, after = _count(old, table.old_name), _count(connection, table.name)
+    before = _count(old, table.old_name)
+    after = _count(connection, table.name)
     if before != after:
         raise ValueError(
             f"The old database has {before} rows, and SQLite has {after}. Stop everything that writes to the old "
@@ -35,11 +36,14 @@ def compare(old: BaseDatabaseWrapper, table: Table) -> int:
 def compare_values(old: BaseDatabaseWrapper, table: Table, other_alias: str) -> int:
     """Look up each old row in the other database. Return the number of rows, or raise ChangedValueError."""
     rows: QuerySet[Any] = QuerySet(table.model, using=old.alias).order_by("pk")
-    sides, count, rest = (rows, rows.using(other_alias).order_by()), 0, rows
+    sides = (rows, rows.using(other_alias).order_by())
+    count = 0
+    rest = rows
     names = ["pk", *(field.attname for field in table.fields.values())]
     with old.execute_wrapper(partial(_use_old_names, old, table)):
         for _ in range(0, _count(old, table.old_name), BATCH):
-            if not (keys := list(rest.values_list("pk", flat=True)[:BATCH])):
+            keys = list(rest.values_list("pk", flat=True)[:BATCH])
+            if not keys:
                 break
             try:
                 before, after = (_values(side.filter(pk__in=keys), names) for side in sides)
@@ -126,7 +130,8 @@ def _use_old_names(old: BaseDatabaseWrapper, table: Table, execute: Callable[...
     """Models take their names from the default database, which does not shorten them."""
     assert table.model is not None
     quote = old.ops.quote_name
-    name, old_name = quote(table.model._meta.db_table), quote(table.old_name)
+    name = quote(table.model._meta.db_table)
+    old_name = quote(table.old_name)
     for column, field in table.fields.items():
         sql = sql.replace(f"{name}.{quote(str(field.column))}", f"{old_name}.{quote(table.old_columns[column])}")
     return execute(sql.replace(f"FROM {name}", f"FROM {old_name}"), *rest)

@@ -66,7 +66,8 @@ def copy_rows(old: BaseDatabaseWrapper, table: Table) -> None:
     execute(f"DELETE FROM {quote(table.name)}")
     with closing(_read(old, table, columns)) as rows:
         for row in rows:
-            key, values = tuple(row[each] for each in by_key or columns), {}
+            key = tuple(row[each] for each in by_key or columns)
+            values = {}
             key = key[0] if len(key) == 1 else key
             for column, value in row.items():
                 try:
@@ -103,13 +104,15 @@ def copy_sequence(old: BaseDatabaseWrapper, table: Table) -> str | None:
             reader.execute(_MYSQL_LAST_ID, [table.old_name])
         elif old.vendor == "postgresql":
             reader.execute(_POSTGRESQL_SEQUENCE, [table.old_name, table.old_columns[table.key[0]]])
-            if (name := reader.fetchone()[0]) is None:
+            name = reader.fetchone()[0]
+            if name is None:
                 return None
             # After RESTART WITH or setval(..., false), last_value has not been used yet.
             reader.execute(f"SELECT last_value - (NOT is_called)::int FROM {name}")
         else:
             return None
-        if (last := int(reader.fetchone()[0] or 0)) > 0:
+        last = int(reader.fetchone()[0] or 0)
+        if last > 0:
             writer.execute("UPDATE sqlite_sequence SET seq = max(seq, %s) WHERE name = %s", [last, table.name])
             if not writer.rowcount:
                 writer.execute("INSERT INTO sqlite_sequence VALUES (%s, %s)", [table.name, last])

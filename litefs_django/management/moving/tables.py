@@ -77,7 +77,8 @@ def _show(value: object) -> str:
 def find_tables(old: BaseDatabaseWrapper) -> list[Table]:
     new_names = [each for each in connection.introspection.table_names() if each != "django_migrations"]
     names = _old_names(new_names, old.introspection.table_names(include_views=True), old)
-    models, tables = _models(), []
+    models = _models()
+    tables = []
     for name, old_name in names.items():
         with old.cursor() as reader, connection.cursor() as cursor:
             old_list = [each.name for each in old.introspection.get_table_description(reader, old_name)]
@@ -99,14 +100,16 @@ def find_tables(old: BaseDatabaseWrapper) -> list[Table]:
         fields = {column: field for column, field in fields.items() if column in columns}
         # An unmanaged model can declare a primary key that its table lacks.
         if model and not all(each in fields.values() for each in model._meta.pk_fields):
-            model, fields = None, {}
+            model = None
+            fields = {}
         tables.append(Table(name, old_name, columns, generated, key, model, fields, left_out))
     return tables
 
 
 def describe_left_out(old: BaseDatabaseWrapper, tables: list[Table], sequences: set[str | None]) -> Iterator[str]:
     """Yield a sentence for each object that was not copied. `sequences` are those that were."""
-    models, copied = _models(), {"django_migrations", *(table.old_name for table in tables)}
+    models = _models()
+    copied = {"django_migrations", *(table.old_name for table in tables)}
     with old.cursor() as reader, connection.cursor() as cursor:
         kinds = {"t": "Table", "v": "View"}  # a partition is copied with its table
         listed = old.introspection.get_table_list(reader)
@@ -135,7 +138,8 @@ def _models() -> dict[str, type[Model]]:
 
 def _old_names(names: list[str], old_names: list[str], old: BaseDatabaseWrapper) -> dict[str, str]:
     """Return the old name of each table or column that has one. Only SQLite has no limit on name length."""
-    found, limit = {}, old.ops.max_name_length()
+    found = {}
+    limit = old.ops.max_name_length()
     # MySQL ignores the case of columns, and with lower_case_table_names that of tables. It keeps double quotes.
     known = {strip_quotes(each).lower(): each for each in old_names} | {each: each for each in old_names}
     for name in names:

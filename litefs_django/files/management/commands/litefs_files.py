@@ -70,7 +70,8 @@ class Command(BaseCommand):
 
     def _copy(self, source: Storage, target: Storage, names: Mapping[str, str | None], verbosity: int) -> None:
         """Copy the files that the target does not have yet. `names` maps each to a known problem, or to None."""
-        copied, failed = 0, {}
+        copied = 0
+        failed = {}
         written = [router.db_for_write(MediaFile)] if isinstance(target, DatabaseStorage) else []
         try:
             with confirmed_reads(written), InterruptibleProgress(self.stdout, verbosity) as progress:
@@ -110,7 +111,8 @@ class Command(BaseCommand):
             for alias in _databases_with(model)
             for name in model._base_manager.using(alias).values_list(column, flat=True).iterator()
         }
-        keep, deleted = [*keep, f"{DELETED}*", *thumbnails.patterns()], 0
+        keep = [*keep, f"{DELETED}*", *thumbnails.patterns()]
+        deleted = 0
         for file in MediaFile.objects.filter(created__lt=now() - _MIN_AGE).order_by("pk"):
             name = file.name
             if name and (name in used or any(fnmatchcase(name, pattern) for pattern in keep)):
