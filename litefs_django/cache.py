@@ -38,9 +38,8 @@ class DatabaseCache(db.DatabaseCache):
         names = {self.make_and_validate_key(key, version): key for key in keys or ()}
         if not names:
             return {}
-        sql = (
-            f"SELECT cache_key, value FROM {{}} WHERE expires > %s AND cache_key IN ({', '.join(['%s'] * len(names))})"
-        )
+        placeholders = ", ".join(["%s"] * len(names))
+        sql = f"SELECT cache_key, value FROM {{}} WHERE expires > %s AND cache_key IN ({placeholders})"
         with connections[router.db_for_read(self.cache_model_class)].cursor() as cursor:
             rows = self._run(cursor, sql, timezone.now(), *names).fetchall()
         return {names.get(key): pickle.loads(base64.b64decode(value)) for key, value in rows}
@@ -108,8 +107,12 @@ class DatabaseCache(db.DatabaseCache):
 
     def _make_room(self, cursor: CursorWrapper) -> None:
         """Without a limit, remove only expired entries. Otherwise, 300 other visitors would reset a counter."""
-        self._run(cursor, "DELETE FROM {} WHERE expires <= %s", now := timezone.now())
-        if self._has_limit and (count := self._count(cursor)) > self._max_entries:
+        now = timezone.now()
+        self._run(cursor, "DELETE FROM {} WHERE expires <= %s", now)
+        if not self._has_limit:
+            return
+        count = self._count(cursor)
+        if count > self._max_entries:
             self._cull(cursor.db.alias, cursor, now, count)  # type: ignore[attr-defined]
 
     @property

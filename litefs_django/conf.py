@@ -59,8 +59,10 @@ def read() -> LiteFSSettings:
         hint = "Write LITEFS = {...} in the settings. LITEFS = {} makes this machine a cluster of one node."
         raise SettingsError([SettingProblem("E005", "LITEFS", "is missing.", hint)])
     found = parse_settings(settings.LITEFS, names)
-    if found.enabled and (problem := missing_extra(found)):
-        raise SettingsError([problem])
+    if found.enabled:
+        problem = missing_extra(found)
+        if problem:
+            raise SettingsError([problem])
     return found
 
 
@@ -157,7 +159,10 @@ def hide_alert_urls() -> None:
         return _SecretURL(value) if isinstance(value, str) and "://" in value else value
 
     configured: object = getattr(settings, "LITEFS", None)
-    if isinstance(configured, dict) and isinstance(alerts := configured.get("ALERTS"), Mapping):
+    if not isinstance(configured, dict):
+        return
+    alerts = configured.get("ALERTS")
+    if isinstance(alerts, Mapping):
         configured["ALERTS"] = {key: hidden(value) for key, value in alerts.items()}
 
 

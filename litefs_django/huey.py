@@ -225,7 +225,8 @@ class DatabaseHuey(huey.Huey):
             raise WorkerCrashed(f"{task.name} ({task.id})")
 
         if self._crashes[task.id] >= MAX_CRASHES:
-            task.execute, task.retries = fail, 0
+            task.execute = fail
+            task.retries = 0
         self.storage.mark_running(task.receipt)
         self.execute(task)
         self.ack(task)

@@ -43,7 +43,9 @@ def parse_moment(text: str, option: str = "--at", *, needs_date: bool = False, l
     now = datetime.now(UTC)
     if moment > now:
         raise CommandError(f"{typed} is in the future: it is {format_moment(now.timestamp(), local)} now.")
-    return moment + timedelta(milliseconds=int((found["fraction"] or "999").ljust(3, "0")[:3]))
+    fraction = found["fraction"] or "999"
+    milliseconds = int(fraction.ljust(3, "0")[:3])
+    return moment + timedelta(milliseconds=milliseconds)
 
 
 def _find_zone(found: re.Match[str], local: tzinfo) -> tzinfo:

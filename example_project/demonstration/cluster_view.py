@@ -191,7 +191,10 @@ class ClusterView:
         starting = {name for name, view in self.views.items() if view.fault == "starting" and not view.lock.locked()}
         with ThreadPoolExecutor() as pool:
             answers = {name: pool.submit(view.ask, totals) for name, view in self.views.items()}
-        reports = {name: report for name, answer in answers.items() if (report := answer.result())}
+        reports = {}
+        for name, answer in answers.items():
+            if report := answer.result():
+                reports[name] = report
         self._count = Count(totals, self._without_replaced_primary(reports))
         for name, report in self._count.reports.items():
             if name in starting and not self.views[name].lock.locked():

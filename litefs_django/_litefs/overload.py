@@ -47,7 +47,12 @@ def add_up(parts: Iterable[Overload]) -> Overload:
         for total, values in ((seconds, part.seconds_by_view), (hanging, part.hanging)):
             for view, value in values.items():
                 total.update({_clean_name(view): value})
-    return Overload(refused, dict((+seconds).most_common(_MAX_VIEWS)), dict((+hanging).most_common(_MAX_VIEWS)))
+    return Overload(refused, _largest(seconds), _largest(hanging))
+
+
+def _largest(by_view: Counter[str]) -> dict[str, int]:
+    positive = Counter({view: value for view, value in by_view.items() if value > 0})
+    return dict(positive.most_common(_MAX_VIEWS))
 
 
 def record(run_path: Path, refused: int, seconds_by_view: Mapping[str, float], hanging: Mapping[str, int]) -> None:

@@ -158,7 +158,12 @@ def check_init_commands(is_enabled: bool) -> Iterator[CheckMessage]:
     """Warn about PRAGMAs that have no effect on LiteFS (W011)."""
     for alias, database in conf.databases().items():
         statements = str(database.get("OPTIONS", {}).get("init_command", "")).split(";")
-        if ignored := [sql.strip() for sql in statements if (pragma := parse_pragma(sql)) and pragma.is_ignored]:
+        ignored = []
+        for sql in statements:
+            pragma = parse_pragma(sql)
+            if pragma and pragma.is_ignored:
+                ignored.append(sql.strip())
+        if ignored:
             yield Warning(
                 f'DATABASES["{alias}"]["OPTIONS"]["init_command"]: on LiteFS, {" and ".join(ignored)} '
                 f"{'has' if len(ignored) == 1 else 'have'} no effect.",

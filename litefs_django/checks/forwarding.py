@@ -73,7 +73,9 @@ def check_encryption(configured: LiteFSSettings) -> Iterator[CheckMessage]:
 
     for node in configured.cluster.data_nodes:
         url = urlsplit(node.url or "")
-        if url.scheme == "http" and (public := public_addresses(url.hostname or "")):
+        if url.scheme != "http":
+            continue
+        if public := public_addresses(url.hostname or ""):
             yield Warning(
                 f'LITEFS["NODES"]["{node.name}"]["URL"]: requests are forwarded without encryption to '
                 f"{', '.join(sorted(map(str, public)))}, a public address. Others can read passwords and cookies in "

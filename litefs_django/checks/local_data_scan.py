@@ -59,7 +59,10 @@ def _find_data_files() -> Iterator[CheckMessage]:
     names = {Path(database.get("NAME") or "") for database in settings.DATABASES.values()}
     seen = {path.absolute() for path in names.union(_database_files())}
     for origin, path in (*_paths_in_settings(), *_paths_beside_databases()):
-        if path.absolute() in seen or not (kind := _kind_of_data(path)):
+        if path.absolute() in seen:
+            continue
+        kind = _kind_of_data(path)
+        if not kind:
             continue
         seen.add(path.absolute())
         if kind == "SQLite database":
@@ -223,7 +226,8 @@ def _find_cron_jobs() -> Iterator[CheckMessage]:
     base = str(_base_directory())
     for crontab, line in _cron_lines():
         words = re.split(r"[\s'\";&|<>]+", line)
-        if base in line and (command := re.search(r"manage\.py +(?!litefs_)([a-z]\w*)", line)):
+        command = re.search(r"manage\.py +(?!litefs_)([a-z]\w*)", line)
+        if command and base in line:
             yield Warning(
                 f"{crontab} runs {command[0]!r} on this machine only. If it writes, it fails on a replica.",
                 hint=f"Install the line on all nodes, with: manage.py litefs_on_primary {command[1]}",

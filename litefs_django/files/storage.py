@@ -166,7 +166,8 @@ class StoredFile(File):  # type: ignore[type-arg]
         if not self.closed and mode == self.mode and not kwargs:
             self.seek(0)
             return self
-        self.mode, reader = mode, open_file(self._stored)
+        reader = open_file(self._stored)
+        self.mode = mode
         self.file = reader if mode == "rb" else io.TextIOWrapper(reader, **{"encoding": "utf-8", **kwargs})
         return self
 
@@ -224,10 +225,12 @@ class _RawReader(io.RawIOBase):
 
     def _read(self, rows: QuerySet[Chunk]) -> read_ahead.Chunks:
         is_large = self._file.size > _SMALL
-        if is_large and (found := direct_read.read(rows)):
-            return found
+        if is_large:
+            found = direct_read.read(rows)
+            if found:
+                return found
         found = [(start, bytes(content)) for start, content in rows.values_list("start", "content")]
-        if is_large and (database := connections[rows.db]).vendor == "sqlite":
+        if is_large and connections[rows.db].vendor == "sqlite":
             # The connection would keep 2 MB of these pages until the end of the download.
-            database.connection.execute("PRAGMA shrink_memory")
+            connections[rows.db].connection.execute("PRAGMA shrink_memory")
         return found

@@ -43,7 +43,10 @@ def serve(request: HttpRequest, name: str) -> HttpResponseBase:
 @conditional_page
 def _serve_from_disk(request: HttpRequest, name: str) -> HttpResponseBase:
     """Serve a file of the default storage, with the same protection."""
-    if ".." in name.split("/") or not os.path.isfile(path := Path(default_storage.path(name))):
+    if ".." in name.split("/"):
+        raise Http404
+    path = Path(default_storage.path(name))
+    if not os.path.isfile(path):
         raise Http404
     status = path.stat()
     return _respond(request, name, status.st_size, f"{status.st_size}-{status.st_mtime}", lambda: path.open("rb"))
@@ -77,8 +80,10 @@ def _respond(
     start = 0
     stop = size
     status = 200
-    if request.headers.get("If-Range", headers["ETag"]) == headers["ETag"] and (found := _find_range(request, stop)):
-        start, stop = found
+    is_unchanged = request.headers.get("If-Range", headers["ETag"]) == headers["ETag"]
+    byte_range = _find_range(request, size) if is_unchanged else None
+    if byte_range:
+        start, stop = byte_range
         if start >= stop:
             return HttpResponse(status=416, headers={"Content-Range": f"bytes */{size}"})
         headers["Content-Range"] = f"bytes {start}-{stop - 1}/{size}"
@@ -109,7 +114,10 @@ def _find_range(request: HttpRequest, size: int) -> tuple[int, int] | None:
 def _read(opener: Callable[[], BufferedReader], start: int, length: int) -> Iterator[bytes]:
     with opener() as content:
         content.seek(start)
-        while length > 0 and (block := content.read(min(length, BLOCK_SIZE))):
+        while length > 0:
+            block = content.read(min(length, BLOCK_SIZE))
+            if not block:
+                break
             length -= len(block)
             yield block
 

@@ -54,14 +54,16 @@ class ResumableMigrate(migrate.Command):
             self._prepare(migration)
         elif action == "apply_success" and self._running is not None:
             self._changes.close()
-            (_, steps), self._running = self._running, None
+            _, steps = self._running
+            self._running = None
             if steps.are_recorded:
                 progress.delete(self._connection, str(migration))
         super().migration_progress_callback(action, migration, fake)
 
     def _prepare(self, migration: Migration) -> None:
         steps = Steps(migration, self._connection)
-        self._running, self._is_committed = (migration, steps), False
+        self._running = (migration, steps)
+        self._is_committed = False
         operations = [Hook(steps.check_unchanged), *steps.wrap(), Hook(run_deferred_sql)]
         if migration.atomic:
             operations.insert(0, Hook(partial(self._begin_transaction, has_python=_has_python(migration))))

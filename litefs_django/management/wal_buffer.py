@@ -67,7 +67,8 @@ class WalBuffer:
         """End the redirection. Unless `flush` has returned, the transaction must be rolled back."""
         if self._descriptor is not None and self._mounted is not None:
             os.dup2(self._mounted, self._descriptor, inheritable=False)
-            mounted, self._mounted = self._mounted, None
+            mounted = self._mounted
+            self._mounted = None
             with suppress(OSError):  # LiteFS has stopped
                 os.close(mounted)
 
@@ -78,8 +79,12 @@ class WalBuffer:
         return wal.end_of_frames(self._descriptor, committed_frames(index))
 
     def _copy(self, source: int, target: int, offset: int, label: str, end: int | None = None) -> None:
-        end = os.fstat(source).st_size if end is None else end
-        while offset < end and (data := os.pread(source, min(_CHUNK, end - offset), offset)):
+        if end is None:
+            end = os.fstat(source).st_size
+        while offset < end:
+            data = os.pread(source, min(_CHUNK, end - offset), offset)
+            if not data:
+                break
             if self._progress is not None:
                 self._progress.step(label, offset, end)
             offset += os.pwrite(target, data, offset)

@@ -54,7 +54,10 @@ class Dispatcher:
         for name, channel in self._channels.items():
             news = {key: entry for key, entry in valid.items() if name in entry.pending}
             if name != HEARTBEAT_CHANNEL and not channel.is_busy and self._is_due(name, news, view, now):
-                channel.is_busy, channel.news, channel.tried_at, channel.waiting_since = True, news, now, None
+                channel.is_busy = True
+                channel.news = news
+                channel.tried_at = now
+                channel.waiting_since = None
                 messages[name] = compose(news.values(), lasting, self._name, view.primary, now)
         return messages
 
@@ -72,15 +75,20 @@ class Dispatcher:
             return False
         # Without Raft, only the primary knows the state of the backup.
         if channel.failures or (view.primary in view.supervisors and self._rank(HEARTBEAT_CHANNEL, view, now) == 0):
-            channel.is_busy, channel.tried_at = True, now
+            channel.is_busy = True
+            channel.tried_at = now
         return channel.is_busy
 
     def finish(self, name: str, error: str) -> None:
         """Record the result of the current attempt. `error` is "" after a success."""
         channel = self._channels[name]
-        channel.is_busy, channel.error = False, error
-        channel.failures = channel.failures + 1 if error else 0
-        for key, entry in () if error else channel.news.items():
+        channel.is_busy = False
+        channel.error = error
+        if error:
+            channel.failures += 1
+            return
+        channel.failures = 0
+        for key, entry in channel.news.items():
             self._ledger.merge(key, replace(entry, pending=entry.pending - {name}))
 
     def clear_error(self, name: str) -> None:

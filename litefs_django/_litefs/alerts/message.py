@@ -69,7 +69,11 @@ def one_line(text: str) -> str:
 
 def _topic(entries: Collection[Entry], about_overload: str) -> str:
     others = [entry.problem for entry in entries if entry.problem.rule is not Rule.OVERLOADED]
-    parts = [about_overload] * (len(others) < len(entries)) + [f"problem with {_names(others)}"] * bool(others)
+    parts = []
+    if len(others) < len(entries):
+        parts.append(about_overload)
+    if others:
+        parts.append(f"problem with {_names(others)}")
     return "; ".join(parts)
 
 

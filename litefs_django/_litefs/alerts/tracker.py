@@ -61,11 +61,13 @@ class Tracker:
         found = {key for key in view.problems if key not in view.delegated}
         self._since = {key: self._since.get(key, now) for key in found if key not in view.planned}
         rate = times.LONG_PATIENCE / times.MIGRATION if view.is_migrating else 1.0
-        self._totals = {
-            key: total
-            for key in found.union(self._totals).difference(reported)
-            if (total := self._totals.get(key, 0.0) + elapsed * (rate if key in found else -_DECAY)) > 0
-        }
+        totals = {}
+        for key in found.union(self._totals).difference(reported):
+            change_per_second = rate if key in found else -_DECAY
+            total = self._totals.get(key, 0.0) + elapsed * change_per_second
+            if total > 0:
+                totals[key] = total
+        self._totals = totals
         for key, entry in reported.items():
             if key in view.problems:
                 self._ledger[key] = replace(entry, seen_at=now)

@@ -72,14 +72,20 @@ def make_view(facts: Facts) -> View:
     dead = {name for name in down if name in silent or name not in statuses}
     young = {name for name, status in statuses.items() if status.uptime is not None and status.uptime < times.RESTART}
     busy = young | {name for name, status in statuses.items() if status.stopping}
-    if primary:  # a node copies or restores the databases before it starts the application
-        busy |= {name for name in facts.answering if (each := facts.supervisor(name)).uptime and not each.application}
+    if primary:
+        # A node copies or restores the databases before it starts the application.
+        for name in facts.answering:
+            supervisor = facts.supervisor(name)
+            if supervisor.uptime and not supervisor.application:
+                busy.add(name)
     is_deploying = any(status.held or status.migrating for status in statuses.values())
 
     def is_planned(problem: Problem) -> bool:
         if problem.node in dead or problem.rule in _NEVER_PLANNED:
             return False
-        return is_deploying or (problem.node in busy if problem.node else bool(busy))
+        if is_deploying:
+            return True
+        return problem.node in busy if problem.node else bool(busy)
 
     problems: dict[str, Problem] = {}
     for problem in find_problems(facts):

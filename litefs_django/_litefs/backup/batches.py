@@ -79,9 +79,10 @@ class BatchReader:
         """
         last = self.last
         first = None
-        pages = dict[int, bytes]()
-        while (header := self._following(last)) is not None and header.time // SECOND != current:
-            if last.last == until or (first and not self._is_together(first, header)):
+        pages: dict[int, bytes] = {}
+        while header := self._following(last):
+            is_too_new = header.time // SECOND == current or last.last == until
+            if is_too_new or (first and not self._is_together(first, header)):
                 break
             file = self._ltx / file_name(header.last)
             limit = _MAX_SIZE // header.page_size
@@ -118,10 +119,13 @@ class BatchReader:
         end = time_of(last, begin)
         following = self._following(last)
         next_second = following.time // SECOND if following else current
-        self.last, self.floor = last, end
+        self.last = last
+        self.floor = end
         ends_second = next_second is not None and end // SECOND < next_second
         header = replace(last, first=first.first, before=first.before)
-        begin = begin if begin - first.time <= MAX_SKEW else 0  # one of two clocks was wrong, so it proves nothing
+        if begin - first.time > MAX_SKEW:
+            # One of two clocks was wrong, so this time proves nothing.
+            begin = 0
         return replace(stored_header(header, end), begin=begin, ends_second=ends_second)
 
     def _following(self, header: Header) -> Header | None:

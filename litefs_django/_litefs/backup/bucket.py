@@ -40,6 +40,8 @@ _TIME = {"s3": "litestream-timestamp", "gs": "litestream-timestamp", "az": "lite
 # The variables from which obstore takes S3's endpoint. The first one wins.
 _ENDPOINT_VARIABLES = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
 _ERRORS = (exceptions.BaseError, NotImplementedError, OSError)
+_FIRST_PAUSE = 0.25  # seconds until a failed request is repeated
+_MAX_PAUSE = 4.0  # seconds
 
 
 class _RequestFailed(BackupError):
@@ -116,7 +118,7 @@ class Bucket:
                     raise
                 if not pause:
                     logger.warning("%s. Retrying for %g s.", str(error).rstrip("."), patience)
-            pause = min(2 * pause or 0.25, 4.0)
+            pause = min(2 * pause, _MAX_PAUSE) if pause else _FIRST_PAUSE
             time.sleep(pause)
 
     def write(self, path: str, content: Iterable[bytes], size: int, time: float | None = None) -> None:
@@ -245,11 +247,18 @@ def _connect(url: str, *, timeout: int, with_checksums: bool) -> ObjectStore:
         )
     config: dict[str, Any] = {}
     if parts.scheme == "s3":
-        config = _s3_config(parts.netloc, parameters) | ({"checksum_algorithm": "SHA256"} if with_checksums else {})
+        config = _s3_config(parts.netloc, parameters)
+        if with_checksums:
+            config["checksum_algorithm"] = "SHA256"
     elif endpoint:
         config = {"endpoint" if parts.scheme == "az" else "base_url": endpoint}
     # Only obstore can repeat a part of a large upload.
-    retries = 2 if timeout < 60 else 20
+    if timeout < 60:
+        retries = 2
+        retry_timeout = 5
+    else:
+        retries = 20
+        retry_timeout = min(timeout + 5, 240)
     options: dict[str, Any] = {
         "config": config or None,
         "client_options": {
@@ -259,7 +268,7 @@ def _connect(url: str, *, timeout: int, with_checksums: bool) -> ObjectStore:
         },
         "retry_config": {
             "max_retries": retries,
-            "retry_timeout": timedelta(seconds=min(timeout + 5, 240) if retries > 2 else 5),
+            "retry_timeout": timedelta(seconds=retry_timeout),
             "backoff": {"init_backoff": timedelta(seconds=0.1), "max_backoff": timedelta(seconds=3), "base": 2},
         },
     }

@@ -29,7 +29,10 @@ class ChecksumWatch:
 
     def prepare(self) -> None:
         """Read the database if that is necessary. Transactions up to the present one are not checked."""
-        if self._pages is not None or (began := time.monotonic()) < self._next_attempt:
+        if self._pages is not None:
+            return
+        began = time.monotonic()
+        if began < self._next_attempt:
             return
         with suppress(OSError):  # the supervisor reports a damaged database
             if start := read_transaction(self._ltx.parent, LtxFiles(self._ltx).last):

@@ -72,7 +72,8 @@ class DatabaseBackup:
         if not is_idle:
             self.owner.check()
             self._upload()
-            is_complete &= not self._uploads
+            if self._uploads:
+                is_complete = False
         end = self.owner.mark.end
         # A busy site does not pay for a second request each second: its next file confirms the last one.
         is_due = self.owner.is_heartbeat_due or end is None or (is_idle and end.last != self.last.last)
@@ -109,9 +110,12 @@ class DatabaseBackup:
     def _upload(self) -> None:
         self.record.prepare_upload(self._uploads[-1].batch.header.last)
         waiting = [each for each in self._uploads if not each.is_stored]
-        # After an error, only the first: later files would leave a gap if this machine were lost.
-        running = [run_in_thread(partial(self._send, each)) for each in waiting[: 1 if self._has_failed else None]]
-        errors = [error for each in running if (error := each.exception()) is not None]
+        if self._has_failed:
+            # Later files would leave a gap if this machine were lost.
+            waiting = waiting[:1]
+        running = [run_in_thread(partial(self._send, each)) for each in waiting]
+        outcomes = [each.exception() for each in running]
+        errors = [error for error in outcomes if error is not None]
         self._has_failed = bool(errors)
         while self._uploads and self._uploads[0].is_stored:
             batch = self._uploads.popleft().batch
@@ -133,11 +137,13 @@ class DatabaseBackup:
         try:
             header = read_header(self.ltx / file_name(first))
             reader = BatchReader(self.ltx, replace(header, last=first - 1, after=header.before), floor)
-            while (batch := reader.read(None, until=last)) is not None and batch.pages is not None:
+            while batch := reader.read(None, until=last):
+                if batch.pages is None:
+                    return False
                 self.owner.write(0, batch.header, batch.pages, batch.size)
         except FileNotFoundError:
             return False
-        return batch is None and reader.last.last == last
+        return reader.last.last == last
 
     def _is_broken(self, txid: int) -> bool:
         is_broken = self.checksums.is_broken(txid)

@@ -52,8 +52,11 @@ def why_absent(catalog: Catalog, at: float | None, keep: float) -> str:
             if any(each.end and first <= each.end.until - keep * SECOND for each in catalog.histories):
                 raise  # earlier ones may have expired
             return "its backup begins after that time"
+        if error.before is None:
+            raise
         # The owner confirms a deletion only once an hour.
-        if error.before is None or (chosen := plan(catalog, error.before)).end.size or not chosen.is_newest:
+        chosen = plan(catalog, error.before)
+        if chosen.end.size or not chosen.is_newest:
             raise
         if any(each.number > chosen.history.number and each.since <= time for each in catalog.histories):
             raise  # it may have existed again

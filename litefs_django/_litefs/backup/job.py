@@ -104,7 +104,8 @@ class Job:
             return False
         mark = backup.owner.mark
         last = backup.last
-        is_due = backup.owner.is_heartbeat_due if last.size else time.monotonic() > self._ended_at + _DELETED_INTERVAL
+        is_deleted = not last.size
+        is_due = time.monotonic() > self._ended_at + _DELETED_INTERVAL if is_deleted else backup.owner.is_heartbeat_due
         if is_due or status.error or backup.needs_snapshot or mark.end is None:
             return False
         is_recorded = (mark.nodes, mark.proved_at) == (self._cluster.nodes, status.proved_at)
@@ -133,11 +134,14 @@ class Job:
 
     def _set(self, status: BackupStatus, error: BaseException | None) -> None:
         """Log an error once, as long as it is of the same class."""
-        text = "" if error is None else str(error) or repr(error)
+        text = ""
+        if error is not None:
+            text = str(error) or repr(error)
         if error is not None and type(error) is not self._logged:
             level = logging.WARNING if isinstance(error, Conflict | Waiting) else logging.ERROR
             logger.log(level, "backup of %s: %s", self._name, text)
-        self._status, self._logged = replace(status, error=text), type(error)
+        self._status = replace(status, error=text)
+        self._logged = type(error)
         self._shared.status.set(self._name, self._status)
 
     def _close(self) -> None:
@@ -147,14 +151,16 @@ class Job:
 
     def _leave(self, *, is_replica: bool) -> None:
         """Record that this node has nothing to store now."""
-        self._replica_at, self._is_interrupted = time.time(), True
+        self._replica_at = time.time()
+        self._is_interrupted = True
         if self._successor is not None:
             self._successor.interrupt()
         if is_replica:
             self._close()
             if self._cluster.followed:  # the primary decides now, and this node has its transactions
                 self._record.remember(refusal="")
-            self._status, self._logged = BackupStatus(), None
+            self._status = BackupStatus()
+            self._logged = None
             self._shared.status.set_replica(self._name)
 
     def answer_claim(self, primary_id: Callable[[], str | None]) -> None:
@@ -195,7 +201,7 @@ class Job:
         if self._backup is None or self._maintenance is None:
             self._backup, self._maintenance = self._take_over()
         backup = self._backup
-        owner = self._backup.owner
+        owner = backup.owner
         is_complete = backup.store_new(began)
         if self._cluster.nodes != owner.mark.nodes:
             owner.update(nodes=self._cluster.nodes)

@@ -143,13 +143,16 @@ def decode(chunks: Iterable[bytes]) -> tuple[StoredHeader, Iterator[Page]]:
 
 def _filled(content: bytes, chunks: Iterator[bytes], size: int) -> bytes:
     """Add chunks until the content has `size` bytes, or none are left."""
-    while len(content) < size and (chunk := next(chunks, None)) is not None:
+    while len(content) < size:
+        chunk = next(chunks, None)
+        if chunk is None:
+            break
         content += chunk
     return content
 
 
 def _decode_pages(content: bytes, chunks: Iterator[bytes], page_size: int) -> Iterator[Page]:
-    """A restore spends most of its time in this loop."""
+    """Yield the pages, then check the file's checksum. A restore spends most of its time in this loop."""
     crc = crc64.go_iso
     decompress = lz4.block.decompress
     longest = page_size + _OVERHEAD

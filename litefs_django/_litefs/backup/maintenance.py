@@ -31,6 +31,7 @@ logger = logging.getLogger("litefs_django.backup")
 _HOUR = 3600.0
 _DAY = 86400.0
 _UPLOAD_ATTEMPTS = 3  # with one copy of the database
+_FIRST_PAUSE = 2.0  # seconds until a failed task runs again
 
 
 @dataclass(slots=True)
@@ -95,10 +96,14 @@ class Maintenance:
             except BaseException as error:  # even a bug, or a panic of obstore, must not end the other tasks
                 if not isinstance(error, LiteFSError | OSError):
                     logger.exception("internal error")
-                task.error, task.pause = str(error) or repr(error), min(2 * task.pause or 2.0, task.max_pause)
+                task.error = str(error) or repr(error)
+                pause = 2 * task.pause if task.pause else _FIRST_PAUSE
+                task.pause = min(pause, task.max_pause)
                 task.due = time.monotonic() + task.pause
             else:
-                task.error, task.pause, task.due = "", 0.0, began + task.interval
+                task.error = ""
+                task.pause = 0.0
+                task.due = began + task.interval
 
     def _store_snapshot_if_due(self) -> None:
         backup = self._backup
@@ -111,7 +116,8 @@ class Maintenance:
         # If the bucket deletes files by their age, an unchanged database needs a new copy, too.
         if backup.needs_snapshot or backup.last.last > backup.base or self._keep == math.inf:
             self._store_snapshot()
-        self._snapshot_at, self._has_new_snapshot = time.time(), True
+        self._snapshot_at = time.time()
+        self._has_new_snapshot = True
 
     def _follow_clock(self) -> None:
         """If a clock was ahead, use the present time again, beginning with a snapshot.
@@ -121,13 +127,18 @@ class Maintenance:
         reader = self._backup.reader
         mark = self._owner.mark
         now = int(time.time() * SECOND)
-        if reader.floor > now + MAX_SKEW and (
-            reader.floor > self._first_floor or time.monotonic() > self._began + _HOUR
-        ):
-            if mark.start is not None and mark.start.since > now:
-                self._owner.update(start=(start := mark.start._replace(since=now)))
-                write_start(self._store, mark.history, start)
-            reader.floor = self._backup.base = self._first_floor = 0
+        if reader.floor <= now + MAX_SKEW:
+            return
+        was_own_clock = reader.floor > self._first_floor
+        if not was_own_clock and time.monotonic() <= self._began + _HOUR:
+            return
+        if mark.start is not None and mark.start.since > now:
+            start = mark.start._replace(since=now)
+            self._owner.update(start=start)
+            write_start(self._store, mark.history, start)
+        reader.floor = 0
+        self._backup.base = 0
+        self._first_floor = 0
 
     def _last_snapshot_time(self) -> float:
         files = self._store.files(SNAPSHOTS, self._owner.mark.history)
@@ -200,16 +211,19 @@ class Maintenance:
             self._store.header(self._snapshot)
         except (DamagedBackup, StopIteration):
             logger.warning("%s: the last snapshot is missing or damaged. A new one follows.", self._store.url)
-            self._backup.base, self._snapshot = 0, None
+            self._backup.base = 0
+            self._snapshot = None
 
     def _check_chain(self) -> None:
         """Ask for a snapshot if a file is gone that the last stored transaction needs."""
         last = self._backup.last.last
         catalog = Catalog(self._store)
         history = replace(catalog.histories[-1], parent=None)
-        ends = catalog.files(history, SNAPSHOTS)[-1:]
-        ends += catalog.follow(history, ends[0].last).files if ends else []
-        if not self._backup.needs_snapshot and not (ends and ends[-1].last >= last):
+        chain = catalog.files(history, SNAPSHOTS)[-1:]
+        if chain:
+            chain += catalog.follow(history, chain[0].last).files
+        is_broken = not chain or chain[-1].last < last
+        if is_broken and not self._backup.needs_snapshot:
             logger.warning("%s lacks files that the newest state needs. A snapshot follows.", self._store.url)
             self._backup.base = 0
 

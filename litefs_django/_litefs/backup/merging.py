@@ -79,10 +79,12 @@ class Merger:
     def _repair(self, first: int, last: int, previous: StoredFile | None, problem: str) -> bool:
         """Store these transactions again, or ask for a snapshot and return False. `previous` is the file before."""
         start = self._backup.owner.mark.start
-        try:
-            floor = self._store.header(previous).time if previous else start.since if start else 0
-        except DamagedBackup:
-            floor = 0
+        floor = start.since if start else 0
+        if previous:
+            try:
+                floor = self._store.header(previous).time
+            except DamagedBackup:
+                floor = 0
         is_stored = self._backup.store_again(first, last, floor)
         logger.warning("%s %s", problem, "Stored them again." if is_stored else "A snapshot follows.")
         if not is_stored and last > self._backup.base:
@@ -126,12 +128,13 @@ class Merger:
     def _merge(self, level: int, files: Sequence[StoredFile]) -> None:
         part = max(1 << 17, _MERGE_MEMORY // len(files))
         opened = list(in_parallel(lambda file: self._store.open(file, self._store.read(file, part)), files))
-        for file, (header, _), previous in zip(files, opened, [None, *(each for each, _ in opened)], strict=False):
+        headers = [header for header, _ in opened]
+        for file, header, previous in zip(files, headers, [None, *headers], strict=False):
             is_other = previous and header.first == previous.last + 1 and header.before != previous.after
             if is_other or is_late(header, self._backup.owner.mark.takeovers):
                 raise DamagedBackup(f"{file} in {self._store.url} is from a former primary.", file.path)
-        first = opened[0][0]
-        last = opened[-1][0]
+        first = headers[0]
+        last = headers[-1]
         header = replace(last, first=first.first, before=first.before, begin=first.begin if first.term else 0)
         self._backup.owner.check()
         self._backup.owner.write(level, header, partial(merge, opened), 2 * sum(file.size for file in files))

@@ -41,7 +41,7 @@ def _describe(catalog: Catalog, history: History) -> RestorableRange | None:
         return None
     top = snapshots[0]
     newest = 0
-    size = 0
+    size = top.size if _is_own(top, history) else 0
     gaps = []
     for after, until, files in _days(catalog, history, snapshots):
         beginning = {file.first: file for file in sorted(files, key=lambda file: -file.level)}
@@ -49,13 +49,16 @@ def _describe(catalog: Catalog, history: History) -> RestorableRange | None:
             if not after < file.last <= until:
                 continue
             newest = file.last
-            size = size + file.size * _is_own(file, history)
+            if _is_own(file, history):
+                size += file.size
             if file.first <= top.last + 1 <= file.last:
                 if file.level:  # level 0 does not reach this file
                     gaps += _gap(catalog, top, beginning.get(top.last + 1), file)
                 top = file
     end = catalog.header(top)
-    last = max(end.time, history.end.until) if history.end and history.end.last == end.last else end.time
+    last = end.time
+    if history.end and history.end.last == end.last:
+        last = max(last, history.end.until)
     first = max(history.since, catalog.header(snapshots[0]).time)
     if history.since > last:
         return None
@@ -66,7 +69,7 @@ def _describe(catalog: Catalog, history: History) -> RestorableRange | None:
         last / SECOND,
         [(max(start, first) / SECOND, stop / SECOND) for start, stop in gaps if stop > first],
         is_cut_off or bool(catalog.damage_after(history, top.last)),
-        size + snapshots[0].size * _is_own(snapshots[0], history),
+        size,
     )
 
 

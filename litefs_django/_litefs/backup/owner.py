@@ -70,7 +70,8 @@ class Owner:
     def update(self, **changes: Any) -> None:
         """Write the mark. If that fails, the next call writes these changes."""
         with self._lock:
-            was_due, self.mark = self.is_heartbeat_due, replace(self.mark, **changes)
+            was_due = self.is_heartbeat_due
+            self.mark = replace(self.mark, **changes)
             try:
                 self.check()
                 self._write()
@@ -79,8 +80,10 @@ class Owner:
                 raise
         if was_due:
             claim = read_claim(self.store)
-            is_current = claim and claim.against == self.mark.token and abs(time.time() - claim.at) < 3 * HEARTBEAT
-            self.rival = claim.node if claim and is_current else None
+            if claim and claim.against == self.mark.token and abs(time.time() - claim.at) < 3 * HEARTBEAT:
+                self.rival = claim.node
+            else:
+                self.rival = None
 
     def release(self) -> None:
         """Record that this process writes nothing more."""

@@ -86,7 +86,7 @@ def _restore(catalog: Catalog, target: Path, at: float | None, history: str | No
             while page:  # a full disk accepts a part, and then raises
                 written = os.pwrite(database.fileno(), page, offset)
                 page = page[written:]
-                offset = offset + written
+                offset += written
         database.truncate(chosen.end.size * page_size)
     if chosen.end.size:
         leave_wal_mode(target)
@@ -130,9 +130,9 @@ def _download(store: BackupStore, files: Sequence[StoredFile], report: Report, p
     )
     running = deque[Future[bytes]]()
     while parts or running:
-        while parts and (
-            not running or (len(running) < _MAX_DOWNLOADS and requested - done < _PARTS_AHEAD * part_size)
-        ):
+        while parts and len(running) < _MAX_DOWNLOADS:
+            if running and requested - done >= _PARTS_AHEAD * part_size:
+                break
             path, start, end = parts.popleft()
             running.append(run_in_thread(partial(store.storage.read, path, start, end)))
             requested += end - start

@@ -94,7 +94,9 @@ def _copy_pages(response: HTTPResponse, page_size: int, copy: Any) -> tuple[int,
     """Write LiteFS's copy. Return its size in pages, and LiteFS's checksum of it."""
     number = 0
     checksum = EMPTY
-    while len(page := response.read(page_size)) == page_size:
+    while page := response.read(page_size):
+        if len(page) < page_size:
+            break
         number += 1
         copy.write(page)
         if number != lock_page(page_size):

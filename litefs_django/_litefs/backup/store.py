@@ -79,14 +79,16 @@ class BackupStore:
         """
         bounds: tuple[str, ...] = ()
         if history is not None and level != SNAPSHOTS:
-            first, last = (history << _TXID_BITS | txid for txid in (start, _MAX_TXID if end is None else end))
+            first = history << _TXID_BITS | start
+            last = history << _TXID_BITS | (_MAX_TXID if end is None else end)
             bounds = f"{first:016x}", f"{last:016x}~"
         found = []
         for path, size, version in self.storage.files(directory + self._prefix.format(level), *bounds):
             if match := _NAME.fullmatch(path.rpartition("/")[2]):
                 first = int(match[1], 16)
                 last = int(match[2], 16)
-                if history in (None, number := last >> _TXID_BITS):
+                number = last >> _TXID_BITS
+                if history in (None, number):
                     found.append(StoredFile(first & _MAX_TXID, last & _MAX_TXID, level, number, size, path, version))
         return sorted(found, key=lambda file: (file.history, file.last, file.first))
 

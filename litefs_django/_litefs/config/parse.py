@@ -104,16 +104,19 @@ def _read_databases(
             reason = validators.database_name_problem(name)
             hint += " Django's test runner uses in-memory databases whatever NAME is."
         else:
-            name = Path(name).name if Path(name).parent == mount_path else name
+            if Path(name).parent == mount_path:
+                name = Path(name).name
             reason = validators.database_name_problem(name)
-            if not reason and (first := aliases.setdefault(name, alias)) != alias:
-                reason = f'is also the file of DATABASES["{first}"]'
+            if name in aliases:
+                reason = f'is also the file of DATABASES["{aliases[name]}"]'
                 hint = (
                     f'For a read replica, remove DATABASES["{alias}"] and its router: each node reads its own copy. '
                     "For different data, use another file."
                 )
         if reason:
             problems.append(SettingProblem("E007", f'DATABASES["{alias}"]["NAME"]', f"{str(raw)!r} {reason}.", hint))
+        else:
+            aliases[name] = alias
     return tuple(DatabaseConfig(alias=alias, name=name) for name, alias in aliases.items())
 
 

@@ -50,9 +50,11 @@ def check_backup(settings: LiteFSSettings, cluster_id: str | None) -> list[Findi
     try:
         storage = run_in_thread(lambda: BackupStore(trial).storage).result(_TIMEOUT)
         found += _check_access(storage, name, deletes=settings.backup_keep != math.inf)
-        for database in () if any(each.level == "error" for each in found) else settings.databases:
-            if directory is None or (directory / database.name).is_dir():
-                found += _check_owner(BackupStore(database_url(url, database.name), mkdir=False), name, cluster_id)
+        if not any(each.level == "error" for each in found):
+            for database in settings.databases:
+                if directory is None or (directory / database.name).is_dir():
+                    store = BackupStore(database_url(url, database.name), mkdir=False)
+                    found += _check_owner(store, name, cluster_id)
     except TimeoutError:
         return [*found, Finding("error", _SUBJECT, f"{name} did not respond within {_TIMEOUT:g} s.", _HINT)]
     except (BackupError, OSError) as error:

@@ -68,8 +68,10 @@ def check_up(settings: LiteFSSettings) -> Iterator[Finding]:
         yield from check_changed_settings(settings)
     if not cluster.this_node.is_witness and unresponsive_pid is None:
         yield from check_mount(settings, state)
-    if not state.is_running and (problem := joining.result()):
-        yield Finding("error", "cluster", problem, "litefs_run does not start this node until this is fixed.")
+    if not state.is_running:
+        problem = joining.result()
+        if problem:
+            yield Finding("error", "cluster", problem, "litefs_run does not start this node until this is fixed.")
     yield from check_health(facts, state)
     yield from _check_urls(settings, [name for name in facts.answering if name != cluster.this_name])
     if settings.backup is not None and not cluster.this_node.is_witness:
@@ -126,8 +128,12 @@ def _as_finding(problem: Problem, facts: Facts, state: LocalState) -> Finding:
         is_expected = bool(facts.own.error)
     else:
         is_expected = rule in _STOPPED and not state.is_running and not any(each.is_primary for each in facts.reports)
-    subject = rule.subject or (f"{problem.node} (here)" if is_here else problem.node)
-    message = problem.message if rule.subject else problem.message.removeprefix(f"{problem.node}: ")
+    if rule.subject:
+        subject = rule.subject
+        message = problem.message
+    else:
+        subject = f"{problem.node} (here)" if is_here else problem.node
+        message = problem.message.removeprefix(f"{problem.node}: ")
     return Finding("warning" if is_expected else rule.level, subject, message, problem.hint, rule=problem.id)
 
 

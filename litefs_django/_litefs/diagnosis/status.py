@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Literal
 
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.databases.free_pages import Space, read_space
@@ -105,7 +106,11 @@ def cluster_status(settings: LiteFSSettings, peers: Peers | None = None) -> Clus
 
 def _spaces(data_path: Path) -> dict[str, Space]:
     def read() -> dict[str, Space]:
-        return {path.name: space for path in sorted(data_path.glob("dbs/*")) if (space := read_space(path))}
+        spaces = {}
+        for path in sorted(data_path.glob("dbs/*")):
+            if space := read_space(path):
+                spaces[path.name] = space
+        return spaces
 
     with suppress(TimeoutError, OSError):  # the disk may hang
         return run_in_thread(read).result(1.0)
@@ -118,9 +123,12 @@ def _node(
     info = report.info
     since = out_of_sync_times.get(report.name)
     written_at = supervisor.written_at
+    role: Literal["primary", "replica"] | None = None
+    if info is not None:
+        role = "primary" if info.is_primary else "replica"
     return NodeStatus(
         name=report.name,
-        role=None if info is None else "primary" if info.is_primary else "replica",
+        role=role,
         error=report.error,
         primary=info.primary if info else None,
         is_candidate=info.candidate if info else None,

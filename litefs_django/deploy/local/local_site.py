@@ -134,13 +134,15 @@ def file_fields() -> Iterator[FileField]:
 
 def further_storages(attribute: str = "storages") -> dict[str, FileSystemStorage]:
     """Return the storages on the disk of those fields that choose among several, as django-filer's does."""
-    return {
-        f"{field} ({name})": storage
-        for field in file_fields()
-        if isinstance(choices := getattr(field, attribute, None), dict)
-        for name, storage in choices.items()
-        if isinstance(storage, FileSystemStorage) and storage is not field.storage
-    }
+    found = {}
+    for field in file_fields():
+        choices = getattr(field, attribute, None)
+        if not isinstance(choices, dict):
+            continue
+        for name, storage in choices.items():
+            if isinstance(storage, FileSystemStorage) and storage is not field.storage:
+                found[f"{field} ({name})"] = storage
+    return found
 
 
 def _is_shared(directory: Path) -> bool:

@@ -102,7 +102,8 @@ class Node:
     def kill(self) -> None:
         """Kill all processes of the node, as in a power failure."""
         assert self.process is not None
-        process, self.process = self.process, None
+        process = self.process
+        self.process = None
         send_signal(signal.SIGKILL, process.pid, *descendants(process.pid))
         process.wait()
 

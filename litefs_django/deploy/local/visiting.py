@@ -26,7 +26,9 @@ from litefs_django.deploy.local.application import find_static, migrate, static_
 from litefs_django.deploy.local.upload_probes import probes
 
 _PROBING_TIME = 5.0  # seconds after which no further view is tried
-_MAX_UPLOADS, _MAX_UPLOADS_SIZE = 500, 50 << 20  # importing more would delay each deploy
+# Importing more uploads would delay each deploy.
+_MAX_UPLOADS = 500
+_MAX_UPLOADS_SIZE = 50 << 20  # bytes
 _ADMINS = ("admin:index", "wagtailadmin_home", "dashboard:index")  # the last one is Oscar's
 
 
@@ -170,7 +172,7 @@ class _Visitor:
             return Response(404 if url in self._not_found else 200)
         self._page = parts.path
         with self.recording(f"{parts.path} fails for {self._role}"):
-            target = parts.path + (parts.query and f"?{parts.query}")
+            target = f"{parts.path}?{parts.query}" if parts.query else parts.path
             found: Any = self._client.get(target, secure=True, headers={"accept": headers["Accept"]})
             if found.status_code == 500:  # the site's middleware has handled the exception, which may be an obstacle
                 self.obstacles.append(f"{parts.path} has the status 500 for {self._role}.")

@@ -231,7 +231,9 @@ def _is_database_url(name: str) -> bool:
 
 def example_value(name: str) -> str:
     """Return the value to suggest for a variable."""
-    return "sqlite:///db.sqlite3" if _is_database_url(name) else "False" if name.endswith("DEBUG") else "..."
+    if _is_database_url(name):
+        return "sqlite:///db.sqlite3"
+    return "False" if name.endswith("DEBUG") else "..."
 
 
 def _guesses(failed: LoadedSettings) -> Iterator[tuple[str, str]]:

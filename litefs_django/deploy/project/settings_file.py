@@ -84,10 +84,10 @@ class SettingsFile:
             except DeployError:  # this computer may lack its packages or files, so any string in it counts
                 domains = backups = _STRING.findall(re.sub(r"(?m)^\s*#.*", "", other.text))
                 env_file = other.env_file
+            env_path = self.project / Path(env_file).expanduser()
             shared = {
                 'LITEFS_DEPLOY["DOMAINS"]': not set(deploy.domains).isdisjoint(domains),
-                'LITEFS_DEPLOY["ENV_FILE"]': deploy.environment_path(self.project)
-                == self.project / Path(env_file).expanduser(),
+                'LITEFS_DEPLOY["ENV_FILE"]': deploy.environment_path(self.project) == env_path,
                 'LITEFS["BACKUP"]': bool(backup) and backup in map(_backup_place, backups),
             }
             if names := [name for name, is_shared in shared.items() if is_shared]:

@@ -128,7 +128,9 @@ def check_debugging_tools(domain: str) -> Iterator[Finding]:
     if any(name.startswith("debug_toolbar.") for name in settings.MIDDLEWARE):
         with suppress(Exception):  # the site's callback may need other middleware, and so a user
             request = RequestFactory().get("/", headers={"host": domain}, REMOTE_ADDR="192.0.2.1")
-            exposed += ["The Debug Toolbar"] * import_string("debug_toolbar.middleware.get_show_toolbar")()(request)
+            show_toolbar = import_string("debug_toolbar.middleware.get_show_toolbar")()
+            if show_toolbar(request):
+                exposed.append("The Debug Toolbar")
     for name in exposed:
         hint = 'Install it, its middleware and its URLs only under "if DEBUG:", or let it require a login.'
         yield Finding("E120", f"{name} would show the site's queries and requests to every visitor.", hint)

@@ -102,6 +102,9 @@ def _site_fields(litefs: LiteFSSettings, copy: Path) -> dict[str, Any]:
     asgi = getattr(settings, "ASGI_APPLICATION", None)
     media = Path(os.path.abspath(settings.MEDIA_ROOT or "/"))
     extras = {"backup": litefs.backup, "prometheus": litefs.metrics, "alerts": litefs.alerts and litefs.alerts.urls}
+    static_url = settings.STATIC_URL or ""
+    # Caddy serves only a plain path: not another server's URL, and not the whole site.
+    is_plain_path = re.fullmatch(r"(/[\w.~-]+)+/", static_url, re.ASCII)
     return {
         "node_settings": as_text(litefs) | mail_checks.alert_settings(litefs.alerts),
         "run_path": str(litefs.run_path),
@@ -109,8 +112,7 @@ def _site_fields(litefs: LiteFSSettings, copy: Path) -> dict[str, Any]:
         "extras": ["raft", *(name for name, is_used in extras.items() if is_used)],
         "application": asgi or settings.WSGI_APPLICATION or "",
         "is_asgi": bool(asgi),
-        # Caddy serves only a plain path: not another server's URL, and not the whole site.
-        "static_prefix": url if re.fullmatch(r"(/[\w.~-]+)+/", url := settings.STATIC_URL or "", re.ASCII) else "",
+        "static_prefix": static_url if is_plain_path else "",
         "readers": [node.name for node in litefs.cluster.data_nodes if not node.priority],
         "has_database_cache": any(map(_is_database_cache, settings.CACHES.values())),
         "time_zone": (settings.TIME_ZONE or "") if hasattr(settings, layout.SETTINGS_VERSION) else "",

@@ -17,6 +17,7 @@ _ONE_MACHINE_EACH = (
     "Each machine has its own files, so a file that one writes is missing on the others, and no backup has it."
 )
 _NO_BACKUP = "No backup has these files: they are lost with the machine."
+_MAX_SINGLE_FILES = 3  # for more files, a hint names their directory
 
 
 def adding(project: Project, key: str, paths: Iterable[Path]) -> str:
@@ -44,7 +45,9 @@ def check_left_out(project: Project) -> Iterator[Finding]:
         hint = f"Remove them from .gitignore, or add to {project.file}:"
         yield Finding("E111", message, hint, [adding(project, "INCLUDE", needed.values())])
     yield from _check_tracked(project, project.files.tracked.difference(needed))
-    if project.deploy.include is None and (ignored := project.files.shipped_ignored):
+    if project.deploy.include is not None:
+        return
+    if ignored := project.files.shipped_ignored:
         message = f"The release contains files that git ignores: {listing(map(project.name, ignored))}."
         line = adding(project, "INCLUDE", ())
         yield Finding("W102", message, f"Name those that the site needs in {project.file}:", [line])
@@ -55,8 +58,9 @@ def _check_tracked(project: Project, paths: Iterable[Path]) -> Iterator[Finding]
     visible = (path for path in paths if not path.name.startswith(".") and ".envs" not in path.parts)
     if tracked := [path for path in visible if any(project.files.left_out(path))]:
         message = f"The release leaves out files that git tracks: {listing(map(project.name, tracked))}."
-        copied = " Uploads reach the machines only with --copy-data." * any(uploads in it.parents for it in tracked)
-        yield Finding("W101", message + copied, f'If the code opens them, add them to "INCLUDE" in {project.file}.')
+        if any(uploads in path.parents for path in tracked):
+            message += " Uploads reach the machines only with --copy-data."
+        yield Finding("W101", message, f'If the code opens them, add them to "INCLUDE" in {project.file}.')
 
 
 def _needed_assets(project: Project) -> Iterator[tuple[Path, Path]]:
@@ -65,7 +69,12 @@ def _needed_assets(project: Project) -> Iterator[tuple[Path, Path]]:
         for path in found:
             # A build's directory also has hidden files, such as Vite's manifest, and other names after the next build.
             ignored = [it for it in path.parents if it.is_relative_to(directory) and project.files.is_ignored(it)]
-            yield path, ignored[-1] if ignored else path if len(found) < 4 else Path(os.path.commonpath(found))
+            if ignored:
+                yield path, ignored[-1]
+            elif len(found) <= _MAX_SINGLE_FILES:
+                yield path, path
+            else:
+                yield path, Path(os.path.commonpath(found))
 
 
 def _needed_code(project: Project) -> Iterator[tuple[Path, Path]]:
@@ -97,8 +106,9 @@ def check_written(project: Project, storages: Mapping[str, Path]) -> Iterator[Fi
         yield Finding("E112", message, f"Move it into a directory that outlives releases, in {project.file}:", lines)
     if others:
         message = f"{listing(others)}: files that the site writes there would be missing in the next release."
-        hint = f"{_ONE_MACHINE_EACH} If all requests need these files, deploy to one machine. " * project.is_cluster
-        hint += f'If the site only reads there, use "INCLUDE". To keep the files, add to {project.file}:'
+        hint = f'If the site only reads there, use "INCLUDE". To keep the files, add to {project.file}:'
+        if project.is_cluster:
+            hint = f"{_ONE_MACHINE_EACH} If all requests need these files, deploy to one machine. {hint}"
         yield Finding("E112", message, hint, [adding(project, "DIRECTORIES", others.values())])
 
 
@@ -106,7 +116,8 @@ def check_kept(project: Project) -> Iterator[Finding]:
     if kept := project.deploy.directories:
         limit = _ONE_MACHINE_EACH if project.is_cluster else _NO_BACKUP
         seeds = [it for it in project.files.shipped.values() if it.name[0] != "." and project.keeps(it)]
-        limit += f" A deploy does not update {listing(map(project.name, seeds))}." * bool(seeds)
+        if seeds:
+            limit += f" A deploy does not update {listing(map(project.name, seeds))}."
         hint = "Store what must not be lost in the database or in object storage."
         hint += " Only the site's own views can serve these files, and not under STATIC_URL."
         if any(place.startswith("HUEY") for place in project.written_paths):
@@ -119,7 +130,7 @@ def _as_lost_storage(project: Project, place: str, path: Path) -> Finding:
     can_keep = project.root in path.parents and not project.directory.is_relative_to(path)
     keeping = adding(project, "DIRECTORIES", [path if can_keep else project.path("uploads")])
     on_disk = "keep them on the disk" if can_keep else "set the storage's location to 'uploads', and keep that"
-    limit = f" {_ONE_MACHINE_EACH}" * project.is_cluster
+    limit = f" {_ONE_MACHINE_EACH}" if project.is_cluster else ""
     if place != 'STORAGES["default"]':
         hint = f"Use object storage or {node_settings.STORAGE}, or {on_disk}.{limit}"
         return Finding("E101", message, f"{hint} For the disk, add to {project.file}:", [keeping])
@@ -166,7 +177,8 @@ def check_assets(project: Project, uncollected: Collection[str], missing: Mappin
         name = project.name(static_root)
         message = f"Static files are only in {name!r}, where collectstatic does not look: {listing(collected)}."
         lines = [f'STATICFILES_DIRS = [*globals().get("STATICFILES_DIRS", []), {json.dumps(name)}]']
-        lines += [adding(project, "INCLUDE", [static_root])] * any(project.files.left_out(static_root))
+        if any(project.files.left_out(static_root)):
+            lines.append(adding(project, "INCLUDE", [static_root]))
         hint = f"Collect them from there; they then win over the apps' files of the same name. Add to {project.file}:"
         yield Finding("E113", message, hint, lines)
     if unbuilt := [f"{name} (for {missing[name]})" for name in names.intersection(missing) - collected]:

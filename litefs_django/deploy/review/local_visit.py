@@ -38,7 +38,8 @@ def visit_release(project: Project, loader: Loader, shipped: LoadedSettings, tem
     if commands := [it for it in project.deploy.build if not _NOT_NEEDED.search(it)]:
         return Visited(obstacles=[f"the pages may need the result of {commands[0]!r}."])
     # A migrated database saves time, and has the rows that pages need. But it may belong to another branch.
-    visited = _visit(project, loader, temporary, files := _small_databases(shipped))
+    files = _small_databases(shipped)
+    visited = _visit(project, loader, temporary, files)
     if not files or not visited.findings or visited.repeats_migration:
         return visited
     empty = _visit(project, loader, temporary, {})

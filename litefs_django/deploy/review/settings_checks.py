@@ -121,12 +121,15 @@ class SettingsChecks:
         project = self._project
         directory = self._copy / project.directory.relative_to(project.root)
         shipped = {place: directory / text for _, place, text in self._shipped.texts()}
-        outside = [
-            project.name(path)
-            for name, place, text in project.loaded.texts()
-            if _WITH_ASSETS.search(name) and not (path := project.path(text)).is_relative_to(project.root)
-            if os.path.exists(path) and not os.path.exists(shipped.get(place, path))
-        ]
+        outside = []
+        for name, place, text in project.loaded.texts():
+            if not _WITH_ASSETS.search(name):
+                continue
+            path = project.path(text)
+            if path.is_relative_to(project.root):
+                continue
+            if os.path.exists(path) and not os.path.exists(shipped.get(place, path)):
+                outside.append(project.name(path))
         if outside:
             message = f"The site needs {listing(outside)}, but the release has only the files in {project.root}."
             hint = f'Link to each from there, name the link in the settings, and add it to "INCLUDE" in {self._file}.'
@@ -172,11 +175,13 @@ class SettingsChecks:
     def _check_copies(self, name: str, old: object) -> Iterator[Finding]:
         """Find copies of a value that the machines' settings replace."""
         texts = self._shipped.texts()
-        if name == "SECRET_KEY" and (variables := [key for key, value in self._environment.items() if value == old]):
+        variables = [key for key, value in self._environment.items() if value == old]
+        copies = [place for own, place, text in texts if text == old and not re.search("FALLBACKS|DIRS?$", own)]
+        if name == "SECRET_KEY" and variables:
             message = f"The site takes its SECRET_KEY from {variables[0]}, but the machines use another key."
             lines = ["SECRET_KEY_FALLBACKS = [SECRET_KEY]", f'SECRET_KEY = os.environ["{variables[0]}"]']
             yield Finding("E117", message, f"Add to {self._file}:", lines)
-        elif copies := [place for own, place, text in texts if text == old and not re.search("FALLBACKS|DIRS?$", own)]:
+        elif copies:
             message = f"The machines use another {name}, but these settings have the old value: {listing(copies)}."
             hint = "Unless data is encrypted with the old key, add" if name == "SECRET_KEY" else "Add"
             yield Finding("E117", message, f"{hint} to {self._file}:", [f"{place} = {name}" for place in copies])
@@ -223,17 +228,17 @@ class SettingsChecks:
         for name, place, text in self._shipped.texts():
             local = LOCAL_SERVER.fullmatch(re.sub("//.*@", "//", text).partition("?")[0])
             if local and re.search("CACHES|CHANNEL|BROKER|CELERY|HUEY|RQ_|Q_CLUSTER", name):
-                package = "rabbitmq-server" if "amqp" in text else "memcached" if "11211" in text else "redis-server"
-                places.setdefault(package, []).append(place)
+                places.setdefault(_server_package(text), []).append(place)
         for package, found in places.items():
             message = f"{listing(found)}: the site expects {package} on its own machine."
             hint = "Use a server that all machines reach, or a backend that needs none."
-            limit = " Each machine would have its own, with other data." * self._project.is_cluster
+            if self._project.is_cluster:
+                message += " Each machine would have its own, with other data."
             if package not in self._project.deploy.packages:
                 line = f'LITEFS_DEPLOY.setdefault("PACKAGES", []).append("{package}")'
-                yield Finding("E119", message + limit, f"{hint} To install it, add to {self._file}:", [line])
-            elif limit:
-                yield Finding("W106", message + limit, hint)
+                yield Finding("E119", message, f"{hint} To install it, add to {self._file}:", [line])
+            elif self._project.is_cluster:
+                yield Finding("W106", message, hint)
 
     def check_workers(self) -> Iterator[Finding]:
         values = self._shipped.values
@@ -247,13 +252,23 @@ class SettingsChecks:
             yield Finding("W108", "The site has no backup.", f'Set LITEFS["BACKUP"] in {self._file}.')
 
 
+def _server_package(address: str) -> str:
+    """Return the system package of the server that this URL or address seems to name."""
+    if "amqp" in address:
+        return "rabbitmq-server"
+    if "11211" in address:  # Memcached's default port
+        return "memcached"
+    return "redis-server"
+
+
 def _differences(place: str, own: object, value: object) -> Iterator[str]:
     """Yield the places in which `value` does not contain all of `own`."""
     if isinstance(own, dict) and isinstance(value, dict):
         for key, each in own.items():
             yield from _differences(f"{place}[{json.dumps(key)}]", each, value.get(key))
     elif isinstance(own, list) and isinstance(value, list):
-        yield from [place] * any(each not in value for each in own)
+        if any(each not in value for each in own):
+            yield place
     elif own not in (value, None, "django.db.backends.sqlite3"):
         yield place
 

@@ -57,7 +57,8 @@ class Command(LiteFSCommand):
                 with suppress(SupervisorError):  # a test needs no supervisor, and a supervisor also reads the exit code
                     ask(configured.run_path, "alert_result", timeout=5, channel=channel, error=error, is_test=test)
                 self.log(f"{channel}: failed: {error}" if error else f"{channel}: accepted")
-                if test and self.verbosity and (advice := _advice(channel, error)):
+                advice = _advice(channel, error) if test and self.verbosity else ""
+                if advice:
                     self.stderr.write(advice, self.style.WARNING)
                 if error:
                     failed.append(channel)

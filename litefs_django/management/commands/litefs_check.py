@@ -76,7 +76,9 @@ def _findings() -> Iterator[Finding]:
         yield from (_as_finding(subject, message) for message in shown)
         if subject == "settings" and check_settings(None):
             return
-        if not shown and (summary := _summary_if_ok(subject, conf.read())):
+        if shown:
+            continue
+        if summary := _summary_if_ok(subject, conf.read()):
             yield Finding("ok", subject, summary)
     if sys.platform == "linux":
         from litefs_django._litefs.diagnosis.checkup import check_up
@@ -96,7 +98,11 @@ def _site_findings() -> Iterator[Finding]:
 
 
 def _as_finding(subject: str, message: CheckMessage) -> Finding:
-    level: Level = "error" if message.level >= ERROR else "warning" if message.level >= WARNING else "ok"
+    level: Level = "ok"
+    if message.level >= ERROR:
+        level = "error"
+    elif message.level >= WARNING:
+        level = "warning"
     id = str(message.id or "")
     return Finding(level, subject, str(message.msg), with_command(str(message.hint or ""), _COMMANDS.get(id)), id)
 

@@ -96,8 +96,10 @@ def _export(database: DatabaseWrapper, target: Path, progress: InterruptibleProg
         part.put(target)
     if lag:
         role = f"a replica that last heard from its primary {lag:.1f} s before"
+    elif lag == 0:
+        role = "the primary"
     else:
-        role = "the primary" if lag == 0 else "a replica that has never heard from a primary"
+        role = "a replica that has never heard from a primary"
     node = database_file.settings.cluster.this_name
     return f"{name} at {position}, from {node!r}, {role}; {size}, {checked}."
 

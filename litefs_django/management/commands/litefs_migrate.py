@@ -184,14 +184,18 @@ class Command(LiteFSCommand):
     def _try_to_migrate(self, database: DatabaseWrapper) -> str:
         """Return why the cluster may still lack migrations, "" if it has saved all."""
         file = database.database_file
-        if self._may_be_lost and (doubt := Evidence(file).find_doubt()):
-            self._in_doubt_since = min(self._in_doubt_since, time.monotonic())
-            return describe_doubt(database.alias, doubt)
+        if self._may_be_lost:
+            doubt = Evidence(file).find_doubt()
+            if doubt:
+                self._in_doubt_since = min(self._in_doubt_since, time.monotonic())
+                return describe_doubt(database.alias, doubt)
         self._in_doubt_since = math.inf
         evidence = Evidence(file)
         if reason := self._migrate_if_primary(database):
             return reason
-        if self._needs_evidence() and (doubt := evidence.find_doubt()):
+        if not self._needs_evidence():
+            return ""
+        if doubt := evidence.find_doubt():
             self._may_be_lost = True
             return describe_doubt(database.alias, doubt)
         return ""
@@ -324,7 +328,10 @@ def _compare(node: str, peers: Peers, local: Sequence[_LocalDatabase]) -> list[s
     deadline = time.monotonic() + _SYNC_TIMEOUT
     while True:
         txids = {name: position.txid for name, position in peers.client(node).positions().items()}
-        problems = [problem for each in local if (problem := each.problem_at(txids.get(each.name, 0)))]
+        problems = []
+        for database in local:
+            if problem := database.problem_at(txids.get(database.name, 0)):
+                problems.append(problem)
         if not problems or any(each.lacks_migrations for each in local) or time.monotonic() > deadline:
             return [f"{node}: {problem}" for problem in problems]
         time.sleep(0.02)

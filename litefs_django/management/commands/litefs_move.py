@@ -125,12 +125,13 @@ def _draft() -> Iterator[None]:
             connection.settings_dict.update(settings)
         if is_on_litefs:
             call_command("litefs_import", DEFAULT_DB_ALIAS, draft, interactive=False, verbosity=0)
-        elif used := [name for suffix in ("", "-wal", "-journal") if os.path.lexists(name := f"{file}{suffix}")]:
-            raise CommandError(
-                f"Another process has created {used[0]}. Nothing was moved. Stop it, and delete that file."
-            )
-        else:
-            draft.replace(file)
+            return
+        for path in (str(file), f"{file}-wal", f"{file}-journal"):
+            if os.path.lexists(path):
+                raise CommandError(
+                    f"Another process has created {path}. Nothing was moved. Stop it, and delete that file."
+                )
+        draft.replace(file)
 
 
 def _refuse_query(*arguments: Any) -> None:

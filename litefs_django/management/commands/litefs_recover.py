@@ -47,7 +47,8 @@ class Command(LiteFSCommand):
         parser.add_argument("--at", metavar="TIME", help="Like '2026-12-24 17:59:30'. Default: the newest state.")
 
     def handle(self, *, at: str | None, **options: object) -> None:
-        self._settings, self._url = require_settings(), find_url(None)
+        self._settings = require_settings()
+        self._url = find_url(None)
         self._moment = parse_moment(at).timestamp() if at is not None else None
         LiteFSMount(self._settings.mount_path).check_access()
         configured = {file: cast(DatabaseWrapper, connections[alias]) for alias, file in database_names().items()}

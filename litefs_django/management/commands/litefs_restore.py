@@ -51,10 +51,15 @@ class Command(LiteFSCommand):
                 _check_output(output)
                 part.put(part.target)
         where = "the backup" if chosen.is_current else f"history {chosen.history.name}"
-        newest = f", the newest in {where}" if chosen.is_newest else "" if chosen.is_current else f", in {where}"
+        if chosen.is_newest:
+            place = f", the newest in {where}"
+        elif chosen.is_current:
+            place = ""
+        else:
+            place = f", in {where}"
         self.log(
             f"{output}: {file} as it was after its last transaction at {format_moment(chosen.end.time / 1000)}"
-            f"{newest}; {size}. Its checksum is correct.\n"
+            f"{place}; {size}. Its checksum is correct.\n"
             f"To put it into the running cluster: manage.py litefs_import {shlex.join([name, str(output)])}"
         )
 

@@ -171,8 +171,10 @@ class Command(LiteFSCommand):
     def _run_without_litefs(self, command: list[str], migration: tuple[str, ...]) -> None:
         """Replace this process by the command."""
         self._report(disabled_message())
-        if migration and (code := subprocess.call(migration)):
-            raise CommandError("The migrations failed.", returncode=code)
+        if migration:
+            code = subprocess.call(migration)
+            if code:
+                raise CommandError("The migrations failed.", returncode=code)
         self.stdout.flush()
         try:
             if os.name == "nt":  # exec would return to the shell while the command runs

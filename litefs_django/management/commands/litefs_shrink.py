@@ -56,9 +56,8 @@ class Command(LiteFSCommand):
             if not size:
                 raise CommandError(f"Database {name} has no tables.")
             replacing.check_room(directory, _COPIES * size + replacing.wal_size(database), "litefs_shrink")
-            if interactive and not confirm(
-                f"Shrink database {name}, now {format_size(size)}, and block its writes meanwhile"
-            ):
+            question = f"Shrink database {name}, now {format_size(size)}, and block its writes meanwhile"
+            if interactive and not confirm(question):
                 raise CommandError("Nothing was changed. Use --noinput to begin without a question.")
             with replacing.part(directory, database, "compact") as part, self.progress() as progress:
                 size, new_size = _shrink(database, part.path, progress)
@@ -145,7 +144,9 @@ def _cut_off(database: DatabaseWrapper, page_size: int, used: int, progress: Int
         litefs.apply_transaction(name, transaction)
         is_applying = False
     except LiteFSApiError as error:
-        is_applying &= error.status is None
+        if error.status is not None:
+            # LiteFS has answered, so it no longer works on the request.
+            is_applying = False
         raise
     finally:
         with suppress(LiteFSApiError, OSError):

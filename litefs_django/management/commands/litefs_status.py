@@ -159,7 +159,9 @@ def _expiry(seconds: float | None) -> str:
 
 
 def _voter_note(name: str, is_reached: bool, this: str) -> str:
-    return "(here)" if name == this else "" if is_reached else "(unreachable)"
+    if name == this:
+        return "(here)"
+    return "" if is_reached else "(unreachable)"
 
 
 def _rows(node: NodeStatus, this: str) -> Iterator[tuple[str, ...]]:

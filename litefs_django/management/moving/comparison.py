@@ -28,8 +28,10 @@ def compare(old: BaseDatabaseWrapper, table: Table) -> int:
             f"The old database has {before} rows, and SQLite has {after}. Stop everything that writes to the old "
             "database, and remove triggers that delete rows from your migrations"
         )
-    if table.model and (found := compare_values(old, table, connection.alias)) != after:
-        raise ValueError(f"The ORM finds {found} of {after} rows by their primary keys. Give each row a unique one")
+    if table.model:
+        found = compare_values(old, table, connection.alias)
+        if found != after:
+            raise ValueError(f"The ORM finds {found} of {after} rows by their primary keys. Give each row a unique one")
     return after
 
 
@@ -52,7 +54,10 @@ def compare_values(old: BaseDatabaseWrapper, table: Table, other_alias: str) -> 
             except Exception as error:
                 _raise_unless_from_value(error)
                 is_same = False
-            count += len(before) if is_same else sum(_compare_row(table, key, *sides) for key in dict.fromkeys(keys))
+            if is_same:
+                count += len(before)
+            else:
+                count += sum(_compare_row(table, key, *sides) for key in dict.fromkeys(keys))
             rest = rows.filter(pk__gt=keys[-1])
             reset_queries()
     return count

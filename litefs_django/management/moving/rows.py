@@ -67,8 +67,8 @@ def copy_rows(old: BaseDatabaseWrapper, table: Table) -> None:
     with closing(_read(old, table, columns)) as rows:
         for row in rows:
             key = tuple(row[each] for each in by_key or columns)
-            values = {}
             key = key[0] if len(key) == 1 else key
+            values = {}
             for column, value in row.items():
                 try:
                     values[column] = _adapt(value, types.get(column))

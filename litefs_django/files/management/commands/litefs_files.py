@@ -77,11 +77,13 @@ class Command(BaseCommand):
             with confirmed_reads(written), InterruptibleProgress(self.stdout, verbosity) as progress:
                 for done, (name, problem) in enumerate(names.items()):
                     progress.step("Copying", done, len(names))
+                    if problem is not None:
+                        failed[name] = problem
+                        continue
                     try:
-                        if problem is None:
-                            copied += _copy_file(source, target, name)
-                        else:
-                            failed[name] = problem
+                        was_copied = _copy_file(source, target, name)
+                        if was_copied:
+                            copied += 1
                     except (OSError, DataError, SuspiciousFileOperation, UnicodeError) as error:
                         failed[name] = str(error)
         except KeyboardInterrupt:
@@ -118,7 +120,10 @@ class Command(BaseCommand):
             if name and (name in used or any(fnmatchcase(name, pattern) for pattern in keep)):
                 continue
             if delete:
-                default_storage.delete(name) if name and isinstance(default_storage, DatabaseStorage) else file.delete()
+                if name and isinstance(default_storage, DatabaseStorage):
+                    default_storage.delete(name)
+                else:
+                    file.delete()
                 deleted += 1
             if verbosity > 0:
                 self.stdout.write(name or str(file))
