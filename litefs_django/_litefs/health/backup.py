@@ -48,36 +48,53 @@ class BackupReport:
 
 def backup_reports(facts: Facts) -> Iterator[BackupReport]:
     """Yield a report for each database if there is a backup. Without Raft, only the primary knows its state."""
-    for name, supervisor in facts.supervisors.items() if facts.settings.backup else ():
-        if supervisor.role == "primary" and supervisor.backup is not None:
-            statuses = parse(supervisor.backup)
-            uptime = supervisor.uptime or 0.0
-            now = supervisor.time or time.time()  # the times are of the primary's clock
-            configured = [database.name for database in facts.settings.databases]
-            for database in configured:
-                # Without a status, the backup process has not been able to start.
-                yield _report(facts, database, name, statuses.get(database, BackupStatus()), uptime, now)
-            stores_all = (
-                any("version" in each for each in supervisor.backup.values()) if statuses else uptime < _PATIENCE
-            )
-            for database, position in sorted(parse_positions(supervisor.positions).items()):
-                # Workers of earlier versions import this module late, and their Position lacks the property.
-                if database in configured or getattr(position, "is_deletion", False):
-                    continue
-                if fault := database_name_problem(database):
-                    error = f"its name {fault}"
-                else:
-                    error = "" if stores_all or database in statuses else f"{name} stores only those in DATABASES"
-                # The backup process finds a new database within a second.
-                status = BackupStatus(error=error) if error else statuses.get(database, BackupStatus(now))
-                yield replace(_report(facts, database, name, status, uptime, now), is_left_out=bool(error))
+    if not facts.settings.backup:
+        return
+    for name, supervisor in facts.supervisors.items():
+        if supervisor.role == "primary":
+            yield from _reports_of_primary(facts, name)
+
+
+def _reports_of_primary(facts: Facts, name: str) -> Iterator[BackupReport]:
+    """Yield a report for each database in DATABASES, then for each other one that the node has."""
+    supervisor = facts.supervisors[name]
+    if supervisor.backup is None:
+        return
+    statuses = parse(supervisor.backup)
+    uptime = supervisor.uptime or 0.0
+    # The times in the statuses are of the primary's clock.
+    now = supervisor.time or time.time()
+    configured = [database.name for database in facts.settings.databases]
+    for database in configured:
+        # Without a status, the backup process has not been able to start.
+        status = statuses.get(database, BackupStatus())
+        yield _report(facts, database, name, status, uptime, now)
+
+    # 5aab46b and older write no "version", and store only the databases in DATABASES.
+    has_version = any("version" in entry for entry in supervisor.backup.values())
+    stores_all = has_version if statuses else uptime < _PATIENCE
+    for database, position in sorted(parse_positions(supervisor.positions).items()):
+        # Workers of 5aab46b and older import this module late, and their Position lacks the property.
+        if database in configured or getattr(position, "is_deletion", False):
+            continue
+        is_left_out = True
+        if fault := database_name_problem(database):
+            status = BackupStatus(error=f"its name {fault}")
+        elif not stores_all and database not in statuses:
+            status = BackupStatus(error=f"{name} stores only those in DATABASES")
+        else:
+            # The backup process finds a new database within a second.
+            status = statuses.get(database, BackupStatus(now))
+            is_left_out = False
+        report = _report(facts, database, name, status, uptime, now)
+        yield replace(report, is_left_out=is_left_out)
 
 
 def _report(facts: Facts, database: str, node: str, status: BackupStatus, uptime: float, now: float) -> BackupReport:
     def since(moment: float | None) -> float:
         return max(0.0, now - moment) if moment else uptime
 
-    # Workers of 001e453a import this module late, and their SupervisorStatus lacks the field.
+    # Workers of 001e453a and older import this module late, and their SupervisorStatus lacks the field.
     counts = (getattr(each, "backup_delays", {}).get(database) for each in facts.supervisors.values())
     # The status only covers the time since this node has started, or has become the primary.
     delays = longest(counts).limited_by(status, now)
@@ -98,7 +115,7 @@ def _report(facts: Facts, database: str, node: str, status: BackupStatus, uptime
 
 
 def backup_problems(reports: Iterable[BackupReport]) -> Iterator[Problem]:
-    """Name only the first databases: an outage of the storage can affect hundreds."""
+    """Yield the problems, each for the first databases only: an outage of the storage can affect hundreds."""
     problems = list(_all_problems(reports))
     for id in dict.fromkeys(problem.id for problem in problems):
         same = [problem for problem in problems if problem.id == id]
@@ -115,7 +132,8 @@ def problem_age(reports: Iterable[BackupReport]) -> float:
 
 def _all_problems(reports: Iterable[BackupReport]) -> Iterator[Problem]:
     for report in reports:
-        backup, (reason, fix) = f"The backup of {report.database}", explain(report.error)
+        backup = f"The backup of {report.database}"
+        reason, fix = explain(report.error)
         if report.is_left_out:
             fix = "Copy it to another name, and delete it." if database_name_problem(report.database) else ""
             message = f"The database {report.database!r} is in no backup: {report.error}."

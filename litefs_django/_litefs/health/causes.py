@@ -17,12 +17,16 @@ def join_by_cause(problems: Collection[Problem]) -> list[Problem]:
     Problems that stop all writes remain, because they have fixes of their own.
     """
     down = [problem for problem in problems if problem.rule is Rule.NODE_DOWN]
-    names = {problem.node for problem in down}
-    risks = [problem for problem in problems if down and problem.rule is Rule.NO_STANDBY]
-    return [
-        replace(problem, message=" ".join(each.message for each in (problem, *risks)))
-        if risks and problem is down[0]
-        else problem
-        for problem in problems
-        if problem not in risks and not (problem.node in names and problem.rule in _SYMPTOMS)
-    ]
+    if not down:
+        return list(problems)
+    down_nodes = {problem.node for problem in down}
+    risks = [problem for problem in problems if problem.rule is Rule.NO_STANDBY]
+    joined = []
+    for problem in problems:
+        is_symptom = problem.node in down_nodes and problem.rule in _SYMPTOMS
+        if problem is down[0]:
+            message = " ".join(each.message for each in (problem, *risks))
+            joined.append(replace(problem, message=message))
+        elif not is_symptom and problem not in risks:
+            joined.append(problem)
+    return joined

@@ -36,5 +36,6 @@ def with_command(fix: str, command: str | None, node: str = "") -> str:
     """Return the fix. On a machine of litefs_deploy, the command for this node follows it."""
     if command is None or "LITEFS_DEPLOYED" not in os.environ:
         return fix
-    arguments = command.format(node=node or "NODE", node_if_known=node, node_option=node and f"--node {node}")
+    node_option = f"--node {node}" if node else ""
+    arguments = command.format(node=node or "NODE", node_if_known=node, node_option=node_option)
     return " ".join([fix, "On your computer: manage.py litefs_deploy", *arguments.split()])

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 from litefs_django._litefs.health.rules import Problem, Rule
@@ -15,10 +14,14 @@ _RESERVE = 2 << 30  # bytes for logs and releases; at most a tenth of the disk
 
 def wanted_space(data_path: Path) -> int:
     """Return the bytes that should be free; 0 without permission."""
-    with suppress(OSError):
-        databases = sum(path.stat().st_size for path in (data_path / "dbs").glob("*/database"))
-        return max(2 * databases, min(_RESERVE, shutil.disk_usage(data_path).total // 10))
-    return 0
+    try:
+        databases_size = sum(path.stat().st_size for path in (data_path / "dbs").glob("*/database"))
+        disk_size = shutil.disk_usage(data_path).total
+    except OSError:
+        return 0
+    reserve = min(_RESERVE, disk_size // 10)
+    # A migration or a new copy from the primary may need twice the databases' size.
+    return max(2 * databases_size, reserve)
 
 
 def disk_problems(name: str, free: int | None, wanted: int) -> Iterator[Problem]:

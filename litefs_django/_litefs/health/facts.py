@@ -52,20 +52,24 @@ class Facts:
 
 
 def gather_facts(settings: LiteFSSettings, timeout: float = 2.0, peers: Peers | None = None) -> Facts:
-    """Return within twice `timeout` seconds, even if nodes do not answer. With `peers`, SECRET is not needed."""
+    """Ask all nodes at once, for at most twice `timeout` seconds. With `peers`, SECRET is not needed."""
     peers = peers or peers_from_settings(settings)
     cluster = settings.cluster
     relays = replace(peers, urls={node.name: node.relay_url for node in cluster.nodes})
-    patience = timeout + 0.5  # a supervisor itself waits 1 s each for LiteFS and the lease process
-    witness_clocks = {}  # they have no LiteFS to ask, and decide between two nodes with data
+    # A supervisor itself waits 1 s each for LiteFS and the lease process.
+    patience = timeout + 0.5
+    # A witness has no LiteFS to ask for the time. Its clock decides which of two nodes with data is wrong.
+    witness_clocks = {}
 
     def ask_supervisor(name: str) -> SupervisorStatus:
         if name == cluster.this_name:
             return _read_own_status(settings, patience)
         began = time.time()
         status = ask_status(relays, name, patience)
-        if status.time and name not in peers.urls:
-            witness_clocks[name] = status.time - time.time(), status.time - began
+        is_witness = name not in peers.urls
+        if is_witness and status.time:
+            # The witness has read its clock at some moment between the request and the answer.
+            witness_clocks[name] = (status.time - time.time(), status.time - began)
         return status
 
     names = list(relays.urls) if settings.has_relay else [cluster.this_name]
@@ -77,9 +81,10 @@ def gather_facts(settings: LiteFSSettings, timeout: float = 2.0, peers: Peers | 
 
 
 def _read_own_status(settings: LiteFSSettings, timeout: float) -> SupervisorStatus:
-    """Read from the disk what the supervisor does not report: it is down, or has an earlier version."""
+    """Return this node's status. Complete it from the disk if the supervisor is down, or of 5aab46b or older."""
     status = ask_own_status(settings.run_path, 2 * timeout)
-    if status.wanted_space or status.problems:  # one of the problems may be a disk that hangs
+    # With problems, stay off the disk: one of them may be that it hangs.
+    if status.wanted_space or status.problems:
         return status
     existing = next(path for path in (settings.data_path, *settings.data_path.parents) if os.path.exists(path))
     return replace(

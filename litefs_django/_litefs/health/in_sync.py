@@ -15,21 +15,23 @@ from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync
 
 def out_of_sync_times(facts: Facts) -> dict[str, datetime | None]:
     """Return since when each member that can be the primary has not been in sync; None if it is. Empty if unknown."""
-    lease, record = _read(facts)
+    lease = facts.lease
+    record = _in_sync_record(facts)
     if lease is None or not record.nodes:
         return {}
     times = {}
     for name in _possible_primaries(facts, lease):
-        # While the primary writes alone, no other node can take over, even if nothing has been written yet.
-        alone = record.alone_since if name not in record.nodes else None
-        since = record.out_of_sync_since.get(name) or alone
+        since = record.out_of_sync_since.get(name)
+        if not since and name not in record.nodes:
+            # While the primary writes alone, no other node can take over, even if nothing has been written yet.
+            since = record.alone_since
         times[name] = datetime.fromtimestamp(since, UTC) if since else None
     return times
 
 
 def _possible_primaries(facts: Facts, lease: LeaseStatus) -> list[str]:
     members = [node for node in facts.settings.cluster.data_nodes if node.name in lease.members]
-    # Workers of earlier versions import this module late, and their settings lack `priority`.
+    # Workers of 3248435 and older import this module late, and their settings lack `priority`.
     return [node.name for node in members if getattr(node, "priority", 1) > 0]
 
 
@@ -38,22 +40,24 @@ def find_standbys(facts: Facts) -> tuple[str, ...]:
 
     There are none without SYNCHRONOUS_MODE, and without a primary.
     """
-    lease, record = _read(facts)
+    lease = facts.lease
     if _find_refusing(facts) or lease is None or lease.holder is None:
         return ()
-    return tuple(record.receivers)
+    return tuple(_in_sync_record(facts).receivers)
 
 
 def alone_since(facts: Facts) -> datetime | None:
     """Return the time since which the standby has been missing. The only node with data needs none."""
-    _, record = _read(facts)
-    since = record.alone_since
-    return datetime.fromtimestamp(since, UTC) if since and len(facts.settings.cluster.data_nodes) > 1 else None
+    since = _in_sync_record(facts).alone_since
+    if since and len(facts.settings.cluster.data_nodes) > 1:
+        return datetime.fromtimestamp(since, UTC)
+    return None
 
 
 def in_sync_problems(facts: Facts) -> Iterator[Problem]:
     """Yield a problem if the next failure would lose writes or stop them, or if the last one has."""
-    lease, record = _read(facts)
+    lease = facts.lease
+    record = _in_sync_record(facts)
     refusals = {name: each.lease for name, each in facts.supervisors.items() if each.lease and each.lease.refusal}
     if refusing := _find_refusing(facts):
         message = f"{refusing} refuses all writes: no other node receives them, and SYNCHRONOUS_MODE is 'strict'."
@@ -62,16 +66,17 @@ def in_sync_problems(facts: Facts) -> Iterator[Problem]:
         for name, status in refusals.items():
             fix = _advise(facts, record) if status.has_old_data else ""
             yield Rule.NO_CANDIDATE.problem(f"{name} cannot become the primary: {status.refusal}.", name, fix)
-    elif lease is None or not (names := record.nodes):
+    elif lease is None or not record.nodes:
         return
-    elif lease.holder is None and not set(names).intersection(lease.reachable):
+    elif lease.holder is not None:
+        if risk := _describe_risk(facts, record, lease.holder):
+            yield Rule.NO_STANDBY.problem(risk)
+    elif set(record.nodes).isdisjoint(lease.reachable):
         yield Rule.NO_CANDIDATE.problem(
             "No node can become the primary: no node that surely has the newest data can be reached "
-            f"({', '.join(names)}).",
+            f"({', '.join(record.nodes)}).",
             fix=_advise(facts, record),
         )
-    elif lease.holder is not None and (message := _describe_risk(facts, record, lease.holder)):
-        yield Rule.NO_STANDBY.problem(message)
 
 
 def _advise(facts: Facts, record: InSync) -> str:
@@ -103,6 +108,7 @@ def _most_advanced(facts: Facts, record: InSync) -> str | None:
 
 
 def _describe_risk(facts: Facts, record: InSync, primary: str) -> str:
+    """Return what the next failure would cause because too few nodes are in sync, or ""."""
     names = record.nodes
     if since := alone_since(facts):
         return (
@@ -111,7 +117,8 @@ def _describe_risk(facts: Facts, record: InSync, primary: str) -> str:
         )
     if len(names) == 1 and record.out_of_sync_since:
         return f"Only {names[0]} is in sync, so no other node can take over if it fails."
-    if 0 < len(record.receivers) < (wanted := _wanted_standbys(facts, primary)):
+    wanted = _wanted_standbys(facts, primary)
+    if 0 < len(record.receivers) < wanted:
         return (
             f"{primary} has {len(record.receivers)} of {wanted} standbys. If {' and '.join(names)} fail together, no "
             "node can take over."
@@ -120,8 +127,9 @@ def _describe_risk(facts: Facts, record: InSync, primary: str) -> str:
 
 
 def _wanted_standbys(facts: Facts, primary: str) -> int:
-    """Return the number of standbys that the primary has while all nodes work; 0 for an earlier version."""
+    """Return the number of standbys that the primary has while all nodes work, or 0 if that is unknown."""
     lease = facts.supervisor(primary).lease
+    # 3248435 and older report no layout.
     if lease is None or not lease.layout.members:
         return 0
     able = _possible_primaries(facts, lease)
@@ -130,11 +138,14 @@ def _wanted_standbys(facts: Facts, primary: str) -> int:
     return min(lease.layout.standby_count, len(able) - 1)
 
 
-def _read(facts: Facts) -> tuple[LeaseStatus | None, InSync]:
-    """Return the status of this node's lease process, and the record in it, which is empty if it is unknown."""
+def _in_sync_record(facts: Facts) -> InSync:
+    """Return the record as this node's lease process has it; an empty one if it is unknown."""
     lease = facts.lease
-    return lease, lease.in_sync if lease and lease.in_sync else NO_RECORD
+    if lease and lease.in_sync:
+        return lease.in_sync
+    return NO_RECORD
 
 
 def _find_refusing(facts: Facts) -> str | None:
+    """Return the name of the primary that refuses all writes for lack of a standby, if there is one."""
     return next((name for name, status in facts.supervisors.items() if status.refuses_writes), None)

@@ -21,9 +21,17 @@ _WITHOUT_SERVER = (Rule.CADDY_DOWN, Rule.RELEASE_OUTDATED)  # these explain why 
 
 def find_problems(facts: Facts) -> list[Problem]:
     """Return what is wrong. Commands, the admin page, the metrics and the alerts all show this list."""
-    raft = (_lease_problems, _voter_problems, in_sync_problems) if facts.settings.has_lease_process else ()
-    checks = (replication_problems, *raft, _node_problems, _server_problems, load_problems, _clock_problems)
-    return [*(problem for check in checks for problem in check(facts)), *backup_problems(backup_reports(facts))]
+    problems = list(replication_problems(facts))
+    if facts.settings.has_lease_process:
+        problems += _lease_problems(facts)
+        problems += _voter_problems(facts)
+        problems += in_sync_problems(facts)
+    problems += _node_problems(facts)
+    problems += _server_problems(facts)
+    problems += load_problems(facts)
+    problems += _clock_problems(facts)
+    problems += backup_problems(backup_reports(facts))
+    return problems
 
 
 def _lease_problems(facts: Facts) -> Iterator[Problem]:
@@ -35,8 +43,10 @@ def _lease_problems(facts: Facts) -> Iterator[Problem]:
     if lease and lease.leader is None:
         message = f"No Raft leader (term {lease.term}), so no node can be primary. {lease.vote_status}"
         yield Rule.NO_MAJORITY.problem(message)
-    elif lease and lease.members and 2 * len({*lease.members} & {*lease.reachable}) <= len(lease.members):
-        yield Rule.NO_MAJORITY.problem(f"No majority of the {len(lease.members)} members is connected.")
+    elif lease and lease.members:
+        connected = set(lease.members).intersection(lease.reachable)
+        if len(connected) <= len(lease.members) / 2:
+            yield Rule.NO_MAJORITY.problem(f"No majority of the {len(lease.members)} members is connected.")
     modes = {name: status.synchronous_mode for name, status in facts.supervisors.items() if status.synchronous_mode}
     if len(set(modes.values())) > 1:
         values = ", ".join(f"{mode} on {name}" for name, mode in modes.items())
@@ -49,20 +59,27 @@ def _voter_problems(facts: Facts) -> Iterator[Problem]:
         return
     for name, reason in lease.refused.items():
         yield Rule.VOTER_REFUSED.problem(reason, name)
+    if not lease.members:
+        # A new cluster has no members yet.
+        return
     views = {name: status.lease for name, status in facts.supervisors.items() if status.lease}
-    for name in (name for name in lease.members if name not in lease.refused):
-        if cut_off := [other for other, view in views.items() if other in lease.members and name not in view.reachable]:
+    for name in lease.members:
+        if name in lease.refused:
+            continue
+        cut_off = [other for other, view in views.items() if other in lease.members and name not in view.reachable]
+        if cut_off:
             where = f" from {' and '.join(cut_off)}" if len(cut_off) < len(views) else ""
             yield Rule.VOTER_UNREACHABLE.problem(f"The lease process of {name} is unreachable{where}.", name)
-    for node in facts.settings.cluster.nodes if lease.members else ():  # a new cluster has no members
+    for node in facts.settings.cluster.nodes:
         if node.name not in lease.members and (node.priority or node.is_witness):
             message = f"{node.name} is not a member: it does not vote and cannot become the primary."
             yield Rule.NOT_MEMBER.problem(message, node.name)
 
 
 def _node_problems(facts: Facts) -> Iterator[Problem]:
-    settings = facts.settings
-    running = {*facts.answering, *(facts.lease.reachable if facts.lease else ())}
+    running = set(facts.answering)
+    if facts.lease:
+        running.update(facts.lease.reachable)
     for name, status in facts.supervisors.items():
         # Without Raft, LiteFS may run without litefs_run.
         if name in running and status.error and (status is not facts.own or status.hangs):
@@ -81,30 +98,45 @@ def _node_problems(facts: Facts) -> Iterator[Problem]:
             yield rule.problem(f'{name} cannot send to {channel} of LITEFS["ALERTS"]: {error}.', name)
         yield from disk_problems(name, status.free_space, status.wanted_space)
         for saved in status.unreplicated:
-            pages = f"Their changed pages: DATA_PATH/{unreplicated.DIRECTORY}/{saved.database}"
-            where = f"Copy of the database with them: {saved.copy}" if saved.copy else pages
-            why = " These transactions were not acknowledged, unless you have since used --accept-data-loss."
-            yield Rule.UNREPLICATED.problem(
-                f"Unreplicated: {saved}. {name} lost the primary role before it had sent them."
-                f"{why if settings.synchronous_mode else ''} {where}.",
-                name,
-            )
+            yield _as_unreplicated_problem(facts, name, saved)
+
+
+def _as_unreplicated_problem(facts: Facts, name: str, saved: unreplicated.UnreplicatedTransactions) -> Problem:
+    message = f"Unreplicated: {saved}. {name} lost the primary role before it had sent them."
+    if facts.settings.synchronous_mode:
+        message += " These transactions were not acknowledged, unless you have since used --accept-data-loss."
+    if saved.copy:
+        message += f" Copy of the database with them: {saved.copy}."
+    else:
+        message += f" Their changed pages: DATA_PATH/{unreplicated.DIRECTORY}/{saved.database}."
+    return Rule.UNREPLICATED.problem(message, name)
 
 
 def _server_problems(facts: Facts) -> Iterator[Problem]:
     for name in facts.answering:
         if any(problem.rule in _WITHOUT_SERVER for problem in facts.supervisor(name).problems):
             continue
-        seen = {by: fault for by, status in facts.supervisors.items() if (fault := status.failing_servers.get(name))}
+        faults = _server_faults(facts, name)
         if facts.supervisor(name).held:
             yield Rule.SERVER_HELD.problem(f"{name}: a deploy holds the requests.", name)
         elif name in overloaded_nodes(facts):
-            continue  # its server is running, and a restart would not help
-        elif name in seen:
-            yield Rule.SERVER_DOWN.problem(f"The server of {name} {seen[name]}.", name)
-        elif seen:
-            message = f"Seen from {' and '.join(seen)}, the server of {name} {next(iter(seen.values()))}."
+            # Its server is running, and a restart would not help.
+            continue
+        elif name in faults:
+            yield Rule.SERVER_DOWN.problem(f"The server of {name} {faults[name]}.", name)
+        elif faults:
+            first_fault = next(iter(faults.values()))
+            message = f"Seen from {' and '.join(faults)}, the server of {name} {first_fault}."
             yield Rule.SERVER_UNREACHABLE.problem(message, name)
+
+
+def _server_faults(facts: Facts, name: str) -> dict[str, str]:
+    """Return the faults of a node's server, by the node that has observed them."""
+    faults = {}
+    for observer, status in facts.supervisors.items():
+        if fault := status.failing_servers.get(name):
+            faults[observer] = fault
+    return faults
 
 
 def _clock_problems(facts: Facts) -> Iterator[Problem]:
@@ -113,14 +145,22 @@ def _clock_problems(facts: Facts) -> Iterator[Problem]:
 
     def lead(name: str, other: str) -> float:
         """Return the seconds that a clock is surely ahead of another one, or behind it; 0 if they agree."""
-        seconds = max(clocks[name][0] - clocks[other][1], 0.0) + min(clocks[name][1] - clocks[other][0], 0.0)
+        earliest, latest = clocks[name]
+        other_earliest, other_latest = clocks[other]
+        ahead = max(earliest - other_latest, 0.0)
+        behind = max(other_earliest - latest, 0.0)
+        seconds = ahead - behind
         return seconds if abs(seconds) > _CLOCK_TOLERANCE else 0.0
 
-    right = min(sorted(clocks), key=lambda name: sum(bool(lead(name, other)) for other in clocks))
+    def count_disagreements(name: str) -> int:
+        return len([other for other in clocks if lead(name, other)])
+
+    reference = min(sorted(clocks), key=count_disagreements)
     for name in sorted(clocks):
-        if seconds := lead(name, right):
+        if seconds := lead(name, reference):
+            direction = "ahead of" if seconds > 0 else "behind"
             yield Rule.CLOCK_WRONG.problem(
-                f"The clock of {name} is at least {abs(seconds):.0f} s {'ahead of' if seconds > 0 else 'behind'} that "
-                f"of {right}. The lag of replicas is wrong by the same amount.",
+                f"The clock of {name} is at least {abs(seconds):.0f} s {direction} that of {reference}. "
+                "The lag of replicas is wrong by the same amount.",
                 name,
             )

@@ -20,7 +20,7 @@ _HANGING_FIX = (
 
 def overloaded_nodes(facts: Facts) -> list[str]:
     """Return the nodes that refuse requests. A few refusals count only if views hang."""
-    # Workers of earlier versions import this module late, and their status lacks `overload`.
+    # Workers of 482b8005 and older import this module late, and their status lacks `overload`.
     loads = {name: getattr(status, "overload", None) for name, status in facts.supervisors.items()}
     refusing = {name: load for name, load in loads.items() if load and load.refused}
     total = add_up(refusing.values())
@@ -32,7 +32,7 @@ def load_problems(facts: Facts) -> Iterator[Problem]:
     if not names:
         return
     total = add_up(facts.supervisor(name).overload for name in names)
-    requests = f"{total.refused} request{'s' * (total.refused != 1)}"
+    requests = "1 request" if total.refused == 1 else f"{total.refused} requests"
     message = f"The site is overloaded: {', '.join(names)} refused {requests} in the last minute."
     if total.hanging:
         views = [f"{view} ({count})" for view, count in total.hanging.items()]

@@ -22,7 +22,6 @@ _NO_PRIMARY: dict[LeaderElectionMode, tuple[str, str | None]] = {
 
 
 def replication_problems(facts: Facts) -> Iterator[Problem]:
-    settings = facts.settings
     reports = facts.reports
     for report in reports:
         if report.info is None:
@@ -43,30 +42,35 @@ def replication_problems(facts: Facts) -> Iterator[Problem]:
         fix = 'Stop all except the one with the right data, and set the same LITEFS["PRIMARY"] on all nodes.'
         yield Rule.TWO_PRIMARIES.problem(message, fix=with_command(fix, STOP_OTHER))
     else:
-        (primary,) = primaries
-        yield from (
-            Rule.NO_DATABASE.problem(f"{database.name} does not exist yet: run `manage.py migrate` on {primary.name}.")
-            for database in settings.databases
-            if database.name not in primary.positions
-        )
-        for report in reports:
-            if report.info is not None and report is not primary:
-                yield from _replica_problems(settings, report, report.info.primary, primary)
+        yield from _problems_with_primary(facts, primaries[0])
+
+
+def _problems_with_primary(facts: Facts, primary: NodeReport) -> Iterator[Problem]:
+    """Yield the databases that the only primary lacks, and the replicas that do not keep up with it."""
+    for database in facts.settings.databases:
+        if database.name not in primary.positions:
+            message = f"{database.name} does not exist yet: run `manage.py migrate` on {primary.name}."
+            yield Rule.NO_DATABASE.problem(message)
+    for report in facts.reports:
+        if report.info is not None and report is not primary:
+            yield from _replica_problems(facts.settings, report, report.info.primary, primary)
 
 
 def _missing_primary(facts: Facts) -> Problem:
     """Return the problem if no node that answers is the primary. A silent node may be the primary."""
     unknown = {report.name: report for report in facts.reports if report.info is None and not report.is_down}
     named, is_certain = _named_primaries(facts)
-    if name := next((name for name in unknown if name in named), None):
-        message = f"The primary, {name}, does not answer{' in time' if unknown[name].has_timed_out else ''}."
-        fix = f"It may be busy, stopped or unreachable. If this lasts, run `manage.py litefs_check` on {name}."
-        return Rule.NO_PRIMARY.problem(message, name, with_command(fix, CHECK, name))
+    for name, report in unknown.items():
+        if name in named:
+            message = f"The primary, {name}, does not answer{' in time' if report.has_timed_out else ''}."
+            fix = f"It may be busy, stopped or unreachable. If this lasts, run `manage.py litefs_check` on {name}."
+            return Rule.NO_PRIMARY.problem(message, name, with_command(fix, CHECK, name))
     message = "No node is primary."
     if unknown and not is_certain:
         names = ", ".join(unknown)
         message = f"The primary is unknown: no node that answers is primary, and there is no answer from {names}."
-    return Rule.NO_PRIMARY.problem(message, fix=with_command(*_NO_PRIMARY[facts.settings.leader_election]))
+    fix, command = _NO_PRIMARY[facts.settings.leader_election]
+    return Rule.NO_PRIMARY.problem(message, fix=with_command(fix, command))
 
 
 def _named_primaries(facts: Facts) -> tuple[Collection[str | None], bool]:
@@ -79,7 +83,9 @@ def _named_primaries(facts: Facts) -> tuple[Collection[str | None], bool]:
     if lease.leader is not None:
         return [lease.holder], True
     # Without a leader this node's state may be old, and so is the name that its LiteFS has read from it.
-    return [lease.holder] if lease.left else [], False
+    if lease.left:
+        return [lease.holder], False
+    return [], False
 
 
 def _replica_problems(

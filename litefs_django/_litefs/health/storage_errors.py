@@ -59,4 +59,4 @@ def explain(error: str) -> tuple[str, str]:
         if name in found:
             return explanation
     text = " ".join(error.partition("\n\nDebug source")[0].split())
-    return (text if len(text) <= _MAX_LENGTH else f"{text[:_MAX_LENGTH]}...").rstrip("."), ""
+    return text[:_MAX_LENGTH].rstrip("."), ""

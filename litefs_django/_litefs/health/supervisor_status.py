@@ -33,7 +33,10 @@ class UnplannedChange:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SupervisorStatus:
-    """Other versions read the fields as JSON. A default stands for what a witness or an earlier version omits."""
+    """A supervisor's answer to `status`. Other versions read the fields as JSON.
+
+    A default stands for a field that is omitted: by a witness, or by 001e453a and older, which have fewer fields.
+    """
 
     node: str = ""
     error: str = ""  # why the supervisor has not answered
@@ -75,7 +78,7 @@ class SupervisorStatus:
     held: bool = False  # a deploy keeps the server from answering
     # By node, this one included: a lasting fault of its server as seen from here, like "has not answered for 9 s".
     failing_servers: Mapping[str, str] = field(default_factory=dict)
-    # Not in `problems`, where an earlier version would take it for a fault of each node.
+    # Not in `problems`, where 482b8005 and older would take it for a fault of each node.
     overload: Overload = field(default_factory=Overload)
     orphans_lock: str = ""
     scheduled_runs: Mapping[str, float] = field(default_factory=dict)  # Unix time of each timer's last run here
@@ -84,14 +87,17 @@ class SupervisorStatus:
     alert_errors: Mapping[str, str] = field(default_factory=dict)  # by channel, like "URLS[0]" or HEARTBEAT_CHANNEL
 
     def as_json(self) -> dict[str, Any]:
-        # Earlier versions expect pairs as problems, and take any "error" for a missing answer.
-        return {name: value for name, value in asdict(self).items() if name != "error"} | {
-            "problems": [(problem.message, problem.hint) for problem in self.problems],
-            "problem_ids": [problem.id for problem in self.problems],
-        }
+        content = asdict(self)
+        # 5aab46b takes any "error" for a missing answer.
+        del content["error"]
+        # 5aab46b and older expect pairs as problems.
+        content["problems"] = [(problem.message, problem.hint) for problem in self.problems]
+        content["problem_ids"] = [problem.id for problem in self.problems]
+        return content
 
     @classmethod
     def read(cls, content: Mapping[str, Any]) -> SupervisorStatus:
+        # 5aab46b and older send no "problem_ids".
         pairs = zip_longest(content.get("problems", ()), content.get("problem_ids", ()))
         problems = [Problem(message, hint, id=id or Rule.NODE_FAULT.id) for (message, hint), id in pairs]
         return from_json(cls, content, problems=problems)

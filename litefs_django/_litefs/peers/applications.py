@@ -31,8 +31,11 @@ _LONGEST_PAUSE = 3000  # milliseconds; Linux gives up after 8 attempts if the se
 
 def https_identity(settings: LiteFSSettings) -> Identity | None:
     """Return this node's certificate for requests to other nodes; None if it has none."""
-    if not settings.has_relay or not any(urlsplit(node.url or "").scheme == "https" for node in settings.cluster.nodes):
+    if not settings.has_relay:
         return None
+    if not any(urlsplit(node.url or "").scheme == "https" for node in settings.cluster.nodes):
+        return None
+    # This needs `cryptography`, which only sites with Raft have.
     from litefs_django._litefs.peers.certificates import issue_for_https
 
     return issue_for_https(settings.cluster.this_name, settings.secrets)
@@ -52,7 +55,7 @@ def set_tcp_options(connection: socket.socket) -> None:
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in _KEEPALIVE.items():
         connection.setsockopt(socket.IPPROTO_TCP, option, value)
-    with suppress(OSError):
+    with suppress(OSError):  # Linux before 6.15 lacks the option
         connection.setsockopt(socket.IPPROTO_TCP, _RTO_MAX, _LONGEST_PAUSE)
 
 
@@ -62,6 +65,7 @@ def new_connection(url: str, identity: Identity | None) -> HTTPConnection:
     connection = HTTPConnection(host or "", port)
     if urlsplit(url).scheme == "https":
         connection = HTTPSConnection(host or "", port, context=https_context(identity))
+    # http.client's own function would wait for DNS, also during a failover.
     connection._create_connection = host_names.create_connection  # type: ignore[attr-defined]
     return connection
 

@@ -40,9 +40,10 @@ VERSION = 1
 PROMOTE_TIMEOUT = 30.0  # seconds between two messages; longer than any step of a switchover
 CATCH_UP_TIMEOUT = 30.0  # seconds that a switchover waits for a node that lags
 
-_MAX_MESSAGE = 64 << 10
+_MAX_MESSAGE = 64 << 10  # bytes
 _CLIENT_TIMEOUT = 5.0  # seconds to send a request, and to receive the answer
 _MAX_CLIENTS = 8
+_CREDENTIALS = struct.Struct("3i")  # struct ucred: the ids of the process, the user and the group (unix(7))
 
 ProgressCallback = Callable[[str], None]
 Handler = Callable[[Mapping[str, Any], ProgressCallback], Any]
@@ -60,7 +61,8 @@ class ControlServer:
 
     def listen_again(self) -> None:
         """Replace a socket that was removed. Raise OSError."""
-        old, self._listener = self._listener, unix_socket.listen(self.path)
+        old = self._listener
+        self._listener = unix_socket.listen(self.path)
         _shut_down(old)
 
     def close(self) -> None:
@@ -122,13 +124,20 @@ def _shut_down(listener: socket.socket) -> None:
     listener.close()
 
 
+def _peer_ids(connection: socket.socket) -> tuple[int, int]:
+    """Return the process id and the user id of the other end."""
+    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    pid, user, _ = _CREDENTIALS.unpack(credentials)
+    return pid, user
+
+
 def _read_request(client: socket.socket) -> Mapping[str, Any]:
     # Read before refusing: a socket closed with unread data loses the answer.
     try:
         line = _read_line(client)
     except OSError as error:
         raise SupervisorError(f"Cannot read the request: {error}.") from error
-    _, user, _ = struct.unpack("3i", client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+    _, user = _peer_ids(client)
     if user not in (0, os.geteuid()):
         raise SupervisorError(f"User {user} has no access to this litefs_run.")
     try:
@@ -160,10 +169,12 @@ def _encode(message: Mapping[str, Any]) -> bytes:
 
 def supervisor_pid(run_path: Path) -> int | None:
     """Return the process id of this node's supervisor, even if it is suspended, or None if it is inaccessible."""
-    with suppress(OSError), closing(unix_socket.connect(run_path / NAME, _CLIENT_TIMEOUT)) as server:
-        pid, _, _ = struct.unpack("3i", server.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-        return int(pid)
-    return None
+    try:
+        with closing(unix_socket.connect(run_path / NAME, _CLIENT_TIMEOUT)) as server:
+            pid, _ = _peer_ids(server)
+    except OSError:
+        return None
+    return pid
 
 
 def ask(

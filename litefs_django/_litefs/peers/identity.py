@@ -81,6 +81,7 @@ def peer_name(connection: ssl.SSLObject | ssl.SSLSocket) -> str | None:
         return None
     certificate: Any = connection.getpeercert() or {}
     names: Iterable[tuple[str, str]] = certificate.get("subjectAltName", ())
-    return next(
-        (text.removeprefix(NODE_URN) for kind, text in names if kind == "URI" and text.startswith(NODE_URN)), None
-    )
+    for kind, text in names:
+        if kind == "URI" and text.startswith(NODE_URN):
+            return text.removeprefix(NODE_URN)
+    return None

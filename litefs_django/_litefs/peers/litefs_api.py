@@ -130,7 +130,8 @@ class LiteFSClient:
 
     def _read_store(self, read: Callable[[Any], T]) -> T:
         with self._parsing("/debug/vars"):
-            return read(json.loads(self._request("GET", "/debug/vars")[1])["store"])
+            _, body = self._request("GET", "/debug/vars")
+            return read(json.loads(body)["store"])
 
     def lag(self) -> float | None:
         """Return the seconds since this node was last in sync; 0.0 on the primary, None if it never was.
@@ -142,9 +143,12 @@ class LiteFSClient:
             time.sleep(pause)
             metrics = dict(_METRIC.findall(self.metrics()))
             with self._parsing("/metrics"):
-                is_primary, lag = (float(metrics[name]) for name in (b"litefs_is_primary", b"litefs_lag_seconds"))
-            if is_primary or lag:
-                return 0.0 if is_primary else lag
+                is_primary = float(metrics[b"litefs_is_primary"])
+                lag = float(metrics[b"litefs_lag_seconds"])
+            if is_primary:
+                return 0.0
+            if lag:
+                return lag
         return None
 
     def waits_for_readers(self) -> bool:
@@ -153,11 +157,13 @@ class LiteFSClient:
         LiteFS does that before it applies a transaction, connects to a primary or becomes one. Only the list of its
         goroutines shows it.
         """
-        return b"litefs.(*DB).AcquireWriteLock" in self._request("GET", "/debug/pprof/goroutine?debug=1")[1]
+        _, goroutines = self._request("GET", "/debug/pprof/goroutine?debug=1")
+        return b"litefs.(*DB).AcquireWriteLock" in goroutines
 
     def metrics(self) -> bytes:
         """Return LiteFS's metrics in Prometheus' text format."""
-        return self._request("GET", "/metrics")[1]
+        _, body = self._request("GET", "/metrics")
+        return body
 
     def clock_offset(self) -> tuple[float, float]:
         """Return the minimum and maximum seconds by which the node's clock is ahead of this machine's.
@@ -178,7 +184,8 @@ class LiteFSClient:
         except LiteFSApiError as error:
             if not was_open or not isinstance(error.__cause__, _CLOSED):
                 raise
-        return self._request_info()  # the node has restarted since the last request
+        # The node has restarted since the last request. Each attempt uses up one idle connection.
+        return self._request_info()
 
     def _request(
         self, method: str, path: str, content: bytes | None = None, idle: deque[HTTPConnection] | None = None
@@ -192,21 +199,8 @@ class LiteFSClient:
                 connection.request(method, path, content, headers)
                 with connection.getresponse() as response:
                     body = self._body(response, url, deadline)
-        except ssl.SSLCertVerificationError as error:
-            is_clock = error.verify_code in _CLOCK_ERRORS
-            problem = "that is not valid now: check the clocks" if is_clock else "of another SECRET"
-            raise LiteFSApiError(f"{url} has a certificate {problem}.") from error
-        except TimeoutError as error:
-            raise LiteFSApiError(f"{url} did not answer within {self.timeout:g} s.") from error
         except (OSError, HTTPException) as error:
-            reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
-            if getattr(error, "reason", None) == ACCESS_DENIED:
-                problem = 'LITEFS["SECRET"] is different there. Set the same value on all nodes.'
-                raise LiteFSApiError(f"{url} refused the connection: {problem}") from error
-            if self._peer and isinstance(error, _CLOSED):
-                this = self._peer.identity.name
-                reason = f'its LiteFS is down, or its LITEFS["NODES"] does not contain {this}'
-            raise LiteFSApiError(f"{url} did not answer: {reason}.") from error
+            raise LiteFSApiError(self._describe_failure(url, error)) from error
         if response.status != 200:
             text = body[:200].decode(errors="replace").strip()
             raise LiteFSApiError(
@@ -214,8 +208,26 @@ class LiteFSClient:
             )
         return response.headers, body
 
+    def _describe_failure(self, url: str, error: OSError | HTTPException) -> str:
+        if isinstance(error, ssl.SSLCertVerificationError):
+            if error.verify_code in _CLOCK_ERRORS:
+                return f"{url} has a certificate that is not valid now: check the clocks."
+            return f"{url} has a certificate of another SECRET."
+        if isinstance(error, TimeoutError):
+            return f"{url} did not answer within {self.timeout:g} s."
+        if getattr(error, "reason", None) == ACCESS_DENIED:
+            problem = 'LITEFS["SECRET"] is different there. Set the same value on all nodes.'
+            return f"{url} refused the connection: {problem}"
+        if self._peer and isinstance(error, _CLOSED):
+            reason = f'its LiteFS is down, or its LITEFS["NODES"] does not contain {self._peer.identity.name}'
+        else:
+            reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
+        return f"{url} did not answer: {reason}."
+
     @contextmanager
     def _connected(self, idle: deque[HTTPConnection] | None) -> Iterator[HTTPConnection]:
+        """Yield an open connection. Afterwards, put it into `idle` if it can be used again, or close it."""
+        # Another thread can take the last idle connection at any time, so only pop() shows if there is one.
         try:
             connection = self._connection() if idle is None else idle.pop()
         except IndexError:
@@ -241,6 +253,7 @@ class LiteFSClient:
     def _connect(self, connection: HTTPConnection) -> None:
         if connection.port == 0:  # with Raft, litefs_run chooses the port of this node's LiteFS
             raise LiteFSApiError("litefs_run is not running.")
+        # http.client's own function would wait for DNS, also during a failover.
         connection._create_connection = host_names.create_connection  # type: ignore[attr-defined]
         connection.connect()
         if self._peer is not None:

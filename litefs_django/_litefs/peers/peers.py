@@ -35,7 +35,9 @@ class Peers:
     def client(self, name: str, timeout: float = 2.0) -> LiteFSClient:
         """Return a client for the LiteFS of a node. Raise KeyError if there is no such node."""
         url = self.urls[name]
-        peer = RelayEndpoint(name, self.identity) if self.identity is not None and url.startswith("https:") else None
+        peer = None
+        if self.identity is not None and url.startswith("https:"):
+            peer = RelayEndpoint(name, self.identity)
         idle = None if self.idle is None else self.idle.setdefault(name, deque())
         return LiteFSClient(url, timeout, peer, idle)
 
@@ -56,13 +58,16 @@ def peers_from_settings(settings: LiteFSSettings) -> Peers:
     from litefs_django._litefs.peers.certificates import issue
 
     this = settings.cluster.this_name
-    urls = {node.name: node.relay_url if node.name != this else ConfigGenerator(settings).local_url for node in nodes}
+    urls = {node.name: node.relay_url for node in nodes}
+    if this in urls:  # a witness has no LiteFS
+        urls[this] = ConfigGenerator(settings).local_url
     return Peers(urls, issue(this, settings.secrets))
 
 
 def missing_extra(settings: LiteFSSettings) -> SettingProblem | None:
     """Return a problem if packages are required but not installed."""
-    if find_spec("lz4") is None:  # after an upgrade without pip: earlier versions did not require it
+    # 3248435 and older do not require lz4, so it can be missing after an upgrade without pip.
+    if find_spec("lz4") is None:
         message = "needs lz4, which is not installed here."
         return SettingProblem("E050", "LITEFS", message, f"Run: {pip_command(['lz4'])}")
     for extra, key, value, is_used in (
@@ -70,7 +75,9 @@ def missing_extra(settings: LiteFSSettings) -> SettingProblem | None:
         ("backup", "BACKUP", settings.backup, settings.backup is not None),
         ("alerts", "ALERTS", "URLS", settings.alerts and settings.alerts.urls),
     ):
-        if is_used and (missing := missing_packages(extra)):
+        if not is_used:
+            continue
+        if missing := missing_packages(extra):
             verb = "is" if len(missing) == 1 else "are"
             return SettingProblem(
                 "E050",
@@ -113,7 +120,8 @@ def ask_all_nodes(peers: Peers, names: Sequence[str], timeout: float = 2.0) -> l
     def update_positions(client: LiteFSClient, name: str) -> NodeReport:
         return replace(reports[name], positions=client.positions())
 
-    return list((reports | _reports(peers, primaries, update_positions, timeout)).values())
+    updated = reports | _reports(peers, primaries, update_positions, timeout)
+    return list(updated.values())
 
 
 def _ask(client: LiteFSClient, name: str) -> NodeReport:
@@ -134,10 +142,8 @@ def _reports(
 
     # The client's timeout does not cover DNS lookups, which can take 30 s (resolv.conf(5)).
     found = call_for_each(names, report, timeout)
-    return {
-        name: found.get(name)
-        or NodeReport(
-            name=name, error=f"{peers.urls[name]}/info did not answer within {timeout:g} s.", has_timed_out=True
-        )
-        for name in names
-    }
+    for name in names:
+        if name not in found:
+            message = f"{peers.urls[name]}/info did not answer within {timeout:g} s."
+            found[name] = NodeReport(name=name, error=message, has_timed_out=True)
+    return {name: found[name] for name in names}

@@ -27,7 +27,10 @@ class Answer(NamedTuple):
 
 
 class RepeatedChecks:
-    """Thread-safe. With `checks_port`, a request also fails if the node accepts no new connection."""
+    """Requests the health checks of one node. Thread-safe.
+
+    With `checks_port`, a request also fails if the node accepts no new connection.
+    """
 
     def __init__(self, url: str, identity: Identity | None, *, checks_port: bool = False) -> None:
         self._url = url
@@ -37,9 +40,13 @@ class RepeatedChecks:
 
     def ask(self, check: str, timeout: float) -> Answer:
         """Request /litefs/CHECK. Raise OSError or HTTPException."""
-        return self._ask_on_idle(check, timeout) or self._ask_on_new(check, timeout)
+        answer = self._ask_on_idle(check, timeout)
+        if answer is None:
+            answer = self._ask_on_new(check, timeout)
+        return answer
 
     def _ask_on_idle(self, check: str, timeout: float) -> Answer | None:
+        """Return None if no connection is idle, or if it turns out to be closed."""
         try:
             connection, expires = self._idle.popleft()
         except IndexError:

@@ -41,12 +41,16 @@ def find_tunnel(run_path: Path, node: str) -> Tunnel | None:
         status = path.stat()
         if os.geteuid() not in (0, status.st_uid):
             return None
-        return Tunnel(f"{_short_address(run_path, run_path.stat().st_ino)}/{path.name}", token(status))
+        directory = _short_address(run_path, run_path.stat().st_ino)
+        return Tunnel(f"{directory}/{path.name}", token(status))
     except OSError:
         return None
 
 
 @lru_cache
 def _short_address(directory: Path, inode: int) -> str:
-    """Return a path of the directory within the limit for sockets (unix(7)). Its descriptor remains open."""
+    """Return a path of the directory within the limit for sockets (unix(7)). Its descriptor remains open.
+
+    `inode` is only a key of the cache, so that a directory that was created again gets a new descriptor.
+    """
     return f"/proc/self/fd/{os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)}"

@@ -16,7 +16,7 @@ _METRICS_VARIABLE = "PROMETHEUS_MULTIPROC_DIR"  # of prometheus_client
 
 
 def create_application_files(settings: LiteFSSettings) -> None:
-    """Call this after RUN_PATH is locked. The modes are safe because other users cannot enter RUN_PATH."""
+    """Create them once RUN_PATH is locked. Their modes are safe because other users cannot enter RUN_PATH."""
     signals = signals_path(settings.run_path)
     # Empty, so that the application sends the current state. The same file, because a process may hold its lock.
     signals.write_bytes(b"")

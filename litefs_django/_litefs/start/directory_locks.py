@@ -16,6 +16,7 @@ from litefs_django._litefs.system.mount_table import is_mounted, unmount_command
 from litefs_django._litefs.system.threads import run_in_thread
 
 _EXIT_TIMEOUT = 2.0  # seconds for a LiteFS that was just killed to exit
+_ANSWER_TIMEOUT = 0.5  # seconds after which a silent mount counts as served
 
 # For each setting: a file that exists only in directories that litefs_run uses, and the files that may exist before it.
 # They come from LiteFS v0.5.14 (store.go), litefs_import, the lease process, alerts, launch.py, file locks, and mkfs.
@@ -82,7 +83,10 @@ def _check_content(setting: str, where: str, found: list[str]) -> None:
             )
         return
     marker, known = _FILES[setting]
-    if marker not in found and (others := sorted(name for name in found if not known.fullmatch(name))):
+    if marker in found:
+        return
+    others = sorted(name for name in found if not known.fullmatch(name))
+    if others:
         raise SupervisorError(
             f"{where} contains other files ({', '.join(others[:5])}). Set a directory that only LiteFS uses."
         )
@@ -121,7 +125,7 @@ def _is_served(path: Path) -> bool:
     """Return False if the LiteFS of this mount is dead: then the kernel answers with ENOTCONN at once."""
     try:
         # Not `path` itself, whose attributes the kernel caches.
-        run_in_thread(lambda: os.stat(path / ".lag")).result(0.5)
+        run_in_thread(lambda: os.stat(path / ".lag")).result(_ANSWER_TIMEOUT)
     except OSError as error:  # including TimeoutError
         return error.errno != errno.ENOTCONN
     return True

@@ -55,8 +55,11 @@ def check_members(cluster: ClusterConfig, peers: Peers, raft_file: RaftFile) -> 
     """Raise SupervisorError if a member is not in NODES: this node could not replicate from it."""
     missing = set(raft_file.record.member_list.names) - {node.name for node in cluster.nodes}
     for name in peers.urls.keys() - {cluster.this_name}:
+        if not missing:
+            break
         # They may have been removed while this node was down, so ask the others.
-        if missing and (lease := ask_status(peers, name, _MEMBERS_TIMEOUT).lease) and lease.members:
+        lease = ask_status(peers, name, _MEMBERS_TIMEOUT).lease
+        if lease and lease.members:
             missing.intersection_update(lease.members)
     if missing:
         name = min(missing)

@@ -121,12 +121,13 @@ def prepare_witness(
 ) -> Path:
     """Do the same as `prepare` for a witness."""
     directory_locks = _lock_directories(settings)
-    # Without this directory of LiteFS, earlier versions refuse a DATA_PATH that contains the ledger of alerts.
+    # Without this directory of LiteFS, 482b8005 and older refuse a DATA_PATH that contains the ledger of alerts.
     with suppress(OSError):
         (settings.data_path / "dbs").mkdir(exist_ok=True)
     wait_for_address(settings, report)
     watch_config.write_config(settings, alert)
-    return _write(_basic_config(settings, _prepare_lease(settings, None, is_bootstrap=is_bootstrap), directory_locks))
+    lease = _prepare_lease(settings, litefs_url=None, is_bootstrap=is_bootstrap)
+    return _write(_basic_config(settings, lease, directory_locks))
 
 
 def _basic_config(settings: LiteFSSettings, lease: LeaseCommand | None, locks: tuple[int, ...]) -> SupervisorConfig:
@@ -173,11 +174,16 @@ def _prepare_lease(settings: LiteFSSettings, litefs_url: str | None, *, is_boots
         check_members(cluster, peers, RaftFile(settings.data_path / RAFT_DIRECTORY))
     path = settings.run_path / LEASE_SOCKET
     listener = unix_socket.listen(path)
+    addresses = {node.name: f"{node.address}:{node.relay_port}" for node in cluster.nodes}
+    # This node listens on its own entry, which BIND_ADDRESS can change.
+    addresses[this.name] = f"{settings.relay_host}:{this.relay_port}"
+    urls = dict(peers.urls)
+    if litefs_url is not None:
+        urls[this.name] = litefs_url
     LeaseProcessConfig(
         name=this.name,
-        nodes={node.name: f"{node.address}:{node.relay_port}" for node in cluster.nodes}
-        | {this.name: f"{settings.relay_host}:{this.relay_port}"},
-        urls=peers.urls if litefs_url is None else {**peers.urls, this.name: litefs_url},
+        nodes=addresses,
+        urls=urls,
         identity=peers.identity,
         ttl=settings.lease_ttl,
         directory=settings.data_path / RAFT_DIRECTORY,
@@ -202,6 +208,8 @@ def _prepare_backup(config: SupervisorConfig, settings: LiteFSSettings, litefs_u
     if settings.backup is None:
         return ()
     path = settings.run_path / BACKUP_CONFIG
+    # With a fixed primary, no other node can become the primary.
+    successors = config.others if config.is_elected else ()
     BackupConfig(
         name=settings.cluster.this_name,
         url=settings.backup,
@@ -212,7 +220,7 @@ def _prepare_backup(config: SupervisorConfig, settings: LiteFSSettings, litefs_u
         run_path=settings.run_path,
         litefs_url=litefs_url,
         is_raft=settings.has_lease_process,
-        others={name: config.urls[name] for name in config.others if config.is_elected},
+        others={name: config.urls[name] for name in successors},
         identity=config.identity,
     ).write(path)
     return (sys.executable, "-P", "-m", "litefs_django._litefs.backup", str(path))
@@ -235,7 +243,8 @@ def become_supervisor(config: Path, *, is_verbose: bool) -> NoReturn:
     package = str(Path(__file__).parents[3])
     if os.path.abspath(sys.path[0]) == package:
         # -P removes this directory from the path, but it contains litefs_django.
-        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), package]))
+        current = os.environ.get("PYTHONPATH")
+        os.environ["PYTHONPATH"] = f"{current}{os.pathsep}{package}" if current else package
     sys.stdout.flush()
     sys.stderr.flush()
     options = ["--verbose"] if is_verbose else []

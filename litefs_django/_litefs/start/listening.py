@@ -22,10 +22,20 @@ from litefs_django._litefs.system.threads import run_in_thread
 
 Address = IPv4Address | IPv6Address
 
-# RFC 1918, 4193 (ULA) and 6598 (CGNAT), loopback, link-local.
 _PRIVATE = (
-    *("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "127.0.0.0/8", "169.254.0.0/16"),
-    *("fc00::/7", "fe80::/10", "::1/128"),
+    # Private networks (RFC 1918 and 4193).
+    "10.0.0.0/8",
+    "172.16.0.0/12",
+    "192.168.0.0/16",
+    "fc00::/7",
+    # Carrier-grade NAT (RFC 6598).
+    "100.64.0.0/10",
+    # Loopback.
+    "127.0.0.0/8",
+    "::1/128",
+    # Link-local.
+    "169.254.0.0/16",
+    "fe80::/10",
 )
 _DNS_TIMEOUT = 3.0  # seconds
 _ADDRESS_INTERVAL = 0.5  # seconds between two attempts to use the address
@@ -79,9 +89,10 @@ def wait_for_address(settings: LiteFSSettings, report: Callable[[str], None]) ->
     reported = ""
     host = settings.relay_host if settings.has_relay else host_and_port(settings)[0]
     fix = f'correct LITEFS["NODES"]["{node.name}"]["ADDRESS"].'
-    if settings.has_relay:
-        bridge = """ Behind NAT, or in a container on a bridge network, set LITEFS["BIND_ADDRESS"] to '0.0.0.0'."""
-        fix = 'correct LITEFS["BIND_ADDRESS"].' if settings.bind_address else fix + bridge
+    if settings.has_relay and settings.bind_address:
+        fix = 'correct LITEFS["BIND_ADDRESS"].'
+    elif settings.has_relay:
+        fix += """ Behind NAT, or in a container on a bridge network, set LITEFS["BIND_ADDRESS"] to '0.0.0.0'."""
     while reason := _missing_address(host, bind_problem(host, port=0)):
         if reason != reported:
             reported = reason
@@ -107,7 +118,8 @@ def find_listener(settings: LiteFSSettings) -> Listener | None:
     if problem is None or problem.errno != errno.EADDRINUSE:
         return None
     pid = _listening_process(port)
-    if pid is not None and (data_path := _data_path(pid)) is not None:
+    data_path = None if pid is None else _data_path(pid)
+    if data_path is not None:
         return Listener(is_ours=data_path == settings.data_path, pid=pid)
     try:
         info = LiteFSClient(ConfigGenerator(settings).local_url).info()
@@ -152,45 +164,70 @@ def _is_private(address: Address) -> bool:
 
 def _resolve(host: str) -> list[Address]:
     """Return the addresses of `host`. Raise OSError if there are none, or after _DNS_TIMEOUT."""
-    with suppress(ValueError):
+    with suppress(ValueError):  # it is a name
         return [ip_address(host)]
     lookup = run_in_thread(lambda: socket.getaddrinfo(host, None, type=socket.SOCK_STREAM))
     try:
-        return [ip_address(str(answer[4][0]).partition("%")[0]) for answer in lookup.result(_DNS_TIMEOUT)]
+        answers = lookup.result(_DNS_TIMEOUT)
     except TimeoutError:
         raise TimeoutError(errno.ETIMEDOUT, f"no answer from DNS within {_DNS_TIMEOUT:g} s") from None
+    # An IPv6 address can end with its interface, like "%eth0".
+    return [ip_address(str(address[0]).partition("%")[0]) for *_, address in answers]
 
 
 def _listening_process(port: int) -> int | None:
     """Return the pid of the process that listens on this port; None if it runs as another user."""
-    sockets = set()
-    for table in ("tcp", "tcp6"):
-        with suppress(OSError):
-            for line in Path(f"/proc/net/{table}").read_text().splitlines()[1:]:
-                fields = line.split()
-                if fields[3] == _LISTEN and int(fields[1].rpartition(":")[2], 16) == port:
-                    sockets.add(f"socket:[{fields[9]}]")
+    sockets = _listening_sockets(port)
     for process in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):
-            for descriptor in (process / "fd").iterdir():
-                with suppress(OSError):
-                    if os.readlink(descriptor) in sockets:
-                        return int(process.name)
+        try:
+            descriptors = list((process / "fd").iterdir())
+        except OSError:
+            # The process has ended, or belongs to another user.
+            continue
+        for descriptor in descriptors:
+            with suppress(OSError):  # it was closed meanwhile
+                if os.readlink(descriptor) in sockets:
+                    return int(process.name)
     return None
 
 
+def _listening_sockets(port: int) -> set[str]:
+    """Return the sockets that listen on this port, named as the links in /proc/PID/fd name them."""
+    sockets = set()
+    for table in ("tcp", "tcp6"):
+        try:
+            rows = Path(f"/proc/net/{table}").read_text().splitlines()[1:]
+        except OSError:
+            # A kernel without IPv6 has no table for it.
+            continue
+        for row in rows:
+            fields = row.split()
+            local_port = int(fields[1].rpartition(":")[2], 16)
+            state = fields[3]
+            inode = fields[9]
+            if state == _LISTEN and local_port == port:
+                sockets.add(f"socket:[{inode}]")
+    return sockets
+
+
 def _command(pid: int) -> str:
-    with suppress(OSError):
-        return f", {Path(f'/proc/{pid}/comm').read_text().strip()}"
-    return ""
+    """Return ", NAME" with the name of a process; "" if it has ended."""
+    try:
+        name = Path(f"/proc/{pid}/comm").read_text().strip()
+    except OSError:
+        return ""
+    return f", {name}"
 
 
 def _data_path(pid: int) -> Path | None:
     """Return `data.dir` from the configuration of a `litefs mount` process; None for other processes."""
-    with suppress(OSError, ValueError, KeyError, TypeError, yaml.YAMLError):
+    try:
         argv = Path(f"/proc/{pid}/cmdline").read_text().split("\0")
-        if "mount" in argv and "-config" in argv:
-            # The path may be relative to the directory of the process.
-            config = Path(f"/proc/{pid}/cwd", argv[argv.index("-config") + 1])
-            return Path(yaml.safe_load(config.read_text("utf-8"))["data"]["dir"])
-    return None
+        if "mount" not in argv or "-config" not in argv:
+            return None
+        # The path may be relative to the directory of the process.
+        config = Path(f"/proc/{pid}/cwd", argv[argv.index("-config") + 1])
+        return Path(yaml.safe_load(config.read_text("utf-8"))["data"]["dir"])
+    except (OSError, ValueError, KeyError, TypeError, yaml.YAMLError):
+        # The process has ended, or is another program with such arguments.
+        return None

@@ -17,7 +17,10 @@ class BackgroundTasks(set["asyncio.Task[Any]"]):
 
         def end(task: asyncio.Task[Any]) -> None:
             self.discard(task)
-            if not task.cancelled() and (error := task.exception()) is not None:
+            if task.cancelled():
+                return
+            error = task.exception()
+            if error is not None:
                 context = {"message": _TASK_FAILED, "exception": error, "is_vital": is_vital}
                 task.get_loop().call_exception_handler(context)
 
@@ -31,7 +34,9 @@ def on_task_error(callback: Callable[[BaseException], None]) -> None:
     """Call `callback` with the error of each vital task or scheduled call of the running loop. Log other errors."""
 
     def handle(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        if context.get("is_vital", "handle" in context) and "exception" in context:
+        # asyncio adds "handle" to the error of a scheduled call.
+        is_vital = context.get("is_vital", "handle" in context)
+        if is_vital and "exception" in context:
             callback(context["exception"])
         else:
             loop.default_exception_handler(context)

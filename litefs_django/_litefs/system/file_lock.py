@@ -89,7 +89,9 @@ class FileLock:
             is_taken = queue.take_now(self._file)
             if not is_taken and not self._file.is_removed():
                 self.has_waited = True
-                is_taken = timeout > 0 and queue.wait(self._file, timeout, should_give_up)
+                if timeout <= 0:
+                    return False
+                is_taken = queue.wait(self._file, timeout, should_give_up)
                 if not is_taken:
                     return False
             # A lock on a removed file does not exclude processes that open a new one.
@@ -155,6 +157,8 @@ class _File:
 
 
 class _Waiter:
+    """A thread's place in a `_Queue`. The thread blocks on `wake`, which the helper thread releases."""
+
     def __init__(self, file: _File) -> None:
         # A copy, because the owner may close its file while the helper thread blocks on this one.
         self.file = _File(os.dup(file.descriptor))
@@ -185,13 +189,18 @@ class _Queue:
         return True
 
     def wait(self, file: _File, timeout: float, should_give_up: ShouldGiveUp | None) -> bool:
+        """Queue for the lock. Return True if the helper thread has taken it for this file in time."""
         waiter = _Waiter(file)
         try:
             run_locked(self._lock, self._add, waiter)
             deadline = time.monotonic() + timeout
             step = threading.TIMEOUT_MAX if should_give_up is None else GIVE_UP_INTERVAL
-            while not waiter.wake.acquire(timeout=max(0.0, min(deadline - time.monotonic(), step))):
-                if time.monotonic() >= deadline or (should_give_up is not None and should_give_up()):
+            while True:
+                remaining = max(0.0, deadline - time.monotonic())
+                was_woken = waiter.wake.acquire(timeout=min(remaining, step))
+                if was_woken or time.monotonic() >= deadline:
+                    break
+                if should_give_up is not None and should_give_up():
                     break
             if waiter.error is not None:
                 raise waiter.error
@@ -206,7 +215,8 @@ class _Queue:
             start_thread(thread)
             # After the start: if a signal interrupts it, the thread may never run `_serve`.
             self._thread = thread
-        self._changed.notify_all()  # first, so that no waiter is left without it
+        # Notify first, so that an interrupt between these two lines leaves no waiter that the thread does not see.
+        self._changed.notify_all()
         self._waiters.append(waiter)
 
     def _give_up(self, waiter: _Waiter) -> bool:
@@ -220,12 +230,14 @@ class _Queue:
     def _run(self) -> None:
         try:
             self._serve()
-        finally:  # not Thread.is_alive(): after an exception in that method, Python 3.11 takes the thread for dead
+        finally:
+            # `_add` cannot ask Thread.is_alive(): after an exception in it, Python 3.11 takes the thread for dead.
             with self._lock:
                 if self._thread is threading.current_thread():
                     self._thread = None
 
     def _serve(self) -> None:
+        """Take the lock for one waiter after the other. Return after IDLE_TIMEOUT without any."""
         while True:
             with self._lock:
                 self._changed.wait_for(lambda: self._waiters, timeout=IDLE_TIMEOUT)
@@ -276,7 +288,7 @@ def _call_blocking(function: Callable[..., None], *args: int) -> None:
 def is_migrating(run_path: Path, databases: Iterable[str]) -> bool:
     """Return True while a litefs_migrate changes one of these databases on this node."""
     for database in databases:
-        with suppress(OSError):
+        with suppress(OSError):  # the file is missing until the first litefs_migrate
             if find_holder(migration_lock_path(run_path, database)) is not None:
                 return True
     return False
@@ -300,8 +312,12 @@ _queues: dict[tuple[int, int, int], _Queue] = {}
 def _queue(status: os.stat_result) -> _Queue:
     # By process id, because threads do not survive a fork. By inode, because the path may name a new file while the
     # removed one is still locked.
-    file = os.getpid(), status.st_dev, status.st_ino
-    return _queues.get(file) or _queues.setdefault(file, _Queue())
+    key = (os.getpid(), status.st_dev, status.st_ino)
+    queue = _queues.get(key)
+    if queue is None:
+        # Another thread may add one at the same time, and both must get the same.
+        queue = _queues.setdefault(key, _Queue())
+    return queue
 
 
 def _open(path: Path) -> _File:

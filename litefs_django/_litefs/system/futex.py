@@ -12,10 +12,12 @@ import time
 from litefs_django._litefs.system.file_lock import has_green_threads
 
 # The number of the system call, on the architectures that LiteFS is built for. Both are little-endian.
-_NUMBER = {"x86_64": 202, "aarch64": 98}.get(platform.machine()) if sys.maxsize > 1 << 32 else None
+_NUMBERS = {"x86_64": 202, "aarch64": 98}
+_IS_64_BIT = sys.maxsize > 1 << 32
+_NUMBER = _NUMBERS.get(platform.machine()) if _IS_64_BIT else None
 _WAIT = 0
 _WAKE = 1
-_ALL = (1 << 31) - 1
+_ALL = (1 << 31) - 1  # INT_MAX, as the number of sleepers to wake
 _WORD = 8  # bytes; the kernel compares the first four
 
 _Timespec = ctypes.c_long * 2
@@ -27,14 +29,17 @@ class Futexes:
     """The 64-bit words of a shared mapping, which may be read-only. It must not be closed."""
 
     def __init__(self, mapping: mmap.mmap) -> None:
-        view = (ctypes.c_void_p * 10)()  # a Py_buffer, whose first field is the address
+        # ctypes' from_buffer() refuses a read-only mapping. So fill a Py_buffer, whose first field is the address.
+        view = (ctypes.c_void_p * 10)()
         ctypes.pythonapi.PyObject_GetBuffer(ctypes.py_object(mapping), view, 0)
         self._address = view[0] or 0
         ctypes.pythonapi.PyBuffer_Release(view)
+        # The address is only valid while the mapping exists.
         self._mapping = mapping
 
     def wait(self, word: int, seen: int, seconds: float) -> None:
         """Sleep for less than a second, or until `wake`. Return at once if the word is no longer `seen`."""
+        # With gevent or eventlet, the system call would stop all threads.
         if _NUMBER is not None and not has_green_threads():
             timeout = _Timespec(0, int(seconds * 1e9))
             result = _system_call(_NUMBER, self._address + _WORD * word, _WAIT, seen & 0xFFFF_FFFF, timeout)

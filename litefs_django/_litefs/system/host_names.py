@@ -21,10 +21,11 @@ if hasattr(os, "register_at_fork"):  # Windows imports this module, too
 
 
 def is_address(host: str) -> bool:
-    with suppress(ValueError):
+    try:
         ip_address(host)
-        return True
-    return False
+    except ValueError:
+        return False
+    return True
 
 
 def resolve_in_advance(hosts: Iterable[str]) -> None:
@@ -39,7 +40,9 @@ def resolve(host: str, timeout: float | None) -> list[str]:
         return [host]
     try:
         lookup, began = _look_up(host)
-        return lookup.result(max(0.0, began + _PATIENCE - time.monotonic()) if host in _answers else timeout)
+        if host in _answers:
+            timeout = max(0.0, began + _PATIENCE - time.monotonic())
+        return lookup.result(timeout)
     except (OSError, RuntimeError) as error:
         if host in _answers:
             return _answers[host]
@@ -49,7 +52,7 @@ def resolve(host: str, timeout: float | None) -> list[str]:
 
 
 def _look_up(host: str) -> tuple[Future[list[str]], float]:
-    """Start a lookup, unless one is running."""
+    """Start a lookup, unless one is running. Return it, and the time at which it began."""
 
     def look_up() -> list[str]:
         try:
@@ -58,19 +61,22 @@ def _look_up(host: str) -> tuple[Future[list[str]], float]:
             if error.errno != socket.EAI_AGAIN:  # the name is gone, and its address may belong to another machine
                 _answers.pop(host, None)
             raise
-        addresses = _answers[host] = [str(answer[4][0]) for answer in found]
+        addresses = [str(address[0]) for *_, address in found]
+        _answers[host] = addresses
         return addresses
 
     last = _lookups.get(host)
     if last is None or last[0].done():
-        last = _lookups[host] = run_in_thread(look_up), time.monotonic()
+        last = (run_in_thread(look_up), time.monotonic())
+        _lookups[host] = last
     return last
 
 
 def create_connection(address: tuple[str, int], timeout: float, source_address: None = None) -> socket.socket:
     """Like `socket.create_connection`, which http.client calls with these arguments."""
-    *others, last = resolve(address[0], timeout)
-    for host in others:
-        with suppress(OSError):
-            return socket.create_connection((host, address[1]), timeout)
-    return socket.create_connection((last, address[1]), timeout)
+    host, port = address
+    *others, last = resolve(host, timeout)
+    for other in others:
+        with suppress(OSError):  # the next address may work
+            return socket.create_connection((other, port), timeout)
+    return socket.create_connection((last, port), timeout)

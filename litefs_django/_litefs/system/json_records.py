@@ -69,13 +69,15 @@ def _readers(record: type) -> list[tuple[str, _Reader]]:
 
 
 def _reader(hint: Any) -> _Reader:
+    """Return a function that converts a JSON value to the type of this annotation."""
     origin = get_origin(hint)
     arguments = get_args(hint)
     if isinstance(hint, type) and is_dataclass(hint):
         return getattr(hint, "read", partial(from_json, hint))
     if not arguments:
         return Path if hint is Path else _unchanged
-    read = _reader(arguments[1 if origin in (Mapping, dict) else 0])
+    item_hint = arguments[1] if origin in (Mapping, dict) else arguments[0]
+    read = _reader(item_hint)
     if origin in (tuple, frozenset):
         return lambda value: origin(map(read, value))
     return _unchanged if read is _unchanged else partial(_read_inside, origin, read)

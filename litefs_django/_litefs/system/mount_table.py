@@ -51,7 +51,10 @@ def file_system_of(path: Path) -> tuple[Path, str]:
     """Return the mount point and the type of the file system that contains this path, which need not exist."""
     real = Path(os.path.realpath(path))
     mounts = {Path(os.fsdecode(point)): kind[0].decode() for point, _, kind in _mounts()}
-    return next(((each, mounts[each]) for each in (real, *real.parents) if each in mounts), (Path("/"), ""))
+    for directory in (real, *real.parents):
+        if directory in mounts:
+            return directory, mounts[directory]
+    return Path("/"), ""
 
 
 def _litefs_mounts() -> Iterator[tuple[bytes, int]]:
@@ -61,9 +64,12 @@ def _litefs_mounts() -> Iterator[tuple[bytes, int]]:
 def _mounts(text: bytes = b"") -> Iterator[tuple[bytes, int, list[bytes]]]:
     """Yield the path, the st_dev, and the type and source of each mount whose line contains `text`."""
     with open(MOUNTINFO, "rb") as mounts:
-        for line in (line for line in mounts if text in line):
+        for line in mounts:
+            if text not in line:
+                continue
             before, _, after = line.partition(b" - ")
             _, _, device, _, escaped, *_ = before.split(b" ")
             major, minor = device.split(b":")
+            # The kernel writes white space and backslashes as octal escapes, like "\040".
             path = re.sub(rb"\\(\d{3})", lambda match: bytes([int(match[1], 8)]), escaped)
             yield path, os.makedev(int(major), int(minor)), after.split(b" ")[:2]

@@ -51,10 +51,28 @@ ACCESS_HINT = (
     'LITEFS["ALLOW_OTHER"] to True, and run litefs_run with that user\'s group.'
 )
 
-_WORDS = struct.Struct("=13Q")
-_FORMAT, _BEAT, _GENERATION, _DEADLINE, _LEASE_BEAT, _HOLDER, _ADDRESS, _STOPPING, _VOTING, _WAITING = range(10)
-_HISTORY, _ROLE_CHANGES, _STALLED = range(10, 13)
-_IS_VOTING, _IS_UNCONFIRMED = 1, 2  # in the word "voting"
+_WORD_COUNT = 13
+_WORDS = struct.Struct(f"={_WORD_COUNT}Q")
+
+# The index of each word.
+_FORMAT = 0
+_BEAT = 1
+_GENERATION = 2
+_DEADLINE = 3
+_LEASE_BEAT = 4
+_HOLDER = 5
+_ADDRESS = 6
+_STOPPING = 7
+_VOTING = 8
+_WAITING = 9
+_HISTORY = 10
+_ROLE_CHANGES = 11
+_STALLED = 12
+
+# The bits of the word "voting".
+_IS_VOTING = 1
+_IS_UNCONFIRMED = 2
+
 _CONFIRMATION_INTERVAL = 0.002  # seconds
 
 
@@ -71,7 +89,7 @@ def name_digest(node: str) -> int:
 
 def is_litefs_up(generation: int | None) -> bool:
     """Return True if LiteFS serves the mount in this generation. None, without a running supervisor, is unknown."""
-    return generation is not None and not generation & 1
+    return generation is not None and generation % 2 == 0
 
 
 class NodeFileWriter:
@@ -84,8 +102,12 @@ class NodeFileWriter:
     def __init__(self, run_path: Path, litefs_address: str = "0.0.0.0:0") -> None:
         self.path = run_path / NAME
         host, _, port = litefs_address.partition(":")
-        address = int(IPv4Address(host)) << 16 | int(port)
-        self._words = self._create(_WORDS.pack(FORMAT, boottime_ns(), boottime_ns() | 1, 0, 0, 0, address, *[0] * 6))
+        words = [0] * _WORD_COUNT
+        words[_FORMAT] = FORMAT
+        words[_BEAT] = boottime_ns()
+        words[_GENERATION] = boottime_ns() | 1  # odd, because LiteFS is down
+        words[_ADDRESS] = int(IPv4Address(host)) << 16 | int(port)
+        self._words = self._create(_WORDS.pack(*words))
 
     def _create(self, content: bytes) -> memoryview:
         temporary = self.path.with_name(f".{NAME}.{os.getpid()}")
@@ -137,7 +159,8 @@ class NodeFileWriter:
 
     def mark_mount_up(self) -> None:
         """Start a new generation: LiteFS serves a new mount."""
-        self._words[_GENERATION] += self._words[_GENERATION] & 1
+        if self._words[_GENERATION] % 2 == 1:
+            self._words[_GENERATION] += 1
         self.beat()
 
     def mark_mount_down(self) -> None:
@@ -155,12 +178,13 @@ class NodeFileWriter:
 
     def set_role(self, *, is_primary: bool) -> None:
         """Make the connections of the other role stale."""
-        if self._words[_ROLE_CHANGES] % 2 != is_primary:
+        was_primary = self._words[_ROLE_CHANGES] % 2 == 1
+        if is_primary != was_primary:
             self._words[_ROLE_CHANGES] += 1
 
     def set_stalled(self, is_stalled: bool) -> None:
         """With True, make the health checks return 503, except `liveness`."""
-        self._words[_STALLED] = is_stalled
+        self._words[_STALLED] = 1 if is_stalled else 0
 
     def mark_stopping(self) -> None:
         """Make the health checks return 503, except `liveness`."""
@@ -191,11 +215,17 @@ class NodeFileLeaseWriter:
         self._words[_HOLDER] = 0 if node is None else name_digest(node)
 
     def set_voting(self, is_voting: bool) -> None:
-        self._words[_VOTING] = self._words[_VOTING] & _IS_UNCONFIRMED | is_voting
+        if is_voting:
+            self._words[_VOTING] |= _IS_VOTING
+        else:
+            self._words[_VOTING] &= ~_IS_VOTING
 
     def set_confirmed(self, is_confirmed: bool) -> None:
         """Write if commits may be acknowledged (election/pause_guard.py)."""
-        self._words[_VOTING] = self._words[_VOTING] & _IS_VOTING | (0 if is_confirmed else _IS_UNCONFIRMED)
+        if is_confirmed:
+            self._words[_VOTING] &= ~_IS_UNCONFIRMED
+        else:
+            self._words[_VOTING] |= _IS_UNCONFIRMED
 
     def set_waiting_since(self, since: int) -> None:
         """Write the time since which a replicated transaction has been waiting for readers, NOT_WAITING or 0."""
@@ -203,6 +233,7 @@ class NodeFileLeaseWriter:
 
     def set_history(self, grant: int) -> None:
         """Write the number of the last grant whose history the databases share."""
+        # The file of 955c9b4 lacks this word.
         if len(self._words) > _HISTORY:
             self._words[_HISTORY] = grant
 
@@ -236,7 +267,9 @@ class NodeFile:
             return words[_GENERATION]
         if now < self._next_open_ns:
             return None
-        self._words = words = self._open()
+        # A new supervisor may have replaced the file.
+        words = self._open()
+        self._words = words
         if words is not None and now - words[_BEAT] < STALE_NS:
             return words[_GENERATION]
         # Only now: other threads must not take a file that is being opened for a missing one.
@@ -254,38 +287,50 @@ class NodeFile:
         """Return the number of the last grant whose history the databases share, or 0 if unknown."""
         self.generation()  # opens the current file
         words = self._words
-        return 0 if words is None or len(words) <= _HISTORY else words[_HISTORY]
+        # The file of 955c9b4 lacks this word.
+        if words is None or len(words) <= _HISTORY:
+            return 0
+        return words[_HISTORY]
 
     def role_changes(self) -> int:
         """Return the number of changes of the role, or 0 if unknown. Call `generation` first, which opens the file."""
         words = self._words
-        return 0 if words is None or len(words) <= _ROLE_CHANGES else words[_ROLE_CHANGES]
+        # The files of 001e453a and older lack this word.
+        if words is None or len(words) <= _ROLE_CHANGES:
+            return 0
+        return words[_ROLE_CHANGES]
 
     def is_stalled(self) -> bool:
         """Return True while this replica applies none of the primary's transactions."""
-        words = None if self.generation() is None else self._words
-        return words is not None and len(words) > _STALLED and bool(words[_STALLED])
+        if self.generation() is None:
+            return False
+        words = self._words
+        # The files of 001e453a and older lack this word.
+        if words is None or len(words) <= _STALLED:
+            return False
+        return bool(words[_STALLED])
 
     def is_of_first_release(self) -> bool:
-        """Return True if the supervisor is of a release without SYNCHRONOUS_MODE."""
+        """Return True if the supervisor is of 955c9b4, which has no SYNCHRONOUS_MODE."""
         words = self._words
         return words is not None and len(words) <= _HISTORY
 
     def is_stopping(self) -> bool:
         """Return True during a planned stop."""
-        return self.generation() is not None and self._words is not None and bool(self._words[_STOPPING])
+        return bool(self._read_current(_STOPPING))
 
     def is_voting(self) -> bool:
         """Return False after a start until this node votes (Raft only)."""
-        return self.generation() is not None and self._words is not None and bool(self._words[_VOTING] & _IS_VOTING)
+        return bool(self._read_current(_VOTING) & _IS_VOTING)
 
     def has_valid_lease(self) -> bool:
         """Return True if this node's lease has not expired."""
         words = self._words
         if words is not None and boottime_ns() < words[_DEADLINE]:
             return True
-        # The mapped file may belong to an earlier supervisor: `generation` opens the current one.
-        return self.generation() is not None and self._words is not None and boottime_ns() < self._words[_DEADLINE]
+        # The mapped file may belong to a supervisor that has ended.
+        deadline = self._read_current(_DEADLINE)
+        return boottime_ns() < deadline
 
     def is_confirmed(self) -> bool:
         """Return False while the lease process confirms the primary's role with the other nodes."""
@@ -302,13 +347,23 @@ class NodeFile:
         if self.generation() is None:
             return None
         words = self._words
-        return words[_HOLDER] if words is not None and boottime_ns() - words[_LEASE_BEAT] < STALE_NS else None
+        if words is None or boottime_ns() - words[_LEASE_BEAT] >= STALE_NS:
+            return None
+        return words[_HOLDER]
 
     def litefs_address(self) -> str | None:
         """Return the address and port of LiteFS's HTTP API. None without Raft or without a running supervisor."""
-        if self.generation() is None or self._words is None or not (address := self._words[_ADDRESS]):
+        address = self._read_current(_ADDRESS)
+        if not address:
             return None
         return f"{IPv4Address(address >> 16)}:{address & 0xFFFF}"
+
+    def _read_current(self, index: int) -> int:
+        """Return a word of the running supervisor's file, or 0 if none is running."""
+        if self.generation() is None:
+            return 0
+        words = self._words
+        return 0 if words is None else words[index]
 
     def _open(self) -> memoryview | None:
         try:

@@ -19,13 +19,13 @@ def add_niceness(increment: int) -> bool:
         return False
     # If the kernel groups processes by session, only the group's value counts (sched(7), autogroup).
     if os.getsid(0) == os.getpid():
-        with suppress(OSError):
+        with suppress(OSError):  # a kernel without such groups lacks the file
             _set_group_niceness(niceness)
     return True
 
 
 def _set_group_niceness(niceness: int) -> None:
-    """Without CAP_SYS_ADMIN, the kernel accepts one such change per 0.1 s on the whole machine."""
+    """Try three times: without CAP_SYS_ADMIN, the kernel accepts one such change per 0.1 s on the whole machine."""
     for _ in range(3):
         with suppress(BlockingIOError):
             Path("/proc/self/autogroup").write_text(str(niceness))

@@ -13,6 +13,9 @@ class Reader(asyncio.StreamReader):
     take: Callable[[bytes], bool] | None = None
 
     def feed_data(self, data: Any) -> None:
-        if self.take is None or not self.take(bytes(data)):
+        if self.take is not None:
+            was_taken = self.take(bytes(data))
+            if was_taken:
+                return
             self.take = None
-            super().feed_data(data)
+        super().feed_data(data)

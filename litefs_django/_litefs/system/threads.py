@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
 from typing import Self, TypeVar
 
 from litefs_django._litefs.system.interrupts import start_thread
@@ -67,7 +68,8 @@ class Loop:
 
     def _run(self) -> None:
         while True:
-            self._pause.acquire(timeout=max(self.interval, _MIN_RETRY if self in _failing else 0.0))
+            shortest_pause = _MIN_RETRY if self in _failing else 0.0
+            self._pause.acquire(timeout=max(self.interval, shortest_pause))
             if self._is_stopped:
                 _failing.pop(self, None)
                 return
@@ -83,8 +85,9 @@ class Loop:
         text = f"{type(error).__name__}: {error}"
         _failing[self] = (since, text)
         if text != previous:
-            with suppress(Exception):  # a handler of the project, or a traceback without file descriptors
-                is_bug = not isinstance(error, OSError)
+            is_bug = not isinstance(error, OSError)
+            # A log handler of the project can fail, and so can a traceback if no file descriptor is left.
+            with suppress(Exception):
                 logger.error("thread %s failed, retrying: %s", self.name, text, exc_info=error if is_bug else None)
 
 
@@ -119,7 +122,7 @@ def run_in_thread(work: Callable[[], T]) -> Future[T]:
 def call_for_each(names: Iterable[str], function: Callable[[str], T], timeout: float) -> dict[str, T]:
     """Call `function` with all names at once. Return the results by name, without those that took over `timeout` s."""
     deadline = time.monotonic() + timeout
-    futures = {name: run_in_thread(lambda name=name: function(name)) for name in names}  # type: ignore[misc]
+    futures = {name: run_in_thread(partial(function, name)) for name in names}
     results = {}
     for name, future in futures.items():
         with suppress(TimeoutError):

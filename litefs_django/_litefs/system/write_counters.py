@@ -63,12 +63,13 @@ def read(path: Path) -> WriteCounts:
 
 
 class WriteCounters:
-    """The writers' side. Without the file, as under an older litefs_run, the reports go nowhere."""
+    """The writers' side. Without the file, which 3248435 and older do not create, the reports go nowhere."""
 
     def __init__(self, path: Path) -> None:
         try:
             with path.open("r+b") as file:
-                if os.fstat(file.fileno()).st_size < _WORDS.size:  # an older litefs_run uses fewer words
+                # The litefs_run of 482b8005 creates only five words.
+                if os.fstat(file.fileno()).st_size < _WORDS.size:
                     file.truncate(_WORDS.size)
                 self._words = memoryview(mmap.mmap(file.fileno(), 0)).cast("Q")
         except (FileNotFoundError, PermissionError):
@@ -96,7 +97,8 @@ class WriteCounters:
         self._words[_IGNORING] = self._words[_GENERATION]
 
     def forget_ignored_commit(self) -> None:
-        self._words[_IGNORING] = self._words[_FAILURES] = 0
+        self._words[_IGNORING] = 0
+        self._words[_FAILURES] = 0
 
     def has_ignored_commit(self, generation: int | None) -> bool:
         """True from `record_ignored_commit` until LiteFS restarts, or this node follows another primary."""
