@@ -42,7 +42,8 @@ class ClusterMemory:
         """Return True if this node was running in the owner's cluster, so that an election has given it the role."""
         if mark.token == self.token:
             return True
-        if mark.nodes is None:  # an earlier version
+        if mark.nodes is None:
+            # 3248435 does not record the nodes.
             return mark.node in self.followed and mark.cluster in (None, self.cluster)
         return any(each in self.own_ids for each in mark.nodes.values())
 

@@ -17,7 +17,7 @@ SILENCE = 45.0  # seconds without a new mark after which the owner counts as gon
 _MARK = "litefs_django.json"
 _CLAIM = "litefs_django.claim.json"
 _HISTORIES = "histories"
-# Earlier versions accept only a mark of format 1. They can continue history 0, and would move all others to `lost`.
+# 3248435 accepts only a mark of format 1. It can continue history 0, and would move all others to `lost`.
 _FIRST_VERSION = 1
 _VERSION = 2
 
@@ -52,7 +52,7 @@ class HistoryStart(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Mark:
-    """The node that writes the backup. Format version 2 has only the first five fields.
+    """The node that writes the backup. Format version 2 (3248435) has only the first five fields.
 
     - `token`: differs for each process
     - `proved_at`, `proved`: Unix time and last TXID of the last test restore
@@ -107,6 +107,7 @@ def read_mark(store: BackupStore) -> Mark | None:
             values |= _as_tuples(values["end"], values["takeovers"])
             values["start"] = values["start"] and _as_start(*values["start"])
         elif "term" in values:
+            # Only a mark of 3248435 has no checksum, and it has no term either. So this one is damaged.
             return None
         return from_json(Mark, values)
     return None

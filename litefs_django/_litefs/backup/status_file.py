@@ -15,7 +15,8 @@ from litefs_django._litefs.system.atomic_file import AtomicFile
 from litefs_django._litefs.system.json_records import from_json
 
 NAME = "backup_status"
-_VERSION = 2  # in each entry; a process that writes none stores only the databases in the settings
+# Each entry has this version. 5aab46b and older write none, and store only the databases in the settings.
+_VERSION = 2
 
 NOT_DELETED = "CannotDelete:"  # an id in an error, like those of S3
 UNFINISHED_UPLOAD = (

@@ -182,7 +182,8 @@ def _as_local(file: StoredFile, header: StoredHeader) -> StoredHeader:
     if (header.first & _MAX_TXID, header.last) != (file.first, file.history << _TXID_BITS | file.last):
         raise FormatError("it contains other transactions than its name says")
     begin = header.begin
-    if not header.term and file.level == 0:  # in format version 2, all that is known is the second
+    if not header.term and file.level == 0:
+        # Format version 2 (3248435) records only the second.
         begin = header.time // 1000 * 1000
     return replace(header, first=file.first, last=file.last, begin=begin)
 

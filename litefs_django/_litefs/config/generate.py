@@ -49,7 +49,7 @@ class ConfigGenerator:
             "lease": self._lease(),
         }
         config = _merged(base, settings.litefs_yml)
-        # Workers of earlier versions import this module late, and their settings lack `priority`.
+        # Workers of 3248435 and older import this module late, and their settings lack `priority`.
         return _merged(config, _AS_REPLICA) if getattr(settings.cluster.this_node, "priority", 1) == 0 else config
 
     @property
@@ -71,7 +71,7 @@ class ConfigGenerator:
 
     @property
     def _is_raft(self) -> bool:
-        # Workers of earlier versions import this module late, and their settings lack `has_lease_process`.
+        # Workers of 3248435 and older import this module late, and their settings lack `has_lease_process`.
         return self.settings.leader_election == "raft"
 
     @property

@@ -1,4 +1,4 @@
-"""gunicorn's settings for a local node. Older versions ignore those that they lack."""
+"""gunicorn's settings for a local node. An older gunicorn ignores those that it lacks."""
 
 from __future__ import annotations
 
