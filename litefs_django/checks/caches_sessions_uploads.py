@@ -123,14 +123,14 @@ def is_on_disk(alias: str) -> bool:
     return False
 
 
+def file_fields() -> list[FileField]:
+    """Return the file fields of all models. A field that a model inherits from another table appears only once."""
+    return [field for model in apps.get_models() for field in model._meta.local_fields if isinstance(field, FileField)]
+
+
 def local_storages() -> dict[str, Any]:
     """Return each storage in the local file system, by the setting or the model field that uses it."""
-    fields = {
-        f"{field.model._meta.label}.{field.name}": field.storage
-        for model in apps.get_models()
-        for field in model._meta.get_fields()
-        if isinstance(field, FileField)
-    }
+    fields = {f"{field.model._meta.label}.{field.name}": field.storage for field in file_fields()}
     aliases = [alias for alias in settings.STORAGES if alias != "staticfiles" and is_on_disk(alias)]
     # Every project has a default storage, but not every project has uploads.
     default: Any = storages["default"] if "default" in aliases else None

@@ -6,20 +6,18 @@ import json
 import os
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from django.apps import apps
 from django.conf import global_settings, settings
 from django.core.files.storage import FileSystemStorage
-from django.db.models import FileField
 
 from litefs_django import conf
 from litefs_django._litefs.system.paths import exists
-from litefs_django.checks.caches_sessions_uploads import local_storages
+from litefs_django.checks.caches_sessions_uploads import file_fields, local_storages
 from litefs_django.deploy import node_settings
 from litefs_django.deploy.common.configuration import DeploySettings, parse_deploy_settings
 from litefs_django.deploy.common.site import local_uploads
@@ -125,11 +123,6 @@ def deploy_settings(raw: Mapping[str, Any]) -> DeploySettings:
     """Return the part of LITEFS_DEPLOY that applies to the local nodes. Raise DeployError."""
     used = {key: raw[key] for key in ("DIRECTORIES", "PACKAGES", "PUBLIC_UPLOADS", "WORKERS") if key in raw}
     return parse_deploy_settings({**used, "DOMAINS": ["site.localhost"], "MACHINES": {name: name for name in NAMES}})
-
-
-def file_fields() -> Iterator[FileField]:
-    for model in apps.get_models():
-        yield from (field for field in model._meta.local_fields if isinstance(field, FileField))
 
 
 def further_storages(attribute: str = "storages") -> dict[str, FileSystemStorage]:

@@ -13,9 +13,9 @@ from django.core.files.storage import default_storage
 from django.db import connections
 from django.utils.module_loading import import_string
 
-from litefs_django.checks.caches_sessions_uploads import is_on_disk
+from litefs_django.checks.caches_sessions_uploads import file_fields, is_on_disk
 from litefs_django.deploy.isolation import kernel, services
-from litefs_django.deploy.local.local_site import LocalSite, file_fields
+from litefs_django.deploy.local.local_site import LocalSite
 
 _SERVICE_URL = re.compile(r"(redis|valkey|sentinel|(py)?amqp|sqs|kafka|nats|mqtt|mongodb|postgres|mysql)[\w+]*://")
 _SERVICE_SETTING = re.compile(r"(RQ_QUEUES|DRAMATIQ_BROKER|ELASTICSEARCH_DSL|\w*REDIS_HOST|\w*SENTRY_DSN)")

@@ -14,7 +14,8 @@ from django.core.files.base import ContentFile
 from django.core.files.storage import default_storage
 from django.db import DatabaseError
 
-from litefs_django.deploy.review.app_checks import EXAMPLE, file_fields
+from litefs_django.checks.caches_sessions_uploads import file_fields
+from litefs_django.deploy.review.app_checks import EXAMPLE
 from litefs_django.deploy.review.routes import Route, site_routes
 
 _USES_FILES = re.compile(r"MEDIA_|UPLOAD|FileResponse|^(serve|open|listdir|iterdir|r?glob)$|(?i:sendfile|^x-accel)")

@@ -14,13 +14,13 @@ from django.conf import settings
 from django.contrib.staticfiles import finders
 from django.core.files.storage import FileSystemStorage
 from django.core.management import BaseCommand, CommandError, get_commands, load_command_class
-from django.db.models import FileField
 from django.test import RequestFactory
 from django.urls import NoReverseMatch, reverse
 from django.utils.module_loading import import_string
 from django.views import static
 
 from litefs_django.checks import media_root
+from litefs_django.checks.caches_sessions_uploads import file_fields
 from litefs_django.deploy import layout, node_settings
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.common.schedule import in_zone, lacks_zone
@@ -35,10 +35,6 @@ def stores_uploads(module: str = "litefs_django.files.storage") -> bool:
     with suppress(AttributeError, ImportError, KeyError):  # BACKEND may be a function
         return any(it.__module__ == module for it in import_string(settings.STORAGES["default"]["BACKEND"]).__mro__)
     return False
-
-
-def file_fields() -> list[FileField]:
-    return [field for model in apps.get_models() for field in model._meta.local_fields if isinstance(field, FileField)]
 
 
 def field_directories() -> Iterator[Path]:
