@@ -59,7 +59,8 @@ def repeat(work: Callable[[], object], threads: int, seconds: float, end: Callab
                 errors.append(repr(error))
                 continue
             durations.append((now := time.monotonic()) - began)
-            in_time.extend([None] * (now < deadline))
+            if now < deadline:
+                in_time.append(None)
         end()
 
     running = [threading.Thread(target=run) for _ in range(threads)]

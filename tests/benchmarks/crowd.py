@@ -66,7 +66,7 @@ def deploy(project: Project, side: str, server: str) -> None:
     released = project.machines.directory / "released"
     project.variables = {"PYTHONPATH": str(unpack(BEFORE, released))} if side == "before" else {}
     settings = (project.path / "mysite/settings.py").read_text().replace(ASGI, "")
-    project.write("mysite/settings.py", settings + ASGI * (server == "asgi"))
+    project.write("mysite/settings.py", settings + ASGI if server == "asgi" else settings)
     is_first = not (project.path / "litefs_settings.py").exists()
     # The last crowd may still count as a problem, and so change the exit code.
     output = project.deploy(*((DOMAIN, "root@10.0.0.1", "--no-copy-data") if is_first else ()), code=None)

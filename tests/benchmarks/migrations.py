@@ -103,7 +103,8 @@ class _Side:
             figures: dict[str, float] = json.loads(process.communicate()[0])
         figures["read"] = (_bytes_read() - read) / 1e6
         self._wait()
-        replicated = figures["seconds"] + (time.monotonic() - figures.pop("ended")) * (not self._is_plain)
+        waited = time.monotonic() - figures.pop("ended")
+        replicated = figures["seconds"] if self._is_plain else figures["seconds"] + waited
         return figures | {"replicated": replicated, "disk": (most - before) / 1e6}
 
     def _wait(self) -> None:
@@ -142,7 +143,7 @@ def _measure(size: int) -> Iterator[dict[str, Any]]:
         for number, (migration, operation) in enumerate(STEPS.items()):
             (project / f"changes/step{number}.py").write_text(
                 "from django.db import migrations, models\nclass Migration(migrations.Migration):\n"
-                f"    dependencies = {[('cluster', f'step{number - 1}')] * bool(number)}\n"
+                f"    dependencies = {[('cluster', f'step{number - 1}')] if number else []}\n"
                 f"    operations = [migrations.{operation}]\n"
             )
             found = {name: side.migrate() for name, side in sides.items()}

@@ -237,5 +237,6 @@ def _write_for_a_while(write: Callable[[int], None], seconds: float) -> Result:
             continue
         now = time.perf_counter()
         result.latencies.append((now - begin) * 1000)
-        result.committed += now <= end
+        if now <= end:
+            result.committed += 1
     return result

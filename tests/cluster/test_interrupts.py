@@ -239,7 +239,7 @@ def test_on_the_primary(counters: Site, interrupter: Interrupter, work: Work) ->
             counters.in_other_thread(NOTHING)
             counters.check_next_write()
             before, value = value, counters.value()
-            assert value - before in {ON_PRIMARY[work], ON_PRIMARY[work] * has_returned}
+            assert value - before in {ON_PRIMARY[work], ON_PRIMARY[work] if has_returned else 0}
             assert request.has_written or value == before, "the request could run again"
             assert not unfinished_requests._requests
     assert interrupter.count > 5

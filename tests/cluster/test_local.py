@@ -86,7 +86,7 @@ def test_a_project_with_its_data(local: Local, server: str) -> None:
     local.checkout.add(SITE)
     wsgi = local.checkout.path / "shop/wsgi.py"
     wsgi.write_text(wsgi.read_text().replace("environ.setdefault", "environ.__setitem__"))  # forces the real database
-    local.checkout.add({"shop/settings.py": 'ASGI_APPLICATION = "shop.asgi.application"' * (server == "asgi")})
+    local.checkout.add({"shop/settings.py": 'ASGI_APPLICATION = "shop.asgi.application"' if server == "asgi" else ""})
     local.checkout.manage("migrate", "auth")
     local.checkout.manage(
         "shell", "--command=Group.objects.create(name='old'); User.objects.create(last_name='/media/a.txt')"

@@ -63,7 +63,8 @@ class Cluster(CleanedUp):
     ) -> None:
         self.directory = directory
         self.election = "static" if bare else election
-        self.network = Network(count + (election == "consul") if network else 0)
+        host_count = count + 1 if election == "consul" else count
+        self.network = Network(host_count if network else 0)
         self._needs_tables = bool(server or not bare) if tables is None else tables
         self._disks, self._has_clocks = disks, clocks
         self._services: ExitStack | None = None

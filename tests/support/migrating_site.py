@@ -59,7 +59,7 @@ TIMES_100 = 'm.RunSQL("UPDATE shop_item SET price = price * 100", "UPDATE shop_i
 class MigratingSite:
     def __init__(self, path: Path, *, has_auth: bool = False, aliases: tuple[str, ...] = ("default",)) -> None:
         self.path = path
-        contrib = ["django.contrib.auth", "django.contrib.contenttypes"] * has_auth
+        contrib = ["django.contrib.auth", "django.contrib.contenttypes"] if has_auth else []
         (path / "site_settings.py").write_text(_SETTINGS % (contrib, aliases))
         for app in ("shop", "blog"):
             (path / app / "migrations").mkdir(parents=True)

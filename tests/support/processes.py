@@ -91,7 +91,8 @@ class Processes:
                 line, is_logged = LOGGED.subn("", data.decode(errors="replace"), count=1)
                 # The application starts after the first logged line. Before that, manage.py itself writes.
                 self._lines.append(f"app | {line}" if self._has_logged and not is_logged else line)
-                self._has_logged |= bool(is_logged)
+                if is_logged:
+                    self._has_logged = True
         return list(self._lines)
 
     def forget_output(self) -> None:

@@ -194,7 +194,8 @@ def main(numbers: list[int]) -> int:
         with tempfile.TemporaryDirectory() as directory:
             project = Path(shutil.copytree(ROOT, Path(directory, "project"), ignore=shutil.ignore_patterns(".*")))
             test = first_failure(FAULTS[number - 1], project)
-        missed += test is None
+        if test is None:
+            missed += 1
         sys.stdout.write(f"{number:2}. {FAULTS[number - 1].name}: {test or 'NOT FOUND'}\n")
         sys.stdout.flush()
     return min(missed, 1)

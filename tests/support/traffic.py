@@ -117,7 +117,8 @@ class Traffic(CleanedUp):
         yield began
         self.wait_for_writes()
         span = began, now()
-        losses, moments = [*before.losses, *[span] * may_lose], [*before.moments, span]
+        losses = [*before.losses, span] if may_lose else [*before.losses]
+        moments = [*before.moments, span]
         self.disturbance = replace(
             before, began=min(before.began, began), settled=now(), losses=losses, moments=moments
         )

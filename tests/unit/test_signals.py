@@ -79,7 +79,7 @@ def test_change_of_health(
 ) -> None:
     """A short problem changes nothing."""
     assert send_changes(LastSignals("a", was_healthy), PRIMARY, problems, unhealthy_for).is_healthy is is_healthy
-    assert received == ["health_changed"] * (is_healthy is not was_healthy)
+    assert received == (["health_changed"] if is_healthy is not was_healthy else [])
 
 
 def test_state_file(tmp_path: Path) -> None:

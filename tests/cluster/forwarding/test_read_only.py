@@ -47,10 +47,11 @@ def test_reads_are_answered_and_writes_wait(
     assert ran_on(node.fetch("POST", "/search/?name=", b"")) == node.name
     assert [node.fetch("GET", "/cached/?key=read-only").json["found"] for _ in range(2)] == [None, None]
     assert [node.fetch("GET", f"/litefs/{check}").status for check in ("serving", "readiness")] == [200, 503]
+    raw_writes = ["/raw-write/"] if source == "copy" else []
     for reply in (
         node.fetch("POST", "/post/", {"name": "new"}),
         node.fetch("GET", "/authors/", None, [cookie_ahead()]),
-        *(node.fetch("GET", each) for each in [*WRITING, *["/raw-write/"] * (source == "copy")]),
+        *(node.fetch("GET", each) for each in [*WRITING, *raw_writes]),
     ):
         assert_not_saved(reply)
         assert reply.get(MUST_WAIT)

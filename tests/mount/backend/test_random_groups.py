@@ -193,7 +193,12 @@ def sizes(pair: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[float
     """The sizes of the groups, in a process that reuses connections as a server does."""
     found: list[float] = []
     monkeypatch.setattr(pool, "is_serving", lambda: True)
-    monkeypatch.setattr(metrics, "observe", lambda it, value, *_: found.extend([value] * (it is metrics.group_size)))
+
+    def observe(metric: object, value: float, *labels: str) -> None:
+        if metric is metrics.group_size:
+            found.append(value)
+
+    monkeypatch.setattr(metrics, "observe", observe)
     yield found
     pool.close_unused()
 
@@ -211,7 +216,7 @@ def test_random_programs(
         return connections[ALIAS]
 
     def run(connect: Callable[[str], Any], directory: Path, number: int) -> Program:
-        name = FILES[number < 3]
+        name = FILES[1] if number < 3 else FILES[0]
         return Program(seed, number, connect(name), directory / name).run()
 
     ours = partial(django_connection, node, alias=ALIAS, timeout=60)

@@ -72,7 +72,7 @@ def write_files(directory: Path, server: str, *, has_peers: bool) -> list[int]:
         | {"HOLD_VISITORS": directory / "leaving", "READY_SECONDS": directory / "seconds"},
         "proxy_fix": PROXY_FIX,
         "node": "localhost",
-        "peers": [f"localhost:{other}"] * has_peers,
+        "peers": [f"localhost:{other}"] if has_peers else [],
         "static_releases": ("current", "next", "previous"),
     }
     replacements = {
@@ -189,6 +189,7 @@ def check_host_and_static_files(get: Get) -> None:
     assert get("/") == (200, "", "site.test")
     assert get("http://site.test/")[0] == 308
     for name, is_immutable in IS_IMMUTABLE.items():
-        assert get(name[name.index("/") :]) == (200, "public, max-age=31536000, immutable" * is_immutable, name)
+        cache_control = "public, max-age=31536000, immutable" if is_immutable else ""
+        assert get(name[name.index("/") :]) == (200, cache_control, name)
     for name in ("css/a.ba9876543210.css", "CACHE/css/output.ba9876543210.css", "css/*.0123456789ab.css"):
         assert get(f"/static/{name}") == (404, "", "")

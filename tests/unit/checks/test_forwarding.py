@@ -125,7 +125,7 @@ def test_unencrypted_url(configure: Configure, url: str, is_reported: bool) -> N
     litefs["NODES"]["b"]["URL"] = url
     configure(litefs)
     found = check_encryption(None)
-    assert ids(found) == ["W032"] * is_reported
+    assert ids(found) == (["W032"] if is_reported else [])
     assert all('LITEFS["NODES"]["b"]["URL"]' in message.msg for message in found)
     configure({**litefs, "FORWARDING": "redirect"})
     assert check_encryption(None) == []

@@ -274,4 +274,4 @@ def test_volume(
     )
     monkeypatch.setattr("litefs_django._litefs.system.mount_table.MOUNTINFO", tmp_path / "mounts")
     configure({"DATA_PATH": "/data/litefs"})
-    assert [message.id for message in check_volume(None)] == ["litefs_django.W013"] * warns
+    assert [message.id for message in check_volume(None)] == (["litefs_django.W013"] if warns else [])

@@ -119,7 +119,8 @@ def test_only_one_candidate(configure: Configure, readers: int, is_warned: bool)
     for name in ["web2", "web3"][:readers]:
         litefs["NODES"][name]["PRIORITY"] = 0
     configure(litefs)
-    assert ["except 'web1'" in message.msg for message in configuration.check_candidates(None)] == [True] * is_warned
+    expected = [True] if is_warned else []
+    assert ["except 'web1'" in message.msg for message in configuration.check_candidates(None)] == expected
 
 
 def test_witness_counts_as_voter(configure: Configure) -> None:

@@ -94,9 +94,8 @@ class Checkout:
 
     def pretend_deployed(self, environment: str = "", *, by_old_code: bool = False) -> None:
         facts = "NODE=web1\nSECRET_KEY=k\nLITEFS_SECRET=s\ndomains=site.test\ncurrent=a\ngeneration=1"
-        self.add(
-            {"../machine/facts": facts + "\nkeeps_files=yes" * (not by_old_code), "../machine/environment": environment}
-        )
+        keeps_files = "" if by_old_code else "\nkeeps_files=yes"
+        self.add({"../machine/facts": facts + keeps_files, "../machine/environment": environment})
 
     def use_old_settings_file(self) -> None:
         """Let 482b8005 write litefs_settings.py."""

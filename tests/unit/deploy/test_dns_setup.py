@@ -220,8 +220,8 @@ def test_a_moment_without_an_address_needs_a_person(provider: Mock, tmp_path: Pa
 def test_status(records: list[Record] | None, flaw: str, warning: str) -> None:
     listed = {} if records is None else {"a.test": records}
     found = check_records(State(expires=0, view={}, addresses=[A], records=listed))
-    assert [flaw in each for each in found.flaws.values()] == [True] * bool(flaw)
-    assert [warning in each for each in found.warnings] == [True] * bool(warning)
+    assert [flaw in each for each in found.flaws.values()] == ([True] if flaw else [])
+    assert [warning in each for each in found.warnings] == ([True] if warning else [])
 
 
 def test_status_of_a_failing_provider_or_probe() -> None:

@@ -20,7 +20,7 @@ FIGURES = {"seconds": 1.0, "pause": 9.5, "lock": 1.0, "space": 1 << 30}
 
 def rehearse(*, free: int = 2 << 30, has_reader: bool = True, keeps_serving: bool = False, **found: Any) -> Any:
     """Return whether writes are held, whether the user is asked, and the notes."""
-    facts = Facts(current="a", server=["serving", "a", "1"], started_format=6 * has_reader)
+    facts = Facts(current="a", server=["serving", "a", "1"], started_format=6 if has_reader else 0)
     machine, console = Mock(is_witness=False, facts=facts), Mock()
     machine.name, machine.ask.return_value, machine.task.return_value = "web1", str(free), FOUND | FIGURES | found
     console.insist = Console(Mock(), Mock(), is_interactive=False, verbosity=0).insist

@@ -122,7 +122,9 @@ def test_a_download_writes_only_plain_files_below_its_directory(tmp_path: Path) 
     with tarfile.open(fileobj=archive, mode="w|") as tar:
         for name, kind in (("./media/a", tarfile.REGTYPE), ("../b", tarfile.REGTYPE), ("c", tarfile.SYMTYPE)):
             entry = tarfile.TarInfo(name)
-            entry.type, entry.linkname, entry.size = kind, "/", 2000 * (kind == tarfile.REGTYPE)
+            entry.type = kind
+            entry.linkname = "/"
+            entry.size = 2000 if kind == tarfile.REGTYPE else 0
             tar.addfile(entry, io.BytesIO(bytes(2000)))
     download._extract(archive, tmp_path / "in")
     assert [path.relative_to(tmp_path).as_posix() for path in sorted(tmp_path.rglob("*"))] == [

@@ -80,7 +80,7 @@ def test_unfinished(reporter: Reporter, reports: Reports, fields: dict[str, obje
     (getattr(layout, file) if file else layout.INTENT).touch()
     reporter.report_server()
     found = [(problem.id, problem.hint.partition("manage.py ")[2]) for problem in reports.problems()]
-    assert found == [("unfinished", command)] * bool(command)
+    assert found == ([("unfinished", command)] if command else [])
 
 
 def test_only_a_planned_start_is_a_hold(reporter: Reporter, reports: Reports, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -120,7 +120,7 @@ def test_scheduled(reporter: Reporter, reports: Reports, unit: str, record: str,
     scheduled.forget_runs_before({unit: elsewhere})
     reporter.report_jobs()
     message = f'The scheduled command "clearsessions" failed on 1970-01-01 00:01 UTC ({failure}).'
-    assert [problem.message for problem in reports.problems()] == [message] * bool(failure)
+    assert [problem.message for problem in reports.problems()] == ([message] if failure else [])
 
 
 @pytest.mark.parametrize(
@@ -134,7 +134,8 @@ def test_a_run_that_hangs(reporter: Reporter, reports: Reports, when: str, minut
     (running := layout.RUNNING_UNITS / "unit").mkdir(parents=True)
     os.utime(running, (0, time.time() - 60 * minutes))
     reporter.report_jobs()
-    assert ["its later runs are skipped" in problem.message for problem in reports.problems()] == [True] * is_reported
+    expected = [True] if is_reported else []
+    assert ["its later runs are skipped" in problem.message for problem in reports.problems()] == expected
     running.rmdir()
     reporter.report_jobs()
     assert ids(reports) == []
@@ -147,7 +148,7 @@ def test_exiting_worker(reporter: Reporter, reports: Reports, monkeypatch: pytes
         clock.monotonic.return_value = now
         exits.record(command, 1)
         reporter.report_jobs()
-        assert ids(reports) == ["worker-exits"] * fails
+        assert ids(reports) == (["worker-exits"] if fails else [])
         assert not workers.exiting_workers(Path("next"), "web1")
 
 
@@ -177,7 +178,7 @@ def test_certificates(
     context.load_cert_chain(path)
     with serve_tls(context, monkeypatch):
         reporter.report_caddy()
-    assert ids(reports) == ["certificate-expires"] * 2 * fails
+    assert ids(reports) == (["certificate-expires"] * 2 if fails else [])
 
 
 def test_missing_certificate(reporter: Reporter, reports: Reports, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -101,7 +101,8 @@ def test_a_partly_applied_migration(shop: MigratingSite, earlier: str, first: st
     shop.write("shop.0002", earlier, "shop.0001")
     shop.write("shop.0003", f'{first}, m.RunSQL("SELECT typo")', "shop.0002", atomic=False)
     shop.migrate()
-    assert ["shop.0003 is partly applied" in each for each in plan(shop)["obstacles"]] == [True] * is_obstacle
+    expected = [True] if is_obstacle else []
+    assert ["shop.0003 is partly applied" in each for each in plan(shop)["obstacles"]] == expected
     if earlier:
         assert "shop.0003 is partly applied" in (error := unapply(shop))
         assert not shop.manage("litefs_migrate", "--record", re.findall(r"--record (\S+) 0", error)[0], "0")
@@ -175,7 +176,7 @@ def test_a_renamed_model(tmp_path: Path, reuses_name: bool) -> None:
     model = f"SELECT model FROM django_content_type WHERE id = {id}"
     permissions = f"SELECT id || codename FROM auth_permission WHERE content_type_id = {id}"
     older = set(site.sql(permissions))
-    site.write("blog.0002", f'm.RenameModel("Post", "Article"), {post * reuses_name}', "blog.0001")
+    site.write("blog.0002", f'm.RenameModel("Post", "Article"), {post if reuses_name else ""}', "blog.0001")
     assert not site.migrate()
     newer = set(site.sql(permissions))
     receiver = "django.db.models.signals.post_migrate.connect(lambda **kwargs: 1 / 0, weak=False)"
@@ -201,7 +202,7 @@ def test_a_later_release_lacks_a_migration_that_stays(shop: MigratingSite, opera
     file.unlink()
     shop.write("shop.0002_fix", operations, "shop.0001")
     found = json.loads(shop.run(REHEARSE).stdout)
-    assert (found["lost_columns"], found["unknown"]) == (["shop_item.note"] * is_lost, ["shop.0002_note"])
+    assert (found["lost_columns"], found["unknown"]) == (["shop_item.note"] if is_lost else [], ["shop.0002_note"])
 
 
 def test_an_untried_migration_endangers_each_leftover_column(shop: MigratingSite) -> None:

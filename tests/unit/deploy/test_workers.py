@@ -18,7 +18,8 @@ def test_exits(codes: list[int], pause: float, fails: bool) -> None:
     times = [1000 + number * pause for number in range(len(codes))]
     log = "".join(map("{:.6f} web1 start[7]: web1 python | work (a) exited with {}\n".format, times, codes))
     found = judge(parse_exits(["work (a)", "(a)"], log))
-    assert found == [(f'The worker "work (a)" keeps exiting (code {codes[-1]}).', times[-1] + 120)] * fails
+    report = (f'The worker "work (a)" keeps exiting (code {codes[-1]}).', times[-1] + 120)
+    assert found == ([report] if fails else [])
 
 
 def test_variables_of_an_earlier_release(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -94,7 +94,8 @@ def test_slow_downloads_need_little_memory(url: str, client: Client, headers: di
     finally:
         tracemalloc.stop()
     assert used < 100 * CHUNK_SIZE
-    assert responses[0].getvalue() == CONTENT[5 * bool(headers) + lengths[0] :]
+    start = 5 if headers else 0
+    assert responses[0].getvalue() == CONTENT[start + lengths[0] :]
     for response in responses:
         response.close()
 

@@ -27,7 +27,8 @@ class BusySite(Site):
         steps_alone = 0
         for _ in range(steps):
             is_alone = len(self.running) == 1
-            steps_alone += is_alone
+            if is_alone:
+                steps_alone += 1
             self.now += STEP
             self.cpu_time += STEP * (load_alone if is_alone else load_together)
             self.finish()

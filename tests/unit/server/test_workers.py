@@ -280,7 +280,7 @@ def test_the_sites_own_pages_under_litefs_have_limits(
     start: Start, litefs: dict[str, object], name: str, is_probe: bool
 ) -> None:
     server = start(f"from django.conf import settings\nsettings.LITEFS |= {litefs}")
-    hang(server, f"/litefs/{name}", PLACES + is_probe)
+    hang(server, f"/litefs/{name}", PLACES + 1 if is_probe else PLACES)
     assert is_probe or server.get(f"/litefs/{name}").status == 503
 
 

@@ -89,5 +89,6 @@ class Simulation:
     def _send(self, name: str, channel: str) -> bool:
         works = (name, channel) not in self.failing
         self.nodes[name].dispatcher.finish(channel, "" if works else "refused")
-        self.failures += not works
+        if not works:
+            self.failures += 1
         return works

@@ -134,7 +134,7 @@ def test_clone_that_finds_an_old_mark(node: Node, storage: MemoryStorage, clock:
     clone = node.copy("clone")
     clone.tick()
     storage.fault = refuse() if is_outage else refuse("")
-    for _ in range(60 * is_outage):
+    for _ in range(60 if is_outage else 0):
         node.wait(1)
         clone.tick()
     storage.fault = refuse("")

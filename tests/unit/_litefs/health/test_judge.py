@@ -99,9 +99,10 @@ def test_members(members: list[str], expected: list[tuple[str, str]]) -> None:
 @pytest.mark.parametrize("wrong", NAMES)
 @pytest.mark.parametrize(("seconds", "expected"), [(0.4, ""), (3600, "ahead of"), (-30, "behind")])
 def test_the_majority_has_the_right_time(this: str, wrong: str, seconds: float, expected: str) -> None:
-    ahead = {name: seconds * ((name == wrong) - (this == wrong)) for name in NAMES if name != this}
+    offsets = {name: seconds if name == wrong else 0 for name in NAMES}
+    ahead = {name: offsets[name] - offsets[this] for name in NAMES if name != this}
     problems = find_problems(replace(facts(this), clocks={name: (s - 0.5, s + 0.5) for name, s in ahead.items()}))
-    assert [problem.node for problem in problems] == [wrong] * bool(expected)
+    assert [problem.node for problem in problems] == ([wrong] if expected else [])
     assert all(f" s {expected} that of" in problem.message for problem in problems)
 
 

@@ -26,7 +26,8 @@ def test_plan(
     count: int, web3: str, before: str, command: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     owner = Owner(monkeypatch, tmp_path)
-    world = prepare(owner, count, *before, *["stop web3"] * (web3 == "stopped"))
+    stopping = ["stop web3"] if web3 == "stopped" else []
+    world = prepare(owner, count, *before, *stopping)
     if web3 == "dead":
         world.cut_power("web3")
     world.settle()

@@ -104,7 +104,8 @@ def find_wrongs(owner: Owner, scenario: str) -> tuple[int, dict[str, set[str]]]:
 def go_on(owner: Owner, world: World, start: World, end: World, command: str) -> Iterator[str]:
     """Follow the advice, or else repeat an incomplete command: after a dead machine has returned, and before."""
     alive = [name for name in end.checkout if world.disks[name].is_on]
-    for is_back in (True, False)[: 1 + (0 < len(alive) < len(end.checkout))]:
+    choices = [True, False] if 0 < len(alive) < len(end.checkout) else [True]
+    for is_back in choices:
         again = copy(world)
         if is_back:
             power_on(again)

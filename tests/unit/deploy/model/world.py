@@ -113,7 +113,9 @@ class World:
 
     def __init__(self, count: int) -> None:
         """Two machines get a witness."""
-        self.names = tuple(f"web{number}" for number in range(1, count + 1)) + ("witness3",) * (count == 2)
+        self.names = tuple(f"web{number}" for number in range(1, count + 1))
+        if count == 2:
+            self.names += ("witness3",)
         a, z = (pack(code, self.names).id for code in "AZ")
         hosts = " ".join(f"{address(name)} {name}{HOST_SUFFIX}" for name in self.names)
         self.disks = {name: Disk(a, z, {a, z}, a, a, a, hosts) for name in self.names}
@@ -290,7 +292,7 @@ class World:
             **{"current": disk.current, "previous": disk.previous, "last_served": disk.unswitched},
             **{"generation": disk.generation, "intent": disk.intent, "format": 7, "started_format": 7},
             "certificates": "yes",
-            "is_locked": "yes" * disk.is_locked,
+            "is_locked": "yes" if disk.is_locked else "",
             "fingerprint": disk.started and manifest(disk.started)["fingerprint"],
             "service": "active" if disk.started else "inactive",
             "server": state and f"{state} {disk.current} {disk.generation}",
@@ -315,7 +317,8 @@ class World:
         disk.current, disk.previous = id, previous
         if generation:
             disk.generation, disk.unswitched = int(generation), ""
-            self.is_unsettled &= MIGRATIONS[code_of(id)] != self.applied or len(self.restored) == 1
+            if MIGRATIONS[code_of(id)] == self.applied and len(self.restored) != 1:
+                self.is_unsettled = False
         if publishes:
             disk.published = disk.generation
 
@@ -329,7 +332,8 @@ class World:
         match function:
             case "switch" | "switch_and_publish" | "switch_and_end_hold":
                 self.switch(disk, *arguments, publishes=function == "switch_and_publish")
-                disk.is_held &= function != "switch_and_end_hold"
+                if function == "switch_and_end_hold":
+                    disk.is_held = False
             case "switch_migrated":
                 if not set(MIGRATIONS[code_of(arguments[0])]) <= set(self.applied):
                     self.wrongs.add("a server starts without its migrations")
@@ -474,6 +478,6 @@ class World:
         """Return all that an owner or a visitor can notice of these machines. Restarts wait for the others."""
         is_complete, disks = set(self.checkout) <= set(names), [self.disks[name] for name in names]
         releases = [(it.current, code_of(it.previous), it.configured, it.public, it.has_timers) for it in disks]
-        nodes = [(self.server(name), self.disks[name].started * is_complete) for name in names]
+        nodes = [(self.server(name), self.disks[name].started if is_complete else "") for name in names]
         systems = [(it.used_secret == "old", it.next_secret, it.is_updated) for it in disks]
         return self.applied, sorted(self.restored), sorted(self.members), releases, nodes, systems

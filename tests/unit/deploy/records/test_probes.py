@@ -85,7 +85,7 @@ def test_certificates(
     clock: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, tls: str, is_trusted: bool, passes: bool
 ) -> None:
     layout.PUBLIC_CADDYFILE.write_text(tls)
-    (tmp_path / "root.pem").write_text(IDENTITY.authorities * is_trusted)
+    (tmp_path / "root.pem").write_text(IDENTITY.authorities if is_trusted else "")
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "root.pem"))
     view = view_after(probes.Prober(["without.test", "a.test"], [UP, CLOSED]), clock, 20)
     assert view == ({"a.test": {UP: PASSING, CLOSED: DOWN}} if passes else {})
