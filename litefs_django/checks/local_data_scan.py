@@ -246,7 +246,8 @@ def _cron_lines() -> Iterable[tuple[str, str]]:
     with suppress(OSError):  # there is no cron
         texts["crontab -l"] = subprocess.run(["crontab", "-l"], capture_output=True, text=True, check=False).stdout
     for place in SYSTEM_CRONTABS:
-        for path in place.iterdir() if place.is_dir() else [place]:
+        paths = place.iterdir() if place.is_dir() else [place]
+        for path in paths:
             with suppress(OSError):
                 texts[str(path)] = path.read_text(errors="replace")
     for name, text in texts.items():

@@ -59,7 +59,9 @@ class Ledger(dict[str, Entry]):
 
     def merge_json(self, content: Mapping[str, Any], now: float) -> None:
         """Merge what `as_json` returned at `now` or later. Ignore other versions."""
-        for key, raw in content["entries"].items() if content.get("version") == VERSION else ():
+        if content.get("version") != VERSION:
+            return
+        for key, raw in content["entries"].items():
             self.merge(key, _shifted(from_json(Entry, raw), now))
 
 

@@ -197,8 +197,9 @@ class Bucket:
                 with self._errors(group[0]):
                     obstore.delete(self._client(PART_SIZE if len(group) > 1 else 0), group)
             except MissingFile:
-                for path in group if len(group) > 1 else ():
-                    self.delete([path])
+                if len(group) > 1:
+                    for path in group:
+                        self.delete([path])
 
     @contextmanager
     def _errors(self, path: str | None = None) -> Iterator[None]:

@@ -160,7 +160,12 @@ class _Section:
             # Collections may contain secrets, and URLs passwords.
             is_secret = read is validators.secrets or path in _SECRET_URLS
             is_shown = value is None or not (is_secret or isinstance(value, (Mapping, list, tuple, set)))
-            shown = repr(validators.redacted(value) if isinstance(value, str) else value) if is_shown else "The value"
+            if not is_shown:
+                shown = "The value"
+            elif isinstance(value, str):
+                shown = repr(validators.redacted(value))
+            else:
+                shown = repr(value)
             hint = f"Write {example}."
             if value is None:
                 hint += " os.environ.get() returns None for a variable that is not set."

@@ -44,7 +44,9 @@ def _services(site: LocalSite) -> Iterator[str]:
             yield f'DATABASES["{alias}"]'
     with_backends = ("CACHES", "CHANNEL_LAYERS", "TASKS")
     for name in with_backends:
-        for alias, entry in values[name].items() if isinstance(values.get(name), dict) else ():
+        if not isinstance(values.get(name), dict):
+            continue
+        for alias, entry in values[name].items():
             if isinstance(entry, dict) and "BACKEND" in entry and not _WITHOUT_SERVER.search(str(entry["BACKEND"])):
                 yield f'{name}["{alias}"]'
     yield from (name for name, _, text in site.loaded.texts() if name not in with_backends and _SERVICE_URL.match(text))

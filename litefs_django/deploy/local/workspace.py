@@ -62,7 +62,10 @@ class Workspace:
             with suppress(FileNotFoundError):
                 os.chmod(directory, 0o700)  # copies of uploads are read-only
         for path in self.path.iterdir():
-            shutil.rmtree(path) if path.is_dir() else path.unlink()
+            if path.is_dir():
+                shutil.rmtree(path)
+            else:
+                path.unlink()
 
     def publish(self, addresses: dict[str, Address]) -> None:
         write_atomically(self.path / "nodes.json", json.dumps({name: asdict(it) for name, it in addresses.items()}))

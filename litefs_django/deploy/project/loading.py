@@ -65,7 +65,8 @@ def _texts(place: str, value: object) -> Iterator[tuple[str, str]]:
     if isinstance(value, str):
         yield place, value
     elif isinstance(value, dict | list):
-        for key, each in value.items() if isinstance(value, dict) else enumerate(value):
+        items = value.items() if isinstance(value, dict) else enumerate(value)
+        for key, each in items:
             yield from _texts(f"{place}[{json.dumps(key)}]", each)
 
 

@@ -21,7 +21,8 @@ def is_for_development(module: str) -> bool:
 def modules_for(deployment: str, module: str) -> dict[str, Path]:
     """Return the settings for a deployment, or else for production, that lie beside or in `module`."""
     found = sorted(_modules_near(module).items())
-    for words in (_PRODUCTION,) if _is_named(deployment, _PRODUCTION) else (deployment, _PRODUCTION):
+    choices = [_PRODUCTION] if _is_named(deployment, _PRODUCTION) else [deployment, _PRODUCTION]
+    for words in choices:
         named = ((name, path) for name, path in found if _is_named(path.stem, words))
         if modules := {name: it for name, it in named if re.search(rb"(?m)^[A-Z_]+\b|import \*", it.read_bytes())}:
             return modules

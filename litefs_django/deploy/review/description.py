@@ -93,8 +93,9 @@ def cluster_warnings(*, has_one_node: bool, has_several_processes: bool) -> list
     """Return the warnings of this app's system checks about the site, which Django skips while LiteFS is disabled."""
     warnings = [*dbbackup_warnings(), *scheduler_warnings()]
     warnings += () if has_one_node else engine_warnings()
-    for check in (session_warnings, cache_warnings, channels_warnings) if has_several_processes else ():
-        warnings += check(has_one_node=has_one_node)
+    if has_several_processes:
+        for check in (session_warnings, cache_warnings, channels_warnings):
+            warnings += check(has_one_node=has_one_node)
     return warnings
 
 

@@ -87,7 +87,9 @@ class Command(LiteFSCommand):
         added = [file for file in find_added(self._url, configured) if not self._is_done(file)]
         if added:
             self.log(f"The primary first restores the databases that are not in DATABASES ({len(added)}).")
-        for file in configured if added else ():
+        if not added:
+            return {}
+        for file in configured:
             if self._prepare(file):
                 plan(self._open(file), self._moment)
         return dict(zip(added, in_parallel(check, added), strict=True))

@@ -123,7 +123,9 @@ def _standby_row(status: ClusterStatus) -> Iterator[tuple[str, str]]:
 
 def _role_rows(status: ClusterStatus) -> Iterator[tuple[str, str]]:
     nodes = [node for node in status.nodes if node.reason or node.distance is not None]
-    for node in nodes if len(status.nodes) > 1 else ():
+    if len(status.nodes) <= 1:
+        return
+    for node in nodes:
         role = "standby" if node.name in status.standbys else node.role or "replica"
         distance = "" if node.distance is None else f", {node.distance * 1000:.1f} ms from the primary"
         reason = f": {node.reason}" if node.reason else ""
