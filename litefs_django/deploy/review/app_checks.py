@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from asgiref.sync import async_to_sync, iscoroutinefunction
 from django.apps import apps
 from django.conf import settings
 from django.contrib.staticfiles import finders
@@ -121,15 +122,30 @@ def check_debugging_tools(domain: str) -> Iterator[Finding]:
     with suppress(NoReverseMatch):
         if reverse("silk:summary") and not getattr(settings, "SILKY_AUTHENTICATION", False):
             exposed.append("Silk")
-    if any(name.startswith("debug_toolbar.") for name in settings.MIDDLEWARE):
-        with suppress(Exception):  # the site's callback may need other middleware, and so a user
-            request = RequestFactory().get("/", headers={"host": domain}, REMOTE_ADDR="192.0.2.1")
-            show_toolbar = import_string("debug_toolbar.middleware.get_show_toolbar")()
-            if show_toolbar(request):
-                exposed.append("The Debug Toolbar")
+    if _shows_debug_toolbar(domain):
+        exposed.append("The Debug Toolbar")
     for name in exposed:
         hint = 'Install it, its middleware and its URLs only under "if DEBUG:", or let it require a login.'
         yield Finding("E120", f"{name} would show the site's queries and requests to every visitor.", hint)
+
+
+def _shows_debug_toolbar(domain: str) -> bool:
+    """Return True if the site's SHOW_TOOLBAR_CALLBACK accepts the request of an anonymous visitor."""
+    if not any(name.startswith("debug_toolbar.") for name in settings.MIDDLEWARE):
+        return False
+    # Read the documented setting: the toolbar's own function for this differs between its versions.
+    config = getattr(settings, "DEBUG_TOOLBAR_CONFIG", {})
+    callback = config.get("SHOW_TOOLBAR_CALLBACK", "debug_toolbar.middleware.show_toolbar")
+    request = RequestFactory().get("/", headers={"host": domain}, REMOTE_ADDR="192.0.2.1")
+    try:
+        if isinstance(callback, str):
+            callback = import_string(callback)
+        if iscoroutinefunction(callback):
+            callback = async_to_sync(callback)
+        return bool(callback(request))
+    except Exception:
+        # The site's callback may need other middleware, and so a user.
+        return False
 
 
 def check_schedule(deploy: DeploySettings, file: str) -> Iterator[Finding]:
