@@ -133,8 +133,8 @@ FAULTS = [
     Fault("a lease expires without a margin", "return self.ttl + self.margin", "return self.ttl", "timing"),
     Fault(
         "a lease that was renewed expires",
-        "if isinstance(command, Expire) and command.renewals != state.lease.renewals:",
-        "if False:",
+        "if state.lease is None or command.renewals != state.lease.renewals:",
+        "if state.lease is None:",
         "state",
     ),
     Fault(

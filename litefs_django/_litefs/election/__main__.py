@@ -1,6 +1,6 @@
 """`python -m litefs_django._litefs.election CONFIG_FILE [[OPTIONS_FILE] MODE]` runs the lease process of one node.
 
-MODE is SYNCHRONOUS_MODE as text. Supervisors of earlier versions pass fewer arguments.
+MODE is SYNCHRONOUS_MODE as text. A supervisor of 3248435 passes no OPTIONS_FILE, and one of 955c9b4 no MODE either.
 """
 
 from __future__ import annotations
@@ -16,4 +16,6 @@ MODES: dict[str, SynchronousMode] = {"True": True, "strict": "strict"}
 
 if __name__ == "__main__":
     options = LeaseProcessOptions.read(Path(sys.argv[2])) if len(sys.argv) > 3 else LeaseProcessOptions()
-    sys.exit(run(LeaseProcessConfig.read(Path(sys.argv[1])), options, MODES.get(sys.argv[-1], False)))
+    config = LeaseProcessConfig.read(Path(sys.argv[1]))
+    synchronous_mode = MODES.get(sys.argv[-1], False)
+    sys.exit(run(config, options, synchronous_mode))

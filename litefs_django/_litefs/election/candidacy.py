@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from litefs_django._litefs.databases.positions import Positions, Txids, is_behind, parse_positions
-from litefs_django._litefs.raft.links.hello import Hello
+from litefs_django._litefs.raft.links.hello import NOT_ANNOUNCED, Hello
 from litefs_django._litefs.raft.local_member import LocalMember, now
 from litefs_django._litefs.raft.proposals import propose
 from litefs_django._litefs.raft.rules.in_sync import VERSIONS_OF_OTHERS, InSync, Receipt, refusal_without_record
@@ -23,7 +23,8 @@ logger = logging.getLogger(__name__)
 # Seconds that an acquire waits for the positions of other nodes, at most.
 MAX_WAIT = 0.2
 # Seconds and round trips that a node waits for a preferred one, or for missing transactions.
-_PATIENCE, _PATIENCE_TRIPS = 1.0, 4
+_PATIENCE = 1.0
+_PATIENCE_TRIPS = 4
 # Seconds that a node with a full disk waits before it takes the free lease.
 FULL_DISK_WAIT = 2.0
 
@@ -74,18 +75,23 @@ class Candidacy:
         self._is_incomplete = is_incomplete
         self._is_stopping = is_stopping
         self._fetch = fetch
-        self._asked: set[str] = set()  # the nodes that it has been called for while the lease is free
         self._received = received
         self._refusal: Refusal | None = None
-        self._announced_grants = -1
-        self._first_request = -1, 0.0  # State.grants, and when LiteFS first asked for the lease after that grant
+        self._announced_grants = NOT_ANNOUNCED
+        # An election begins when LiteFS first asks for the free lease. State.grants tells one from the next.
+        self._election_grants: int | None = None
+        self._election_began = 0.0
+        self._fetched_from: set[str] = set()
         self._changed = asyncio.Event()
 
     @property
     def refusal(self) -> Refusal | None:
         """The last refusal; None if there has been a primary since."""
-        refusal, state = self._refusal, self._member.state
-        return refusal if refusal and state.lease is None and refusal.grants == state.grants else None
+        refusal = self._refusal
+        state = self._member.state
+        if refusal is not None and state.lease is None and refusal.grants == state.grants:
+            return refusal
+        return None
 
     def on_change(self) -> None:
         """Call this after each change of the replicated state or the peers."""
@@ -107,10 +113,12 @@ class Candidacy:
 
     async def _announce(self) -> None:
         """Read the positions of this node's databases, and send them to the other nodes."""
-        grants = self._announced_grants = self._member.state.grants
+        grants = self._member.state.grants
+        self._announced_grants = grants
         await self.read_positions()
         if self._member.state.lease is None and self._member.state.grants == grants:
-            self._member.announce(self._txids, grants, is_allowed=self._compare_data()[0] is not None)
+            record, _ = self._compare_data()
+            self._member.announce(self._txids, grants, is_allowed=record is not None)
 
     @property
     def _txids(self) -> Txids | None:
@@ -121,32 +129,41 @@ class Candidacy:
         return _last_txids(self.positions, received.positions if received else {})
 
     def _seconds_free(self) -> float:
-        """Return the seconds since LiteFS first asked for the free lease."""
+        """Return the seconds since LiteFS first asked for the free lease. The first call begins the election."""
         grants = self._member.state.grants
-        if self._first_request[0] != grants:
-            self._first_request, self._asked = (grants, now()), set()
-        return now() - self._first_request[1]
+        if self._election_grants != grants:
+            self._election_grants = grants
+            self._election_began = now()
+            self._fetched_from = set()
+        return now() - self._election_began
 
-    def gives_way(self) -> bool:
+    def declines_lease(self) -> bool:
         """Return True while this node leaves the free lease to one with space on its disk.
 
         If no such node takes the lease in time, this node takes it, and its supervisor switches over.
         """
-        return self._seconds_free() < FULL_DISK_WAIT and self._member.gives_way
+        seconds_free = self._seconds_free()
+        return seconds_free < FULL_DISK_WAIT and self._member.reports.declines_standby_role
 
     async def wait_for_better(self) -> bool:
         """Wait for a moment while another node should get the free lease. Return True if it should still get it.
 
         Otherwise, fetch the transactions that other nodes have and this one lacks.
         """
-        member, until = self._member, now() + MAX_WAIT
+        member = self._member
+        until = now() + MAX_WAIT
         while member.state.lease is None:
             layout = member.layout
             patience = _PATIENCE + _PATIENCE_TRIPS * layout.farthest(member.name)
-            has_better = self._seconds_free() < patience and any(map(self._is_preferred, layout.candidates))
-            if not has_better and await self._fetch_from_next(patience):
-                continue
-            if now() >= until or not (has_better or self._may_be_behind(layout)):
+            is_patient = self._seconds_free() < patience
+            has_better = is_patient and any(self._is_preferred(name) for name in layout.candidates)
+            if not has_better:
+                has_fetched = await self._fetch_from_next(patience)
+                if has_fetched:
+                    continue
+                if not self._may_be_behind(layout):
+                    return False
+            if now() >= until:
                 return has_better
             await self._wait_for_change(until - now())
         return True
@@ -154,10 +171,13 @@ class Candidacy:
     def _may_be_behind(self, layout: Layout) -> bool:
         """Return True if a node may be ahead. A far one's positions would take too long, unless it is a rival."""
         member = self._member
-        rivals, grants = member.in_sync.nodes or member.member_list.names, member.state.grants
-        near = (hello for name, hello in member.peers.items() if layout.distance(member.name, name) < FAR)
-        peers = [hello for name, hello in member.peers.items() if name in rivals]
-        return any(hello.grants != grants for hello in near) or should_wait(self._txids or {}, peers, grants)
+        grants = member.state.grants
+        near = [hello for name, hello in member.peers.items() if layout.distance(member.name, name) < FAR]
+        if any(hello.grants != grants for hello in near):
+            return True
+        allowed = member.in_sync.nodes or member.member_list.names
+        rivals = [hello for name, hello in member.peers.items() if name in allowed]
+        return should_wait(self._txids or {}, rivals, grants)
 
     def _last_known(self, hello: Hello) -> Txids | None:
         """Return the TXIDs that a node has announced, or else its regular report."""
@@ -168,24 +188,40 @@ class Candidacy:
     def _is_preferred(self, name: str) -> bool:
         """Return True if that node is the better primary (Layout.prefers), may get the lease, and is not behind."""
         member = self._member
-        if (hello := member.peers.get(name)) is None or not member.layout.prefers(name, member.name):
+        hello = member.peers.get(name)
+        if hello is None or not member.layout.prefers(name, member.name):
             return False
-        is_allowed = not member.in_sync.nodes or (hello.is_allowed and hello.grants == member.state.grants)
-        return is_allowed and ((theirs := self._last_known(hello)) is None or not is_behind(theirs, self._txids or {}))
+        # Without a record, every node may get the lease.
+        if member.in_sync.nodes and not (hello.is_allowed and hello.grants == member.state.grants):
+            return False
+        theirs = self._last_known(hello)
+        return theirs is None or not is_behind(theirs, self._txids or {})
 
     async def _fetch_from_next(self, timeout: float) -> bool:
         """Fetch from the most advanced node that has not been asked yet. Return False if none is ahead."""
-        member, own = self._member, self.positions
+        own = self.positions
         if self._fetch is None or own is None or self._seconds_free() > 2 * timeout:
             return False
-        peers = {name: it for name, it in member.peers.items() if it.priority is not None and name not in self._asked}
-        known = {name: self._last_known(hello) or {} for name, hello in peers.items()}
-        if not (ahead := [name for name in known if is_behind(_last_txids(own), known[name])]):
+        ahead = self._find_nodes_ahead(_last_txids(own))
+        if not ahead:
             return False
-        self._asked.add(name := max(ahead, key=lambda name: sum(known[name].values())))
-        await self._fetch(name, grant=member.state.grants, positions=own, txids=known[name], timeout=timeout)
+        source = max(ahead, key=lambda name: sum(ahead[name].values()))
+        self._fetched_from.add(source)
+        await self._fetch(source, grant=self._member.state.grants, positions=own, txids=ahead[source], timeout=timeout)
         await self._announce()
         return True
+
+    def _find_nodes_ahead(self, own: Txids) -> dict[str, Txids]:
+        """Return the TXIDs of each node from which this one could still fetch transactions."""
+        ahead = {}
+        for name, hello in self._member.peers.items():
+            # 3248435 and older, which send no priority, do not serve their last transactions.
+            if hello.priority is None or name in self._fetched_from:
+                continue
+            theirs = self._last_known(hello) or {}
+            if is_behind(own, theirs):
+                ahead[name] = theirs
+        return ahead
 
     async def find_record(self) -> InSync | None:
         """Return the record that allows this node to become the primary; None if it lacks data, or if that is unknown.
@@ -216,30 +252,40 @@ class Candidacy:
 
         The reason is "" if LiteFS does not answer, or if this node is stopping after the primary has stopped.
         """
-        name, record = self._member.name, self._member.in_sync
+        name = self._member.name
+        record = self._member.in_sync
         if record.nodes == self._member.member_list.names == (name,):
             # No other node can have newer data, even if this disk was restored from an older copy.
             return InSync(version=record.version + 1, nodes=record.nodes), ""
-        if record.final is not None and self._is_stopping():  # DESIGN.md, "All nodes stop"
+        if record.final is not None and self._is_stopping():
+            # If all nodes are stopping, this one's commits might reach no other (DESIGN.md, "All nodes stop").
             return None, ""
-        if lost := self._member.lost_records:
-            return None, refusal_without_record(lost)
+        if missing := self._member.reports.missing_members:
+            return None, refusal_without_record(missing)
         if record.allows(name, self.positions, self._received()):
             return record, ""
-        return None, record.refusal(name, self._member.peers, self._received()) if self.positions is not None else ""
+        if self.positions is None:
+            return None, ""
+        return None, record.refusal(name, self._member.peers, self._received())
 
     async def _refuse(self, reason: str, *, has_old_data: bool = True) -> None:
         """Log why this node cannot become the primary, once. Delay the answer the next times: LiteFS logs each."""
         if self.refusal is not None:
             await self._wait_for_change(ANSWER)
-        if self._refusal != (refusal := Refusal(reason, self._member.state.grants, has_old_data)):
+        refusal = Refusal(reason, self._member.state.grants, has_old_data)
+        if refusal != self._refusal:
             self._refusal = refusal
             logger.error("This node cannot become the primary: %s.", reason)
 
 
-def _last_txids(*all_positions: Positions) -> dict[str, int]:
-    """Return the highest TXID of each database in the first positions."""
-    return {name: max(each[name].txid for each in all_positions if name in each) for name in all_positions[0]}
+def _last_txids(applied: Positions, received: Positions | None = None) -> dict[str, int]:
+    """Return the TXID of each database in `applied`, or the received one if that is higher."""
+    txids = {}
+    for name, position in applied.items():
+        txids[name] = position.txid
+        if received and name in received:
+            txids[name] = max(position.txid, received[name].txid)
+    return txids
 
 
 def should_wait(mine: Txids, peers: Iterable[Hello], grants: int) -> bool:
@@ -258,9 +304,11 @@ def should_wait(mine: Txids, peers: Iterable[Hello], grants: int) -> bool:
 async def accept_data_loss(member: LocalMember, node: str) -> dict[str, str]:
     """Let only this node become the primary, whatever data it has. Return why that is impossible or unknown."""
     state = member.state
-    copies = {name: hello.copies for name, hello in member.peers.items()} | {member.name: member.copies}
+    copies = {name: hello.copies for name, hello in member.peers.items()}
+    copies[member.name] = member.reports.copies
     if state.lease is not None and state.lease.node == node:
-        return {"done": ""}  # the response to an earlier request was lost
+        # This request is a repetition: the first response was lost.
+        return {"done": ""}
     if state.lease is not None:
         return {"error": f"{state.lease.node} is the primary. Run litefs_promote without --accept-data-loss."}
     if copies.get(node) is None or not member.may_get_lease(node):

@@ -65,7 +65,8 @@ class ConsulApi:
             case "PUT", "/litefs_django/accept_data_loss":
                 return _as_json(await accept_data_loss(self._member, request.query["node"]))
             case "PUT", "/litefs_django/left":
-                return _flag(await self._lease.on_litefs_exit(int(request.query["until"]) / 1e9))
+                until = int(request.query["until"]) / 1e9
+                return _as_response(await self._lease.on_litefs_exit(until))
         answer = await self._answer(request.method, request.path, request.query, request.body)
         if answer is None:
             return Response(status=400, text=f"Unknown request: {request.method} {request.path}")
@@ -87,19 +88,21 @@ class ConsulApi:
             case "PUT", "", "v1", "session", "renew", session:
                 return await self._renew(session)
             case "PUT", "", "v1", "session", "destroy", session:  # follows the release of the key
-                return _flag(await self._lease.release(session))
+                return _as_response(await self._lease.release(session))
         return None
 
     async def _answer_lease(self, method: str, query: Mapping[str, str], value: str) -> Response | None:
         if method == "GET":
             if not await self._lease.ensure_current():
-                return _flag(Outcome.UNKNOWN)
+                return _as_response(Outcome.UNKNOWN)
             lease = self._member.state.lease
-            return _entry(self._key, self._as_seen_here(lease), lease.session) if lease else Response(status=404)
+            if lease is None:
+                return Response(status=404)
+            return _entry(self._key, self._as_seen_here(lease), lease.session)
         if method == "PUT" and "acquire" in query:
-            return _flag(await self._lease.acquire(query["acquire"], value))
+            return _as_response(await self._lease.acquire(query["acquire"], value))
         if method == "PUT" and "release" in query:
-            return _flag(await self._lease.release(query["release"]))
+            return _as_response(await self._lease.release(query["release"]))
         return None
 
     async def _answer_cluster_id(self, method: str, value: str) -> Response | None:
@@ -107,8 +110,10 @@ class ConsulApi:
             await self._limit_attempts()
             cluster_id = self._lease.read_cluster_id()
             return _entry(f"{self._key}/clusterid", cluster_id) if cluster_id else Response(status=404)
-        if method == "PUT" and value:  # LiteFS only checks the response's status
-            return _flag(Outcome.DONE if await self._lease.write_cluster_id(value) else Outcome.UNKNOWN)
+        if method == "PUT" and value:
+            is_written = await self._lease.write_cluster_id(value)
+            # LiteFS only checks the response's status, so a refusal must be a 500, too.
+            return _as_response(Outcome.DONE if is_written else Outcome.UNKNOWN)
         return None
 
     async def _renew(self, session: str) -> Response:
@@ -116,14 +121,18 @@ class ConsulApi:
         if outcome is Outcome.DONE:
             ttl = f"{self._member.times.ttl:g}s"
             return _as_json([{"ID": session, "Name": "litefs", "TTL": ttl, "Behavior": "delete"}])
-        return Response(status=404) if outcome is Outcome.REFUSED else _flag(outcome)
+        return Response(status=404) if outcome is Outcome.REFUSED else _as_response(outcome)
 
     async def _limit_attempts(self) -> None:
         """Limit later attempts to one per RETRY, because LiteFS logs them. An attempt first reads the cluster id."""
-        if self._lease.local_lease is None:  # a new primary reads it, too (store.go, monitorLeaseAsPrimary)
-            now = asyncio.get_running_loop().time()
-            self._next_attempt = max(self._next_attempt, now - _FAST_ATTEMPTS * RETRY) + RETRY
-            await asyncio.sleep(self._next_attempt - now)
+        # A new primary reads the id, too, and must not wait (store.go, monitorLeaseAsPrimary).
+        if self._lease.local_lease is not None:
+            return
+        now = asyncio.get_running_loop().time()
+        # After a quiet time, the first attempts are due in the past.
+        earliest = now - _FAST_ATTEMPTS * RETRY
+        self._next_attempt = max(self._next_attempt, earliest) + RETRY
+        await asyncio.sleep(self._next_attempt - now)
 
     def _as_seen_here(self, lease: HeldLease) -> str:
         """Return the holder's value of the key, with this node's relay as its address."""
@@ -152,7 +161,7 @@ def _entry(key: str, value: str, session: str = "") -> Response:
     return _as_json([{"Key": key, "Value": encoded, "Flags": 0, "Session": session}])
 
 
-def _flag(outcome: Outcome) -> Response:
+def _as_response(outcome: Outcome) -> Response:
     if outcome is Outcome.UNKNOWN:
         return Response(status=500, text="Unknown result: no majority of the nodes has answered.")
     return Response(text="true" if outcome is Outcome.DONE else "false")

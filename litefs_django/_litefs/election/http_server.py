@@ -50,7 +50,8 @@ async def serve_http(listener: socket.socket, handle: Handler) -> None:
 async def _serve_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, handle: Handler) -> None:
     with closing(writer), suppress(OSError, EOFError):  # the client has closed the connection
         while request := await _read_request(reader):
-            writer.write(_encode(await _respond(request, handle)))
+            response = await _respond(request, handle)
+            writer.write(_encode(response))
             await writer.drain()
         writer.write(_encode(Response("Invalid request", status=400)))
 

@@ -3,6 +3,9 @@
 LiteFS is the primary from when it gets the lease until a renewal is refused, or gets no answer for longer than the TTL.
 So an uncertain result is never reported as success, each request is answered within two seconds, and a renewal that
 cannot be confirmed in time is refused before the deadline.
+
+A *session* is the id under which LiteFS asks for the lease. It stays the same when LiteFS hands the lease to another
+node. A *grant* is the number of one node's period as the holder.
 """
 
 from __future__ import annotations
@@ -12,7 +15,6 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any
 
 from litefs_django._litefs.databases.positions import Positions, format_positions
 from litefs_django._litefs.election.candidacy import Candidacy
@@ -113,7 +115,8 @@ class LeaseService:
         holder = None if lease is None else (lease.node, lease.grant)
         if holder != self._holder:
             if self._holder is not None:
-                self._cut_replication(self._holder[0])
+                last_node, _ = self._holder
+                self._cut_replication(last_node)
             self._holder = holder
         if self._local_lease is not None and self.local_lease is None:
             self._local_lease = None
@@ -136,9 +139,11 @@ class LeaseService:
 
     async def ensure_current(self) -> bool:
         """Return True if the state has been current since the start of this process. Otherwise, try to catch up."""
-        if not self._has_caught_up and await catch_up(self._member) is not None:
-            self._has_caught_up = True
-            self.on_change()
+        if not self._has_caught_up:
+            result = await catch_up(self._member)
+            if result is not None:
+                self._has_caught_up = True
+                self.on_change()
         return self._has_caught_up
 
     # The cluster id.
@@ -152,7 +157,8 @@ class LeaseService:
         """Retry until the result is known: LiteFS stores its id only then, and cannot become the primary without it."""
         until = now() + 2 * ANSWER
         while now() < until:
-            if result := await propose(self._member, SetClusterId(cluster_id=cluster_id), now() + ANSWER):
+            result = await propose(self._member, SetClusterId(cluster_id=cluster_id), now() + ANSWER)
+            if result is not None:
                 return result.is_done
             await asyncio.sleep(RETRY)
         return False
@@ -161,54 +167,88 @@ class LeaseService:
 
     async def acquire(self, session: str, value: str) -> Outcome:
         """Acquire the free lease, or take it over from the node that hands it to this one in the same session."""
-        member, candidacy = self._member, self._candidacy
+        member = self._member
         if not member.is_member:
             return Outcome.REFUSED
         await wait_for_leader(member)
         lease = member.state.lease
-        holder: dict[str, Any] = {"session": session, "node": member.name, "value": value, "ttl": member.times.ttl}
         if lease and lease.session == session and lease.node != member.name:
-            self._ended.pop(session, None)  # this node may have held the lease in this session before
-            await candidacy.read_positions()
-            positions = format_positions(candidacy.positions or {})
-            return await self._get_lease(
-                TakeOver(**holder, grant=lease.grant, positions=positions, in_sync=member.in_sync)
-            )
+            return await self._take_over(lease, value)
+        return await self._acquire_free_lease(session, value)
+
+    async def _take_over(self, lease: HeldLease, value: str) -> Outcome:
+        # This node may have held the lease in this session before.
+        self._ended.pop(lease.session, None)
+        await self._candidacy.read_positions()
+        command = TakeOver(
+            session=lease.session,
+            node=self._member.name,
+            value=value,
+            ttl=self._member.times.ttl,
+            grant=lease.grant,
+            positions=format_positions(self._candidacy.positions or {}),
+            in_sync=self._member.in_sync,
+        )
+        return await self._get_lease(command)
+
+    async def _acquire_free_lease(self, session: str, value: str) -> Outcome:
+        member = self._member
+        candidacy = self._candidacy
         state = member.state
-        if state.lease or session in self._ended or self._cluster_id != member.cluster_id or candidacy.gives_way():
+        if state.lease or session in self._ended or self._cluster_id != member.cluster_id:
             return Outcome.REFUSED
-        if await candidacy.find_record() is None or await candidacy.wait_for_better():
+        if candidacy.declines_lease():
             return Outcome.REFUSED
-        record = await candidacy.find_record()  # the record and the positions may have changed
+        record = await candidacy.find_record()
+        if record is None:
+            return Outcome.REFUSED
+        has_better = await candidacy.wait_for_better()
+        if has_better:
+            return Outcome.REFUSED
+        # The record, the positions and the lease may have changed during the wait.
+        record = await candidacy.find_record()
         if record is None or member.state.lease or session in self._ended:
             return Outcome.REFUSED
-        positions = format_positions(candidacy.positions or {})
-        return await self._get_lease(
-            Acquire(**holder, after=state.grants, cluster_id=self._cluster_id, positions=positions, in_sync=record)
+        command = Acquire(
+            session=session,
+            node=member.name,
+            value=value,
+            ttl=member.times.ttl,
+            # With the number from before the wait, the command fails if another node has been the primary since.
+            after=state.grants,
+            cluster_id=self._cluster_id,
+            positions=format_positions(candidacy.positions or {}),
+            in_sync=record,
         )
+        return await self._get_lease(command)
 
     @property
-    def _confirmation(self) -> float:
+    def _confirmation_timeout(self) -> float:
         return self._member.times.confirmation(self._member.commit_time)
 
     async def _get_lease(self, command: Acquire | TakeOver) -> Outcome:
-        session, proposed = command.session, now()
-        until = proposed + self._confirmation
+        session = command.session
+        # The deadline counts from the proposal, which is before any node starts its expiry timer.
+        proposed = now()
+        until = proposed + self._confirmation_timeout
         self._acquiring.add(session)
         result = await propose_and_confirm(self._member, command, until)
-        if result and result.is_done and not await self._try_to_store_start(result.state.grants, until):
-            result = None
+        if result is not None and result.is_done:
+            is_stored = await self._try_to_store_start(result.state.grants, until)
+            if not is_stored:
+                result = None
         self._acquiring.discard(session)
         if result is None:
             self._end_for_good(session)
-            self.on_change()  # releases the lease if it was granted nevertheless
+            # This releases the lease if it was granted nevertheless.
+            self.on_change()
             return Outcome.UNKNOWN
         if session in self._ended or not result.is_done or result.state.lease is None:
             return Outcome.REFUSED
         grant = result.state.lease.grant
         self._hold(LocalLease(session, grant, proposed + self._member.times.ttl))
         # LiteFS first renews TTL/2 after this answer: too late to confirm that in time if the grant took long.
-        self._tasks.start(self._propose_renewal(session, grant, now() + self._confirmation))
+        self._tasks.start(self._propose_renewal(session, grant, now() + self._confirmation_timeout))
         return Outcome.DONE
 
     async def _try_to_store_start(self, grants: int, until: float) -> bool:
@@ -229,22 +269,16 @@ class LeaseService:
 
     async def renew(self, session: str) -> Outcome:
         """Renew the lease, unless it is lost."""
-        member, lease = self._member, self._member.state.lease
+        member = self._member
+        lease = member.state.lease
         if lease and lease.session == session and lease.node != member.name:
-            return Outcome.DONE  # LiteFS continues with an acquire (consul.go, AcquireExisting)
+            # This is a handoff. LiteFS continues with an acquire (consul.go, AcquireExisting).
+            return Outcome.DONE
         if session in self._ended:
             return Outcome.REFUSED
         local_lease = self.local_lease
         if local_lease and local_lease.session == session:
-            until = member.times.renewal_cutoff(local_lease.deadline)
-            outcome = await self._propose_renewal(session, local_lease.grant, until)
-            if outcome is Outcome.DONE and member.commit_time > _SLOW_COMMIT:
-                asyncio.get_running_loop().call_later(member.times.ttl / 4, self.renew_now)
-            if outcome is not Outcome.UNKNOWN:
-                return outcome
-            self._end_for_good(session)
-            logger.warning("Lost the lease (no majority confirmed the renewal in time), now a replica")
-            return Outcome.REFUSED
+            return await self._renew_before_deadline(local_lease)
         if lease is None or lease.session != session:
             # This process may have started after the lease was granted.
             result = await catch_up(member, max(ANSWER / 2, member.times.ttl / 2 - 2 * member.times.margin))
@@ -254,6 +288,18 @@ class LeaseService:
         if lease is None or lease.session != session or lease.node != member.name:
             return Outcome.REFUSED
         return await self._propose_renewal(session, lease.grant, now() + self._renewal_timeout)
+
+    async def _renew_before_deadline(self, lease: LocalLease) -> Outcome:
+        """Renew a lease whose deadline is known. Refuse in time for LiteFS to step down if no majority answers."""
+        times = self._member.times
+        outcome = await self._propose_renewal(lease.session, lease.grant, times.renewal_cutoff(lease.deadline))
+        if outcome is Outcome.UNKNOWN:
+            self._end_for_good(lease.session)
+            logger.warning("Lost the lease (no majority confirmed the renewal in time), now a replica")
+            return Outcome.REFUSED
+        if outcome is Outcome.DONE and self._member.commit_time > _SLOW_COMMIT:
+            asyncio.get_running_loop().call_later(times.ttl / 4, self.renew_now)
+        return outcome
 
     def renew_now(self) -> None:
         """Renew this node's lease now, and not only when LiteFS asks. Return at once."""
@@ -266,7 +312,10 @@ class LeaseService:
         return ANSWER / 2 + 3 * self._member.commit_time
 
     async def _propose_renewal(self, session: str, grant: int, until: float) -> Outcome:
-        while (proposed := now()) < until:
+        while True:
+            proposed = now()
+            if proposed >= until:
+                return Outcome.UNKNOWN
             renewal = Renew(session=session, grant=grant)
             result = await propose_and_confirm(self._member, renewal, min(until, proposed + self._renewal_timeout))
             if result is not None:
@@ -274,7 +323,6 @@ class LeaseService:
                     self._hold(LocalLease(session, grant, proposed + self._member.times.ttl))
                 return Outcome.of(result)
             await asyncio.sleep(min(RETRY, max(0.0, until - now())))
-        return Outcome.UNKNOWN
 
     async def release(self, session: str) -> Outcome:
         """Release the lease. If LiteFS has stopped in an orderly way, others need its last transactions.
@@ -282,11 +330,13 @@ class LeaseService:
         Otherwise (it has died, or a renewal was refused) they take over as if the machine had failed: this node may
         not be able to be the primary again.
         """
-        lease, is_orderly = self._member.state.lease, self.local_lease is not None and session not in self._ended
+        lease = self._member.state.lease
+        is_orderly = self.local_lease is not None and session not in self._ended
         self._end_for_good(session)
         if lease is None or lease.session != session:
             return Outcome.REFUSED
-        return await self._propose_release(lease, await self._stopped_record() if is_orderly else NO_RECORD)
+        record = await self._stopped_record() if is_orderly else NO_RECORD
+        return await self._propose_release(lease, record)
 
     async def _stopped_record(self) -> InSync:
         """Return the record with the positions at which this primary has stopped."""
@@ -317,7 +367,8 @@ class LeaseService:
     def _end_for_good(self, session: str) -> None:
         self._ended[session] = None
         if len(self._ended) > _SESSIONS:
-            del self._ended[next(iter(self._ended))]
+            oldest = next(iter(self._ended))
+            del self._ended[oldest]
 
     # Requests of this node's supervisor and of the lease process.
 
@@ -335,6 +386,7 @@ class LeaseService:
             return Outcome.UNKNOWN
         lease = result.state.lease
         if lease and (self.local_lease or lease.session in self._ended or lease.session in self._acquiring):
+            # Ending the session first tells `release` that the stop was not orderly.
             self._end_for_good(lease.session)
             return await self.release(lease.session)
         return Outcome.REFUSED

@@ -23,7 +23,8 @@ class PauseGuard:
         """Renew the lease at once if the others could elect a primary. Call this after each change of the peers."""
         members = self._member.member_list
         was_alone = self._is_alone
-        self._is_alone = members.has_majority({*members.names} - {self._member.name, *self._member.peers})
+        disconnected = set(members.names) - {self._member.name, *self._member.peers}
+        self._is_alone = members.has_majority(disconnected)
         if self._is_alone and not was_alone:
             self._alone_since = now()
             self._lease.renew_now()
@@ -32,4 +33,7 @@ class PauseGuard:
     def is_confirmed(self) -> bool:
         """False until a renewal that was proposed after the sign is committed, or the lease is lost."""
         lease = self._lease.local_lease
-        return lease is None or lease.deadline - self._member.times.ttl >= self._alone_since
+        if lease is None:
+            return True
+        proposed_at = lease.deadline - self._member.times.ttl
+        return proposed_at >= self._alone_since

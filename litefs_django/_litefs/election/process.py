@@ -54,6 +54,8 @@ _POSITIONS_TIMEOUT = 0.3
 _SPARES_TO_PRIMARY = 6
 # Renewals must not wait for a busy application (DESIGN.md, "A busy machine").
 _NICENESS = -10
+# Each DNS lookup that hangs occupies a thread, and a new primary needs one within half a second.
+_MAX_THREADS = 64
 
 
 def run(config: LeaseProcessConfig, options: LeaseProcessOptions, synchronous_mode: SynchronousMode = False) -> int:
@@ -107,6 +109,7 @@ class _Services:
             config.name, config.data_path, config.directory, self._nodes, self._publish_history
         )
         self._is_saver_active = False
+        # The last grant whose holder has all transactions of this node; -1 while that is unknown.
         self._history = -1
         self._receipts = self._make_receipts(config.litefs_url) if config.litefs_url else None
         self._relay = self._make_relay()
@@ -178,6 +181,7 @@ class _Services:
             records=self._lease.possible_records,
             update=self._lease.update_in_sync,
             read_positions=self._read_positions,
+            # The tracker does not exist yet.
             lag=lambda name: self._in_sync.lag(name),
         )
         self._member.connections.handlers[MESSAGE] = standby.on_message
@@ -188,8 +192,7 @@ class _Services:
         for number in (signal.SIGTERM, signal.SIGINT):
             self._loop.add_signal_handler(number, self._end)
         on_task_error(self._end)
-        # Each DNS lookup that hangs occupies a thread, and a new primary needs one within half a second.
-        self._loop.set_default_executor(ThreadPoolExecutor(64))
+        self._loop.set_default_executor(ThreadPoolExecutor(_MAX_THREADS))
         async with AsyncExitStack() as stack:
             await self._relay.start()
             stack.push_async_callback(self._relay.close)
@@ -202,7 +205,8 @@ class _Services:
                 self._start(stack, self._standby.run())
             if self._litefs is not None:
                 self._start(stack, self._activate_saver())
-            self._beat()  # even if a task has failed: the supervisor restarts this process only after a heartbeat
+            # Beat even if a task has failed: the supervisor restarts this process only after a heartbeat.
+            self._beat()
             await asyncio.wait([self._ended])
             if not self._ended.exception():
                 await hand_over_leadership(self._member)
@@ -290,7 +294,9 @@ class _Services:
         lease = self._member.state.lease
         if lease is None or lease.node != node:
             return False
-        return node == self._config.name or self._saver.try_to_follow(lease.grant)
+        if node == self._config.name:
+            return True
+        return self._saver.try_to_follow(lease.grant)
 
     def _is_incomplete(self) -> bool:
         """Return True if this node has not copied all databases yet. LiteFS reports a lag only after that."""

@@ -13,14 +13,23 @@ def request(member: LocalMember, *, add: str = "", remove: str = "") -> dict[str
     {"waiting": TEXT} while a node is missing, and otherwise {}. Repeat the call until it returns "done" or "error".
     """
     current = member.member_list
-    if (add in current.names) if add else (remove not in current.names):
-        return {"done": f"The members are {', '.join(current.names)}."} if member.is_list_stored else {}
-    wanted = current.changed({*current.names, add} if add else {*current.names} - {remove})
-    if problem := _problem_of_adding(member, add) if add else _problem_of_removing(member, remove):
+    names = set(current.names)
+    if add:
+        names.add(add)
+    else:
+        names.discard(remove)
+    if names == set(current.names):
+        if not member.membership.is_list_stored:
+            return {}
+        return {"done": f"The members are {', '.join(current.names)}."}
+
+    problem = _problem_of_adding(member, add) if add else _problem_of_removing(member, remove)
+    if problem:
         return {"error": problem}
+    wanted = current.changed(names)
     if missing := _missing_node(member, add, wanted):
         return {"waiting": missing}
-    member.request_list(wanted)
+    member.membership.request_list(wanted)
     return {}
 
 
@@ -30,8 +39,8 @@ def _problem_of_adding(member: LocalMember, node: str) -> str:
             f'{node!r} is not in LITEFS["NODES"], or litefs_run has not been restarted since. Add it on all machines, '
             "and restart litefs_run on one machine after the other."
         )
-    known = member.peers.items()
-    if lacking := sorted(name for name, hello in known if name != node and node not in hello.nodes):
+    lacking = sorted(name for name, hello in member.peers.items() if name != node and node not in hello.nodes)
+    if lacking:
         return (
             f'{node!r} is not in LITEFS["NODES"] on {", ".join(lacking)}, or litefs_run has not been restarted there '
             "since. Add it there and restart litefs_run."

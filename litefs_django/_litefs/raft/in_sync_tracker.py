@@ -6,15 +6,14 @@ import asyncio
 import json
 import logging
 import time
-from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 
 from litefs_django._litefs.config.directories import is_disk_full
 from litefs_django._litefs.databases.positions import Positions, format_positions, has_reached, parse_positions
-from litefs_django._litefs.databases.transaction_files import history_contains
+from litefs_django._litefs.raft.follower_watch import INTERVAL, MAX_LAG, FollowerWatch
 from litefs_django._litefs.raft.local_member import LocalMember
 from litefs_django._litefs.raft.own_positions import OwnPositions
 from litefs_django._litefs.raft.raft_file import NAME as RAFT_FILE
@@ -24,15 +23,11 @@ from litefs_django._litefs.system.atomic_file import reserve_space, write_atomic
 logger = logging.getLogger(__name__)
 
 NAME = "in_sync.json"
-# Seconds between two reports of a node's positions.
-INTERVAL = 1.0
-# These intervals alone can make a node seem to lag by this many seconds.
+# The intervals between the reports alone can make a node seem to lag by this many seconds.
 _REPORTED_LAG = 2.5 * INTERVAL
 # Seconds in which a node that could enter the set has to show that it has everything, and between two requests.
 _ANSWER_TIMEOUT = 0.5
 _PAUSE = 0.01
-# Seconds after which a connected node that lags leaves the set. A read can hold up replication for a while.
-MAX_LAG = 10.0
 # Seconds between two records that differ only in their positions: each one is written to the disks of all nodes.
 SETTLE_INTERVAL = 10.0
 
@@ -60,65 +55,6 @@ class InSyncFile:
         """Return once the record is on the disk. Raise OSError."""
         write_atomically(self.path, json.dumps(asdict(record)))
         self.record = record
-
-
-class FollowerWatch:
-    """Compares the positions that other nodes report with this primary's own. The caller provides the time.
-
-    The own positions of the last seconds are targets. A node's lag is the age of the newest one that it has reached.
-    """
-
-    def __init__(self, data_path: Path, now: float) -> None:
-        self._data_path = data_path
-        self._started = now
-        self._targets: deque[tuple[float, Positions]] = deque()
-        self._copies: dict[str, Positions] = {}  # the last ones that are part of this primary's history
-        self._reached: dict[str, float] = {}  # time of the newest target that each node has reached
-
-    def observe(self, own: Positions, reports: Mapping[str, Positions], now: float) -> None:
-        """Record this node's positions and the reported ones, by node. Blocks, unless all are equal."""
-        self._targets.append((now, own))
-        while self._targets[0][0] < now - MAX_LAG - INTERVAL:
-            self._targets.popleft()
-        for name, copies in reports.items():
-            if self._is_shared(copies, own):
-                self._copies[name] = copies
-            else:
-                self._copies.pop(name, None)
-        for name, copies in self._copies.items():
-            for at, target in reversed(self._targets):
-                if has_reached(copies, target):
-                    self._reached[name] = at
-                    break
-
-    def _is_shared(self, copies: Positions, own: Positions) -> bool:
-        """Return True if all these positions are in this node's history, compared by checksum."""
-        return all(
-            name in copies and (copies[name] == position or history_contains(self._data_path, name, copies[name]))
-            for name, position in own.items()
-        )
-
-    def is_current(self, name: str) -> bool:
-        """Return True if the node has reached the newest target."""
-        return self._reached.get(name) == self._targets[-1][0]
-
-    def lag(self, name: str) -> float:
-        """Return the seconds since the newest target that the node has reached; without one, since the start."""
-        return self._targets[-1][0] - self._reached.get(name, self._started)
-
-    @property
-    def age(self) -> float:
-        """Seconds since this node became the primary."""
-        return self._targets[-1][0] - self._started
-
-    def common(self, names: Collection[str], settled: Positions) -> Positions:
-        """Return the newest target that all these nodes have reached; `settled` if that is newer."""
-        if self._reached.keys() >= set(names):
-            oldest = min((self._reached[name] for name in names), default=self._targets[-1][0])
-            for at, target in reversed(self._targets):
-                if at <= oldest:
-                    return target if has_reached(target, settled) else settled
-        return settled
 
 
 class InSyncTracker:
@@ -160,7 +96,7 @@ class InSyncTracker:
         self._watch: FollowerWatch | None = None
         self._updated_at = 0.0
         self._problem = ""
-        member.stored_in_sync = self._file.record
+        member.reports.stored_record = self._file.record
 
     def on_change(self) -> None:
         """Call this after each change of the replicated state."""
@@ -181,7 +117,7 @@ class InSyncTracker:
 
     def _check_disk(self) -> None:
         """Note whether the disk is full. Reserve space that is missing: it may have been full before. Blocks."""
-        self._member.is_disk_full = is_disk_full(self._data_path)
+        self._member.reports.is_disk_full = is_disk_full(self._data_path)
         for path in self._reserved:
             reserve_space(path)
 
@@ -191,12 +127,13 @@ class InSyncTracker:
         return self._own_positions.read()
 
     async def _store(self) -> None:
-        # Never one that is only on other nodes' disks: a new disk must not seem to have been there before.
+        """Write the record of the replicated state to this node's disk, if it is newer."""
+        # Never store one that is only on other nodes' disks: a new disk must not seem to have been there before.
         record = self._member.state.in_sync
         lease = self._member.state.lease
         primary = self._member.peers.get(lease.node) if lease else None
         if primary is not None and primary.in_sync is None and self._member.in_sync.nodes:
-            # The primary runs a release that does not update the record.
+            # The primary runs 955c9b4, which does not update the record. An empty record allows every node.
             record = InSync(version=self._member.in_sync.version + 1)
         if record.version > self._file.record.version:
             try:
@@ -207,14 +144,16 @@ class InSyncTracker:
                 if self._problem != problem:
                     self._problem = problem
                     logger.error("Cannot write %s: %s", self._file.path, problem)
-            self._member.stored_in_sync = self._file.record
+            self._member.reports.stored_record = self._file.record
 
     async def _report(self) -> None:
+        """Update this node's report. On the primary, also measure the lags and update the record."""
         own = await asyncio.to_thread(self._inspect_node)
         if own is not None:
-            self._member.copies = format_positions(own)
+            self._member.reports.copies = format_positions(own)
         if own is None or not self._is_primary():
-            self._watch = None  # LiteFS may be busy: after a gap, all nodes would seem to lag
+            # LiteFS may be busy. After a gap in the observations, all nodes would seem to lag.
+            self._watch = None
             return
         now = time.monotonic()
         watch = self._watch or FollowerWatch(self._data_path, now)
@@ -223,6 +162,7 @@ class InSyncTracker:
             for name, hello in self._member.peers.items()
             if name in self._others and hello.copies is not None
         }
+        # Only positions that differ make `observe` read files.
         if all(copies == own for copies in reports.values()):
             watch.observe(own, reports, now)
         else:
@@ -247,7 +187,8 @@ class InSyncTracker:
         """Return the nodes that could enter the set, but have not reported this node's positions."""
         record = self._member.in_sync
         candidates = self._other_members.intersection(self._member.peers).difference(record.nodes)
-        if self._is_synchronous:  # most replicas are never in `nodes`, and their reports show that they follow
+        if self._is_synchronous:
+            # Most replicas are never in `nodes`, and their reports show that they follow.
             behind = record.out_of_sync_since
             candidates = {name for name in candidates if name in behind or watch.lag(name) > _REPORTED_LAG}
         return {name for name in candidates if not watch.is_current(name) and watch.lag(name) <= MAX_LAG}
@@ -275,8 +216,11 @@ class InSyncTracker:
         members = self._other_members
         followers = {name for name in members if self._is_in_sync(watch, name, old)}
         connected = members.intersection(self._member.peers)
-        if not old.nodes and (self._is_synchronous or (len(followers) < len(connected) and watch.age < MAX_LAG)):
-            return  # until there is a record, every node may become the primary
+        if not old.nodes:
+            # Until there is a record, every node may become the primary. The first one waits for the connected nodes.
+            awaits_followers = len(followers) < len(connected) and watch.age < MAX_LAG
+            if self._is_synchronous or awaits_followers:
+                return
         nodes = set(old.nodes) if self._is_synchronous else {self._member.name, *followers}
         common = watch.common(nodes - {self._member.name}, settled)
         new = replace(
@@ -284,20 +228,26 @@ class InSyncTracker:
             nodes=tuple(sorted(nodes)),
             settled=format_positions(common),
             out_of_sync_since={name: old.out_of_sync_since.get(name, now) for name in members - followers},
-            stored_by=self._member.find_storing(old),
+            stored_by=self._member.reports.find_storing(old),
             receivers=old.receivers if self._is_synchronous else {},
             alone_since=old.alone_since if self._is_synchronous else 0.0,
         )
-        is_due = time.monotonic() >= self._updated_at + SETTLE_INTERVAL
-        if (new.nodes, new.stored_by) == (old.nodes, old.stored_by) and (new == old or not is_due):
+        if not self._is_update_due(old, new):
             return
         if await self._update(replace(new, version=old.version + 1)):
             self._updated_at = time.monotonic()
             for name in sorted(set(old.nodes) ^ set(new.nodes)):
                 logger.info("%s is %s", name, "in sync" if name in new.nodes else "no longer in sync")
 
+    def _is_update_due(self, old: InSync, new: InSync) -> bool:
+        if new.nodes != old.nodes or new.stored_by != old.stored_by:
+            return True
+        return new != old and time.monotonic() >= self._updated_at + SETTLE_INTERVAL
+
     def _is_in_sync(self, watch: FollowerWatch, name: str, record: InSync) -> bool:
-        if name in record.nodes or (self._is_synchronous and name not in record.out_of_sync_since):
-            # A node that is away remains in sync until the first write without it.
-            return watch.lag(name) <= (MAX_LAG if name in self._member.peers else 0.0)
-        return watch.is_current(name)
+        was_in_sync = name in record.nodes or (self._is_synchronous and name not in record.out_of_sync_since)
+        if not was_in_sync:
+            return watch.is_current(name)
+        # A node that is away remains in sync until the first write without it.
+        max_lag = MAX_LAG if name in self._member.peers else 0.0
+        return watch.lag(name) <= max_lag

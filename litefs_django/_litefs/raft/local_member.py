@@ -1,56 +1,94 @@
-"""This node's part in Raft, which replicates the state of the lease among the nodes."""
+"""This node's part in Raft: it exchanges messages with the other nodes, and applies the commands that they agree on.
+
+The nodes use Raft for one small `State`, which says who holds the *lease*. The holder is the primary, the only node
+that writes to the databases. election/lease.py proposes commands such as Acquire and Renew here, and reads the
+resulting state. PySyncObj implements Raft itself (`ReplicatedLog`).
+
+Terms:
+
+- The *leader* is the node that orders Raft's commands. It need not be the primary. Each *campaign* for that role starts
+  a new *term*.
+- A *member* is a node in NODES that may vote. A *peer* is another node that is connected now.
+- A *hello* is a message with a node's settings and state. Each node sends one to its peers four times a second.
+- A *step* processes the messages, commands and timers that are due. Only one step runs at a time.
+- The *Raft file* has all that survives a restart: term, vote, member list and LiteFS's cluster id. The log and the
+  state are only in memory.
+
+A node goes through these states:
+
+1. Started. It applies commands, but does not vote yet: it may have forgotten a renewal that it confirmed.
+2. Voting (`is_voting`), as a follower or as the leader. Only members get here.
+3. Leaving (`placement.leave`). It hands over the leadership before a planned stop.
+4. Stopped. `run` has ended, and proposals fail.
+
+DESIGN.md explains why these rules are safe.
+"""
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import asdict, replace
+from collections.abc import Callable, Collection
 from pathlib import Path
 from time import monotonic
+from typing import NamedTuple
 
 from litefs_django._litefs.databases.positions import Txids
+from litefs_django._litefs.raft.data_reports import DataReports
+from litefs_django._litefs.raft.leader_placement import LeaderPlacement
 from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.raft.links.connections import NodeConnections
 from litefs_django._litefs.raft.links.distances import DistanceMeter
-from litefs_django._litefs.raft.links.hello import Hello, HelloTimes
+from litefs_django._litefs.raft.links.hello import NOT_ANNOUNCED, Hello, HelloTimes
+from litefs_django._litefs.raft.membership import Membership
 from litefs_django._litefs.raft.pysyncobj_adapter.replicated_log import AppliedState, ReplicatedLog, ResultCallback
-from litefs_django._litefs.raft.pysyncobj_adapter.transport import Entry
 from litefs_django._litefs.raft.raft_file import RaftFile
-from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync, newest
+from litefs_django._litefs.raft.rules.in_sync import InSync
 from litefs_django._litefs.raft.rules.layout import DEFAULT_PRIORITY, Layout
 from litefs_django._litefs.raft.rules.member_list import MemberList
-from litefs_django._litefs.raft.rules.state import Barrier, Command, CommandResult, SetClusterId, State
-from litefs_django._litefs.raft.rules.timing import (
-    RETRY,
-    ExpiryTimer,
-    LeaseTimes,
-    VotePermission,
-    VoteReason,
-    VoteStatus,
-)
+from litefs_django._litefs.raft.rules.state import Command, SetClusterId, State
+from litefs_django._litefs.raft.rules.timing import ExpiryTimer, LeaseTimes
 from litefs_django._litefs.raft.steady_clock import steady_time
 from litefs_django._litefs.raft.step_runner import StepRunner
+from litefs_django._litefs.raft.throttle import Throttle
 from litefs_django._litefs.system.node_file import boottime_ns
 
-logger = logging.getLogger(__name__)
-
-# Seconds between two steps, at most: during a change, and otherwise. The steady clock needs regular readings.
+# Seconds between two steps, at most, during an election or another change.
 TICK = 0.025
+# The same for an idle node. `steady_time` loses time unless it is read regularly.
 _IDLE_TICK = 0.1
 
 
 def now() -> float:
-    """Return the seconds of CLOCK_BOOTTIME."""
+    """Return the seconds of CLOCK_BOOTTIME, the clock of this node's own lease.
+
+    A holder must never stop late, so its clock also counts a suspend. The other nodes must never expire the lease
+    early, so their timers use `steady_time`, which ignores jumps. Round trips are measured with `monotonic`.
+    """
     return boottime_ns() / 1e9
 
 
-class LocalMember:
-    """This node in the Raft cluster. `run` does all work, in steps; the other methods are thread-safe.
+class _Announcement(NamedTuple):
+    """The arguments of `announce`, in one object so that a step in another thread cannot read half of them."""
 
-    `nodes` are the names in NODES, `name` is this one's. `ttl` is LEASE_TTL in seconds, `directory` is for the Raft
-    file, `is_synchronous` and `priority` are as in Hello. `on_change` is called after each change of `state` or
-    `peers`, in any thread, and `after_step` in the event loop. The caller must also run `connections`. Raise LeaseError
-    if it cannot start.
+    txids: Txids | None = None
+    grants: int = NOT_ANNOUNCED
+    is_allowed: bool = False
+
+
+class LocalMember:
+    """This node in the Raft cluster. The caller must await both `run` and `connections.run`.
+
+    - `name`, `nodes`: the name of this node, and all names in NODES
+    - `ttl`, `is_synchronous`, `priority`: the settings LEASE_TTL (in seconds), SYNCHRONOUS_MODE and PRIORITY
+    - `directory`: for the Raft file. Raise LeaseError if that file is not usable.
+    - `is_bootstrap`: True for `litefs_run --bootstrap`, which gives up members that are lost
+    - `on_change`: called in any thread after each change of `state` or `peers`
+    - `after_step`: called in the event loop
+
+    Three parts do the related jobs. `membership` decides who votes, `placement` moves the leadership to a suitable
+    node, and `reports` tells which nodes have the newest data.
+
+    Steps run in the event loop, or in a thread if they may write to the disk. There is no lock: values that several
+    threads read are replaced, never changed in place.
     """
 
     def __init__(
@@ -67,127 +105,65 @@ class LocalMember:
         after_step: Callable[[], None] = lambda: None,
     ) -> None:
         self.name = name
-        self.times = LeaseTimes(ttl)
         self.nodes = frozenset(nodes)
-        self.peers: dict[str, Hello] = {}  # the last hello of each connected node; its HelloTimes may be older
-        # Set by InSyncTracker, and sent with each hello.
-        self.stored_in_sync = NO_RECORD
-        self.copies: Mapping[str, str] | None = None
-        self.is_disk_full = False
-        self.own_deadline = 0.0  # of this node's last lease, by `now`; set by LeaseService
-        self._is_leaving = False
-        self._file = RaftFile(directory)
+        self.times = LeaseTimes(ttl)
+        # The last hello of each peer. One that differs only in its times does not replace it (`on_times`).
+        self.peers: dict[str, Hello] = {}
         self._on_change = on_change
         self._after_step = after_step
-        self._timer = ExpiryTimer()
-        others = self.nodes - {name}
-        self._vote_permission = VotePermission(
-            self.times,
-            others,
-            has_vote_record=self._file.record.has_vote_record,
-            is_bootstrap=is_bootstrap,
-            started=steady_time(),
-        )
-        self._announced: tuple[Txids | None, int, bool] = None, -1, False
-        self._unawaited: tuple[str, ...] = ()
-        self._priority = priority
-        self._distances = DistanceMeter(name)
-        self._last_layout: tuple[object, Layout] = None, Layout()
-        self._adapted_to: object = None  # with these inputs, `_adapt_to_distances` has nothing to do
-        self._renewed_at = steady_time()  # the last time at which a holder renewed the lease
-        self._retry_at: dict[str, float] = {}
-        self._logged_status: VoteStatus | None = None
-        self._is_stopping = False
-        self._is_bootstrap = is_bootstrap
+
+        # Values for this node's hello.
+        self.own_deadline = 0.0  # the end of this node's last lease, by `now`; set by LeaseService
         self._is_synchronous = is_synchronous
-        self._wanted_list: MemberList | None = None
+        self._priority = priority
+        self._announcement = _Announcement()
+        self._unawaited: tuple[str, ...] = ()
+        self._distances = DistanceMeter(name)
+
+        others = self.nodes - {name}
+        self._file = RaftFile(directory)
         self._applied = AppliedState(self._on_state_change)
-        self._steps = StepRunner(self._step, self._may_write_file, self._finish_step)
+        self._expiry_timer = ExpiryTimer()
+        self._cluster_id_throttle = Throttle()
+        self._has_stopped = False
+        self._steps = StepRunner(self._step, may_block=self._may_write_file, after_step=self._finish_step)
         self.connections = NodeConnections(name, others, wake=self._on_messages)
         self._raft = ReplicatedLog(self, name, others, file=self._file, applied=self._applied)
-        lost = set(self.member_list.names) - self.nodes
-        if is_bootstrap and lost:
-            names = ", ".join(sorted(lost))
-            logger.warning('Removing %s from the members, with all data that only they have: not in "NODES"', names)
-            self._store_list(self.member_list.forked(self.nodes.intersection(self.member_list.names) or self.nodes))
-        self._use_list()
+
+        # The parts come last, because they read the attributes above.
+        self.membership: Membership = Membership(self, self._raft, self._file, is_bootstrap=is_bootstrap)
+        self.placement = LeaderPlacement(self, self._raft)
+        self.reports = DataReports(self, is_bootstrap=is_bootstrap)
+
+    # This node's view of the cluster. Thread-safe.
 
     @property
     def state(self) -> State:
-        """The state as far as this node has applied it."""
+        """The replicated state, as far as this node has applied it."""
         return self._applied.state
 
     @property
     def holder(self) -> str | None:
         """Name of the node that holds the lease; None if no node does, or if it has expired by this node's clock."""
         state = self.state
-        return state.lease.node if state.lease and self._timer.seconds_left(state, steady_time()) else None
+        if state.lease is None:
+            return None
+        # Without a majority, no command can remove an expired lease from the state.
+        has_expired = self._expiry_timer.seconds_left(state, steady_time()) == 0
+        return None if has_expired else state.lease.node
 
     @property
     def cluster_id(self) -> str:
-        """LiteFS's cluster id; "" while this node knows none."""
+        """The id by which LiteFS tells this cluster's data from another's; "" while this node knows none."""
         return self.state.cluster_id or self._file.record.cluster_id
 
     @property
     def raft_leader(self) -> str | None:
-        """Name of the Raft leader; None if this node knows none or is not connected to it."""
+        """Name of the leader; None if this node knows none or is not connected to it."""
         leader = self._raft.leader
-        return leader if leader == self.name or leader in self.peers else None
-
-    @property
-    def next_leader(self) -> str | None:
-        """The other voting member that is nearest to the primary; None if none is connected."""
-        layout = self.layout
-        primary = self.holder or self.name
-        voters = [name for name, hello in self.peers.items() if hello.is_voting and name in self.member_list.names]
-        return min(voters, key=lambda name: layout.distance(primary, name), default=None)
-
-    def status(self) -> LeaseStatus:
-        """Return this node's view of the cluster, for litefs_status and litefs_check."""
-        vote_status = self._vote_permission.status(steady_time())
-        return LeaseStatus(
-            leader=self.raft_leader,
-            term=self._raft.term,
-            members=self.member_list.names,
-            reachable=sorted({self.name, *self.peers}),
-            left=self._timer.seconds_left(self.state, steady_time()),
-            votes=vote_status.is_voting,
-            vote_status=vote_status.text,
-            refused=self._raft.transport.disagreements,
-            in_sync=None if self.lost_records else self.in_sync,
-            state=self.state,
-            layout=self.layout,
-        )
-
-    @property
-    def layout(self) -> Layout:
-        """The distances and priorities of this node and of those that are connected to it."""
-        peers = self.peers
-        names = self.member_list.names
-        is_new = not self.state.grants
-        # Equal hellos can have other distances. `peers` is replaced, never changed, and stays alive in `inputs`.
-        inputs = (id(peers), peers, self._distances.measured, names, is_new)
-        known, layout = self._last_layout
-        if inputs != known:
-            layout = self._distances.layout(self._priority, peers, names, is_new=is_new)
-            self._last_layout = inputs, layout
-        return layout
-
-    @property
-    def commit_time(self) -> float:
-        """Seconds that a command of this node spends on the network. Add them to each timeout for a command."""
-        return self.layout.commit_time(self.name, self.raft_leader or self.name)
-
-    def propose(self, command: Command, on_result: ResultCallback = lambda result: None) -> None:
-        """Propose a command. `on_result` is called in any thread, or never.
-
-        The command may be applied at any later time, even after `on_result(None)`.
-        """
-        if self.raft_leader is None or self._is_stopping:
-            on_result(None)  # PySyncObj would wait for a leader that it cannot reach
-            return
-        self._raft.propose(command, on_result)
-        self._steps.step_soon()
+        if leader == self.name or leader in self.peers:
+            return leader
+        return None
 
     @property
     def member_list(self) -> MemberList:
@@ -200,100 +176,99 @@ class LocalMember:
 
     @property
     def is_voting(self) -> bool:
-        return self._vote_permission.is_admitted
+        return self.membership.is_voting
 
-    @property
-    def is_list_stored(self) -> bool:
-        """Return True if a majority of the members has stored the list that this node has.
-
-        Nodes in a later term do not count: they may have voted for a leader with an older list.
-        """
-        current = self.member_list
-        hellos = {**self.peers, self.name: self.hello()}.items()
-        return current.has_majority(
-            [name for name, hello in hellos if hello.member_list == current and hello.term <= current.term]
-        )
-
-    def request_list(self, wanted: MemberList) -> None:
-        """Ask the leader to replace `member_list`. The new list may add or remove one name.
-
-        The request can get lost: repeat it until `member_list` has changed.
-        """
-        if self.raft_leader == self.name:
-            self.on_wanted_list(wanted)
-        elif self.raft_leader is not None:
-            self.connections.send(self.raft_leader, {"type": "members", **asdict(wanted)})
-        self._steps.step_soon()
-
-    def announce(self, txids: Txids | None, grants: int, *, is_allowed: bool = False) -> None:
-        """Send all nodes the TXIDs of this node's databases, read when State.grants was `grants` (Hello)."""
-        if self._announced == (txids, grants, is_allowed):
-            return
-        self._announced = txids, grants, is_allowed
-        self._raft.transport.say_hello()
-        self._steps.step_soon()
-
-    def set_unawaited(self, names: tuple[str, ...]) -> None:
-        """Send all nodes `Hello.unawaited`, if it has changed."""
-        if self._unawaited != names:
-            self._unawaited = names
-            self._raft.transport.say_hello()
-            self._steps.step_soon()
+    def may_get_lease(self, name: str) -> bool:
+        """Return True for members, unless their removal has begun."""
+        return self.membership.may_get_lease(name)
 
     @property
     def in_sync(self) -> InSync:
-        """The newest record of the in-sync nodes that this node knows (in_sync.py).
+        """The newest known record of the nodes that have the data to become the primary.
 
-        The record is valid without `lost_records`, and cannot change while no node holds the lease.
+        Trust it only if there are no `reports.missing_members`. It cannot change while no node holds the lease.
         """
-        # After a restart of all nodes, the record is only on their disks.
-        records = [hello.in_sync for hello in self.peers.values() if hello.in_sync is not None]
-        return newest(self.state.in_sync, self.stored_in_sync, *records)
+        return self.reports.newest_record
 
     @property
-    def lost_records(self) -> list[str]:
-        """The members that may have a newer record than `in_sync`, and newer data; none if a majority is known.
-
-        These members have new disks, or are not connected. With --bootstrap, they are lost for good.
-        """
-        stored_by = set(self.in_sync.stored_by)
-        is_in_raft_state = self.state.in_sync.version != 0  # then no disk has a newer one
-        if is_in_raft_state or self._is_bootstrap:
-            return []
-        if not stored_by:  # a new cluster, unless the absent members have a record
-            connected = {self.name, *self.peers}
-            return [] if self.member_list.has_majority(connected) else sorted(set(self.member_list.names) - connected)
-        on_disks = {name: hello.in_sync for name, hello in self.peers.items()} | {self.name: self.stored_in_sync}
-        with_record = {name for name, record in on_disks.items() if record is not None and record.version}
-        is_majority_known = 2 * len(stored_by & with_record) > len(stored_by)
-        return [] if is_majority_known else sorted(stored_by - with_record)
+    def layout(self) -> Layout:
+        """The priorities of this node and its peers, and the round trip times between them."""
+        is_new_cluster = self.state.grants == 0
+        return self._distances.layout(self._priority, self.peers, self.member_list.names, is_new=is_new_cluster)
 
     @property
-    def gives_way(self) -> bool:
-        """True if this node's disk is full, and a replica with free space could be the standby or the next primary."""
-        lease = self.state.lease
-        replicas = {name for name in self.member_list.names if lease is None or name != lease.node}
-        with_space = {name for name, hello in self.peers.items() if hello.copies is not None and not hello.is_disk_full}
-        return self.is_disk_full and bool(replicas & with_space)
+    def commit_time(self) -> float:
+        """Seconds that a command of this node spends on the network. Add them to each timeout for a command."""
+        return self.layout.commit_time(self.name, self.raft_leader or self.name)
 
-    def find_storing(self, record: InSync) -> tuple[str, ...]:
-        """Return the members that store records: those with an older version do not. `record` is the last one."""
-        storing = {name for name, hello in self.peers.items() if hello.in_sync is not None}
-        return tuple(name for name in self.member_list.names if name in {self.name, *storing, *record.stored_by})
+    def status(self) -> LeaseStatus:
+        """Return this node's view of the cluster, for litefs_status and litefs_check."""
+        vote_status = self.membership.vote_status()
+        return LeaseStatus(
+            leader=self.raft_leader,
+            term=self._raft.term,
+            members=self.member_list.names,
+            reachable=sorted({self.name, *self.peers}),
+            left=self._expiry_timer.seconds_left(self.state, steady_time()),
+            votes=vote_status.is_voting,
+            vote_status=vote_status.text,
+            refused=self._raft.transport.disagreements,
+            in_sync=None if self.reports.missing_members else self.in_sync,
+            state=self.state,
+            layout=self.layout,
+        )
 
-    def leave(self) -> None:
-        """Hand the leadership to `next_leader`, now and whenever this node gets it."""
-        self._is_leaving = True
+    # Requests, which the next step carries out. Thread-safe.
+
+    def propose(self, command: Command, on_result: ResultCallback = lambda result: None) -> None:
+        """Ask the leader to commit a command. `on_result` is called in any thread, or never.
+
+        A result of None means that the outcome is unknown: the command may still be applied at any later time.
+        """
+        if self.raft_leader is None or self._has_stopped:
+            # PySyncObj would wait for a leader that it cannot reach.
+            on_result(None)
+            return
+        self._raft.propose(command, on_result)
+        self.step_soon()
+
+    def announce(self, txids: Txids | None, grants: int, *, is_allowed: bool = False) -> None:
+        """Tell the peers how much data this node has, so that the most advanced node takes the free lease.
+
+        `txids` are the numbers of each database's last transaction. `grants` is how often the lease had been granted
+        when they were read, so peers can tell if they are outdated. `is_allowed` is True if this node may take it.
+        """
+        announcement = _Announcement(txids, grants, is_allowed)
+        if announcement != self._announcement:
+            self._announcement = announcement
+            self._send_hello_soon()
+
+    def set_unawaited(self, names: tuple[str, ...]) -> None:
+        """Tell these replicas that this primary's commits do not wait for their confirmations."""
+        if names != self._unawaited:
+            self._unawaited = names
+            self._send_hello_soon()
+
+    def step_soon(self) -> None:
+        """Run a step after the caller has returned."""
         self._steps.step_soon()
+
+    def _send_hello_soon(self) -> None:
+        self._raft.transport.say_hello()
+        self.step_soon()
+
+    # Steps.
 
     async def run(self) -> None:
         """Take part in the cluster until this task is canceled. Raise LeaseError if the process has to be restarted."""
         try:
             await self._steps.run()
         finally:
-            self._is_stopping = True
+            self._has_stopped = True
 
     def _on_messages(self) -> None:
+        # Most messages of an idle cluster repeat the last one, and processing them without a step saves CPU time. But
+        # a step in a thread takes messages from the same queue.
         if not self._steps.is_in_thread:
             self._raft.transport.process_repetitions()
         if self.connections.received:
@@ -302,51 +277,94 @@ class LocalMember:
     def _step(self) -> float:
         """Process messages, commands and timers. Return the seconds until the next step is due."""
         self._raft.transport.process_messages()
-        # The tick may admit this node. Before that, the other nodes of a new cluster must learn that it is empty.
+        # The nodes of a new cluster vote once all have reported that they have never voted. The tick may let this
+        # node vote, so its hello must leave first.
         self._raft.transport.send_due_hello()
         self._propose_due_commands()
         self._raft.tick()
-        self._log_vote_status()
-        if self._is_retry_due("distances"):
-            self._adapt_to_distances()
-        if self._is_leaving and self._raft.is_leader and self._is_retry_due("leave"):
-            self._raft.hand_over(self.next_leader)
+        self.membership.log_vote_status()
+        self.placement.step()
         return self._seconds_until_due()
 
     def _finish_step(self) -> None:
+        """Send the step's messages. This runs in the event loop, because the sockets are not thread-safe."""
         self.connections.flush()
         self._after_step()
 
+    def _propose_due_commands(self) -> None:
+        if self.raft_leader is None:
+            return
+        if self._raft.is_leader:
+            self.membership.advance_change()
+        # Each node times the lease by itself. The first Expire frees it, and further ones have no effect.
+        expire = self._expiry_timer.expire_command(self.state, steady_time())
+        if expire is not None:
+            self.propose(expire)
+        self.membership.catch_up_if_needed()
+        if self._raft.is_leader:
+            self._restore_cluster_id()
+
+    def _on_state_change(self, *, is_restored: bool) -> None:
+        """Handle a state that a command has changed, or that `is_restored` from the leader's snapshot."""
+        self.placement.on_state_change()
+        self._expiry_timer.observe(self.state, steady_time(), is_restored=is_restored)
+        self._store_cluster_id(self.state.cluster_id)
+        self._on_change()
+
     def _seconds_until_due(self) -> float:
-        lease_left = self._timer.seconds_left(self.state, steady_time())
-        is_expiring = lease_left is not None and lease_left < _IDLE_TICK
-        is_changing = is_expiring or self._is_leaving or self._raft.has_unapplied_entries()
-        if is_changing or not self.is_voting or self.raft_leader is None or not self._is_file_current():
-            return TICK
-        return min(self._raft.seconds_until_due(), _IDLE_TICK)
+        if self._is_idle():
+            return min(self._raft.seconds_until_due(), _IDLE_TICK)
+        return TICK
+
+    def _is_idle(self) -> bool:
+        """Return True if no expiry, election, command or change of the members needs frequent steps."""
+        lease_left = self._expiry_timer.seconds_left(self.state, steady_time())
+        if lease_left is not None and lease_left < _IDLE_TICK:
+            return False
+        if self.placement.is_leaving or self._raft.has_unapplied_entries():
+            return False
+        return self.is_voting and self.raft_leader is not None and not self._is_file_update_pending()
+
+    # The Raft file.
 
     def _may_write_file(self) -> bool:
-        """Return True if the next step may write the Raft file. The disk may hang."""
+        """Return True if the next step may write the Raft file, and must therefore run in a thread.
+
+        A disk that hangs must not stop the event loop, which also carries the replication. So this method has to
+        foresee each call of `RaftFile.update` in a step. tests/unit/_litefs/raft/simulation.py checks that.
+        """
+        # A campaign stores a new term and this node's vote.
         may_campaign = self._raft.seconds_until_campaign() < TICK
-        return may_campaign or not self._is_file_current() or self._raft.transport.may_change_file()
+        return may_campaign or self._is_file_update_pending() or self._raft.transport.may_change_file()
 
-    def _is_file_current(self) -> bool:
-        """Return True if only a campaign or another node's message can change the Raft file."""
+    def _is_file_update_pending(self) -> bool:
+        """Return True if a step may write the Raft file even without a campaign or another node's message."""
         record = self._file.record
-        if not (record.has_vote_record and record.cluster_id and record.member_list.names):
-            return False
-        if self._wanted_list is not None and self._raft.is_leader:
-            return False
-        return record.member_list.term >= record.term
+        is_complete = record.has_vote_record and record.cluster_id and record.member_list.names
+        if not is_complete:
+            return True
+        if self.membership.wanted_list is not None and self._raft.is_leader:
+            return True
+        # Each new leader writes the member list again, with its term.
+        return record.member_list.term < record.term
 
-    # transport.MemberCallbacks, called in a step.
+    def _store_cluster_id(self, cluster_id: str) -> None:
+        """Store the id, because the state is lost when all nodes restart. The id keeps empty nodes from the lease."""
+        if cluster_id and not self._file.record.cluster_id:
+            self._file.update(cluster_id=cluster_id)
 
-    @property
-    def log(self) -> Sequence[Entry]:
-        return self._raft.log
+    def _restore_cluster_id(self) -> None:
+        """Put the stored id back into a state that has lost it."""
+        stored_id = self._file.record.cluster_id
+        if stored_id and not self.state.cluster_id and self._cluster_id_throttle.is_due():
+            self._cluster_id_throttle.record_attempt()
+            self.propose(SetClusterId(cluster_id=stored_id))
+
+    # Hellos. The transport calls these methods within or between steps (MemberCallbacks).
 
     def hello(self) -> Hello:
-        txids, grants, is_allowed = self._announced
+        """Return the hello that this node sends now. Hello describes the fields."""
+        announcement = self._announcement
         sent = monotonic()
         return Hello(
             nodes=sorted(self.nodes),
@@ -356,15 +374,16 @@ class LocalMember:
             term=self._file.record.term,
             has_vote_record=self._file.record.has_vote_record,
             is_voting=self.is_voting,
-            positions=txids,
-            grants=grants,
-            in_sync=self.stored_in_sync,
-            copies=None if self.gives_way else self.copies,
-            is_disk_full=self.is_disk_full,
+            positions=announcement.txids,
+            grants=announcement.grants,
+            is_allowed=announcement.is_allowed,
+            in_sync=self.reports.stored_record,
+            # The primary chooses its standby, the replica that confirms each write, among the nodes with `copies`.
+            copies=None if self.reports.declines_standby_role else self.reports.copies,
+            is_disk_full=self.reports.is_disk_full,
             is_synchronous=self._is_synchronous,
             unawaited=self._unawaited,
             lease_left=max(0.0, self.own_deadline - now()),
-            is_allowed=is_allowed,
             priority=self._priority,
             distances=self._distances.measured,
             sent=sent,
@@ -372,159 +391,38 @@ class LocalMember:
         )
 
     def on_hello(self, name: str, hello: Hello) -> None:
-        self._vote_permission.on_hello(name, hello.term, has_vote_record=hello.has_vote_record)
+        """Process the hello of a node whose settings agree with this one's. That node is a peer from now on."""
         self._store_cluster_id(hello.cluster_id)
         self.on_times(name, hello)
-        if hello.member_list.order > self.member_list.order:
-            self._raft.stop_leading()  # the votes for this node were based on the old list
-            self._store_list(hello.member_list)
-        elif hello.term > self._raft.term and self._raft.is_leader:
-            # The other node ignores leaders in lower terms. Only a member would end that, with a campaign.
-            self._raft.stop_leading(hello.term)
-        known = self.peers.get(name)
+        self.membership.on_hello(name, hello)
+        previous = self.peers.get(name)
         self.peers = {**self.peers, name: hello}
-        if known is None or (not known.echoes and hello.echoes):
-            self._raft.transport.say_hello()  # the first election needs the distances
-        if known != hello:
+        # A node measures a round trip when the time of its hello returns as an echo. The first election needs the
+        # results, so answer a peer's first hello and its first echo at once.
+        if previous is None or (hello.echoes and not previous.echoes):
+            self._raft.transport.say_hello()
+        # This comparison ignores times and distances.
+        if hello != previous:
             self._on_change()
 
     def on_times(self, name: str, times: Hello | HelloTimes) -> None:
+        """Process the times in a hello. The transport calls only this method if nothing else has changed."""
         lease = self.state.lease
         if lease is not None and lease.node == name:
-            self._timer.postpone(self.state, steady_time(), times.lease_left)
+            # This node's clock may run fast. It must not expire the lease while the holder still uses it.
+            self._expiry_timer.postpone(self.state, steady_time(), times.lease_left)
         self._distances.on_hello(name, times, monotonic())
 
     def on_refused(self, hello: Hello) -> None:
-        """Stop voting if the other node was recovered without this one: there must not be a second primary."""
+        """Process the hello of a node that must not connect.
+
+        If that node was recovered with --bootstrap while this one has continued with the old members, there are two
+        clusters. This side then stops voting, so that there is no second primary.
+        """
         if hello.cluster_id == self.cluster_id and self.member_list.has_ignored_fork(hello.member_list):
-            self._vote_permission.is_member = False
-            self._raft.stop_leading()
-
-    def on_wanted_list(self, wanted: MemberList) -> None:
-        if wanted != self._wanted_list:  # _change_list compares the object, so a repeated request must not replace it
-            self._wanted_list = wanted
-
-    def may_get_lease(self, name: str) -> bool:
-        """Return True for members, unless their removal has begun."""
-        wanted = self._wanted_list
-        return name in self.member_list.names and (wanted is None or name in wanted.names)
+            self.membership.stop_voting()
 
     def on_disconnect(self, name: str) -> None:
         self.peers = {peer: hello for peer, hello in self.peers.items() if peer != name}
         self._distances.on_disconnect(name)
         self._on_change()
-
-    def try_to_admit(self) -> bool:
-        if not self._vote_permission.may_vote(steady_time()):
-            return False
-        if not self.member_list.names:
-            # At the first start of a cluster, all nodes have the same NODES (transport.disagreement).
-            self._store_list(MemberList(names=tuple(sorted(self.nodes)), version=1))
-        if not self._file.record.has_vote_record:
-            # Without its Raft file the node may have voted in any term up to the highest of all members.
-            self._file.update(has_vote_record=True)
-            self._raft.skip_votes_until(self._vote_permission.term)
-        return True
-
-    def _store_cluster_id(self, cluster_id: str) -> None:
-        """Store the id, because the log is lost when all nodes restart."""
-        if cluster_id and not self._file.record.cluster_id:
-            self._file.update(cluster_id=cluster_id)
-
-    def _store_list(self, member_list: MemberList) -> None:
-        self._file.update(member_list=member_list)
-        self._use_list()
-        self._raft.transport.say_hello()
-
-    def _use_list(self) -> None:
-        if names := self.member_list.names:
-            self._raft.set_members(names)
-            self._vote_permission.is_member = self.is_member
-            self._vote_permission.is_only_member = names == (self.name,)
-
-    def _update_list(self) -> None:
-        """Do the leader's part of a change (../DESIGN.md, "Changing the members")."""
-        current = self.member_list
-        wanted = self._wanted_list
-        if current.term < self._raft.term:
-            self._store_list(replace(current, term=self._raft.term))
-        elif wanted is not None and self._is_retry_due("members"):
-            self.propose(Barrier(), lambda result: self._change_list(wanted) if result else None)
-
-    def _change_list(self, wanted: MemberList) -> None:
-        """Store the wanted list. Call this once everything that a removed node has proposed is applied."""
-        if wanted is not self._wanted_list:
-            return
-        self._wanted_list = None
-        lease = self.state.lease
-        if (
-            not self._raft.is_leader
-            or wanted.order != (self.member_list.term, self.member_list.version + 1)
-            or not self.is_list_stored
-            or (lease and lease.node not in wanted.names)
-        ):
-            return  # the request is outdated, or has to be repeated
-        if self.name in wanted.names:
-            self._store_list(wanted)
-        else:
-            self._raft.hand_over()  # the next leader removes this node
-
-    def _on_state_change(self, *, is_restored: bool) -> None:
-        if self.state.lease and self.state.lease.renewals:
-            self._renewed_at = steady_time()
-        self._timer.observe(self.state, steady_time(), is_restored=is_restored)
-        self._store_cluster_id(self.state.cluster_id)
-        self._on_change()
-
-    def _log_vote_status(self) -> None:
-        if self.is_voting and self._logged_status is not None and self._logged_status.is_voting:
-            return
-        status = self._vote_permission.status(steady_time())
-        is_about_to_vote = status.reason is VoteReason.NOT_CONNECTED and self.peers
-        if status != self._logged_status and not is_about_to_vote:
-            logger.info(status.text)
-            self._logged_status = status
-
-    def _propose_due_commands(self) -> None:
-        if self.raft_leader is None:
-            return
-        if self._raft.is_leader:
-            self._update_list()
-        if expire := self._timer.expire_command(self.state, steady_time()):
-            self.propose(expire)
-        if self._vote_permission.needs_catch_up and self._is_retry_due("catch up"):
-            self.propose(Barrier(), self._on_caught_up)
-        cluster_id = self._file.record.cluster_id
-        if cluster_id and not self.state.cluster_id and self._raft.is_leader and self._is_retry_due("cluster id"):
-            self.propose(SetClusterId(cluster_id=cluster_id))
-
-    def _adapt_to_distances(self) -> None:
-        """Set Raft's timeouts, and hand the leadership to a nearer member between two renewals."""
-        layout = self.layout
-        lease = self.state.lease
-        leader = self.raft_leader
-        holder = lease.node if lease and (lease.node == self.name or lease.node in self.peers) else None
-        inputs = (layout, leader, holder)
-        if holder is not None and inputs == self._adapted_to:
-            return
-        to_leader = layout.distance(self.name, leader, 0.0) if leader else None
-        self._raft.set_distances(to_leader, layout.farthest(self.name))
-        better = layout.better_leader(self.name, holder or self._next_primary(layout)) if self._raft.is_leader else None
-        self._adapted_to = None if better else inputs
-        is_quiet = self.times.is_quiet(steady_time() - self._renewed_at, is_held=holder is not None)
-        if better and is_quiet and self._is_retry_due("better leader", self.times.ttl):
-            self._raft.hand_over(better)
-
-    def _next_primary(self, layout: Layout) -> str | None:
-        successors = self.in_sync.receivers.keys() & layout.distances or layout.best_primaries(layout.candidates)
-        return min(successors, default=None)
-
-    def _on_caught_up(self, result: CommandResult | None) -> None:
-        if result:
-            self._vote_permission.on_caught_up()
-
-    def _is_retry_due(self, task: str, interval: float = RETRY) -> bool:
-        if monotonic() < self._retry_at.get(task, 0.0):
-            return False
-        self._retry_at[task] = monotonic() + interval
-        return True

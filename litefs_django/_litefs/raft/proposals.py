@@ -24,9 +24,9 @@ async def hand_over_leadership(member: LocalMember, timeout: float = ANSWER / 2)
     """Let another member lead before this one stops. An election afterwards could take too long for a renewal."""
     if member.raft_leader != member.name:
         return
-    member.leave()
+    member.placement.leave()
     until = now() + timeout
-    while member.next_leader and member.raft_leader not in member.peers and now() < until:
+    while member.placement.next_leader and member.raft_leader not in member.peers and now() < until:
         await asyncio.sleep(_PAUSE)
 
 
@@ -44,9 +44,10 @@ async def propose(member: LocalMember, command: Command, until: float) -> Comman
             loop.call_soon_threadsafe(settle, result)
 
     member.propose(command, done)
-    with suppress(TimeoutError):
+    try:
         return await asyncio.wait_for(future, until - now())
-    return None
+    except TimeoutError:
+        return None
 
 
 async def propose_and_confirm(

@@ -59,7 +59,8 @@ class RaftFile:
     def _parse(self, text: str) -> PersistentState:
         try:
             content = json.loads(text)
-            version, checksum = content.pop("version"), content.pop("sum", None)
+            version = content.pop("version")
+            checksum = content.pop("sum", None)
             if version != VERSION:
                 raise LeaseError(f"{self.path} has version {version!r}, litefs_django supports version {VERSION}.")
             if checksum != _checksum(content):

@@ -20,12 +20,14 @@ class SteadyClock:
     def __init__(self, source: Callable[[], float]) -> None:
         self._source = source
         self._lock = threading.Lock()
-        self._time = self._last_reading = source()
+        self._last_reading = source()
+        self._time = self._last_reading
 
     def read(self) -> float:
         with self._lock:
             reading = self._source()
-            self._time += min(max(0.0, reading - self._last_reading), MAX_STEP)
+            elapsed = max(0.0, reading - self._last_reading)
+            self._time += min(elapsed, MAX_STEP)
             self._last_reading = reading
             return self._time
 

@@ -53,9 +53,10 @@ class StepRunner:
         """Run a step now, or after the step that is running in a thread. Call this in the event loop."""
         if self._ended is None or self._ended.done():
             return
-        self._has_missed_event = self.is_in_thread
         if self.is_in_thread:
+            self._has_missed_event = True
             return
+        self._has_missed_event = False
         if self._may_block():
             running = self._loop.run_in_executor(self._executor, self._step)
             running.add_done_callback(lambda done: self._finish(done.result))
@@ -64,6 +65,7 @@ class StepRunner:
             self._finish(self._step)
 
     def _finish(self, get_pause: Callable[[], float]) -> None:
+        """Schedule the next step. `get_pause` runs this step, or returns its result from the thread."""
         assert self._ended is not None
         self.is_in_thread = False
         try:

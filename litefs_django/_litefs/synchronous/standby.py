@@ -338,7 +338,7 @@ class Standby:
             receivers=standbys,
             alone_since=0.0 if standbys else records[0].alone_since or time.time(),
             out_of_sync_since={name: since for name, since in missing if name not in standbys},
-            stored_by=self._member.find_storing(records[0]),
+            stored_by=self._member.reports.find_storing(records[0]),
             **fields,
         )
         is_valid = await self._update(new)

@@ -103,6 +103,7 @@ class NodeConnections:
 
     def send(self, node: str, message: Message) -> None:
         """Send a message with the next `flush`, unless the node is not connected or is too slow."""
+        # An idle node repeats its messages, so the last encoding often fits.
         last, data = self._last_sent
         if message != last:
             data = encode(message)

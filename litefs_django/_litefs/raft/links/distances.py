@@ -24,15 +24,38 @@ class DistanceMeter:
         self._name = name
         self._offsets: dict[str, float] = {}  # `Hello.sent` of each node, less the time of its arrival
         self._samples: dict[str, deque[float]] = {}
+        # The inputs and the result are one object, because several threads ask for the layout.
+        self._last_layout: tuple[object, Layout] = (None, Layout())
 
     def layout(self, priority: int, peers: Mapping[str, Hello], members: Sequence[str], *, is_new: bool) -> Layout:
-        """Combine this node's distances and priority with those of its peers. A cluster `is_new` without any grant."""
-        current = {name: hello for name, hello in peers.items() if hello.priority is not None}
-        distances = {name: hello.distances for name, hello in current.items()} | {self._name: self.measured}
-        priorities = {name: hello.priority or 0 for name, hello in current.items()} | {self._name: priority}
-        # In a new cluster, LiteFS may not have reported its positions yet.
-        able = {self._name, *(name for name, hello in peers.items() if is_new or hello.copies is not None)}
-        candidates = [name for name in members if name in able and priorities.get(name) != 0]
+        """Combine this node's distances and priority with those of its peers. A cluster `is_new` without any grant.
+
+        The result is cached, so replace `peers` instead of changing it.
+        """
+        # Equal hellos can have other distances, so the identity of `peers` counts. The reference to `peers` keeps
+        # Python from giving its id to another object.
+        inputs = (id(peers), peers, self.measured, priority, members, is_new)
+        last_inputs, layout = self._last_layout
+        if inputs != last_inputs:
+            layout = self._combine(priority, peers, members, is_new=is_new)
+            self._last_layout = (inputs, layout)
+        return layout
+
+    def _combine(self, priority: int, peers: Mapping[str, Hello], members: Sequence[str], *, is_new: bool) -> Layout:
+        distances = {}
+        priorities = {}
+        with_data = {self._name}
+        for name, hello in peers.items():
+            # 3248435 and older send neither a priority nor distances.
+            if hello.priority is not None:
+                distances[name] = hello.distances
+                priorities[name] = hello.priority
+            # In a new cluster, LiteFS may not have reported its positions yet.
+            if is_new or hello.copies is not None:
+                with_data.add(name)
+        distances[self._name] = self.measured
+        priorities[self._name] = priority
+        candidates = [name for name in members if name in with_data and priorities.get(name) != 0]
         return Layout(distances=distances, priorities=priorities, members=members, candidates=candidates)
 
     def echoes(self, now: float) -> dict[str, float]:
@@ -43,7 +66,7 @@ class DistanceMeter:
         if hello.sent is not None:
             self._offsets[name] = hello.sent - now
         echo = hello.echoes.get(self._name)
-        # A clock that jumps can make it negative.
+        # A clock that jumps can make the round trip negative.
         if echo is not None and echo <= now:
             self._samples.setdefault(name, deque(maxlen=_SAMPLES)).append(now - echo)
             self.measured = {**self.measured, name: round(min(self._samples[name]), 5)}

@@ -13,7 +13,10 @@ from litefs_django._litefs.raft.rules.member_list import MemberList
 from litefs_django._litefs.system.json_records import from_json
 
 # The version of this release's messages, and the oldest version that it supports.
-VERSION = OLDEST_VERSION = 1
+VERSION = 1
+OLDEST_VERSION = 1
+# `Hello.grants` of a node that has not announced its positions yet.
+NOT_ANNOUNCED = -1
 
 
 class HelloTimes(NamedTuple):
@@ -27,8 +30,11 @@ class HelloTimes(NamedTuple):
     def read(cls, message: Message) -> HelloTimes:
         """Raise ValueError or TypeError."""
         sent = message.get("sent")
-        echoes = _read_seconds(message.get("echoes", {}))
-        return cls(float(message.get("lease_left", 0.0)), None if sent is None else float(sent), echoes)
+        return cls(
+            lease_left=float(message.get("lease_left", 0.0)),
+            sent=None if sent is None else float(sent),
+            echoes=_read_seconds(message.get("echoes", {})),
+        )
 
 
 def _read_seconds(content: Any) -> dict[str, float]:
@@ -46,18 +52,18 @@ class Hello:
 
     - `nodes`: the names in NODES; `ttl`: LEASE_TTL in seconds
     - `term`: from the Raft file; `has_vote_record`: False if that file may be lost
-    - `is_voting`: False until it may vote and campaign; True if its release does not tell
+    - `is_voting`: False until it may vote and campaign; 3248435 and older do not send it
     - `positions`: of its databases; None if its LiteFS does not answer
-    - `grants`: State.grants when the positions were read; -1 before that
-    - `in_sync`: the newest record that it has stored; None if its release has none
+    - `grants`: State.grants when the positions were read; NOT_ANNOUNCED before that
+    - `in_sync`: the newest record that it has stored; None from 955c9b4
     - `copies`: positions ("TXID/checksum") of its databases, about once per second; None for a node that cannot become
-      the primary, or leaves that to another one (LocalMember.gives_way)
+      the primary, or leaves that to another one (DataReports.declines_standby_role)
     - `is_synchronous`: True if it needs confirmations while it is the primary (synchronous/receipts.py)
     - `unawaited`: the replicas whose confirmations it does not wait for; 050d4e30 and older name none
     - `is_disk_full`: True if it has no space for transactions
     - `lease_left`: seconds until the deadline of its last lease
     - `is_allowed`: True if it may take the free lease with these `positions`
-    - `priority`: its PRIORITY; None if its release has no priorities, distances and spare connections
+    - `priority`: its PRIORITY; None from 3248435 and older, which have no distances and spare connections either
     - `distances`: seconds of a round trip to each node; `sent` and `echoes` measure them (distances.py)
     """
 
@@ -69,7 +75,7 @@ class Hello:
     has_vote_record: bool
     is_voting: bool = True
     positions: Txids | None = None
-    grants: int = -1
+    grants: int = NOT_ANNOUNCED
     in_sync: InSync | None = None
     copies: Mapping[str, str] | None = None
     is_synchronous: bool = False
@@ -107,21 +113,31 @@ def disagreement(this: str, ours: Hello, other: str, theirs: Hello) -> str:
             f"{other} belongs to the LiteFS cluster {theirs.cluster_id}, but {this} to {ours.cluster_id}. "
             "Use different SECRETs, or empty the DATA_PATH of one of the two."
         )
-    for lost, old, survivor, new in ((other, theirs, this, ours), (this, ours, other, theirs)):
-        if old.member_list.has_ignored_fork(new.member_list):
-            if lost in new.member_list.names:
-                return f"{survivor} has started with --bootstrap, but {lost} has not. Restart {lost} with it, too."
-            return (
-                f"{lost} has continued with the old members, but {survivor} was recovered without them, so their data "
-                f"differs. To keep the data of {survivor}, stop {lost} and the other nodes that were given up. Move "
-                "their DATA_PATH away before you start them again."
-            )
-    if not (theirs.member_list.names or ours.member_list.names):
-        pairs = ((this, ours.nodes, other, theirs.nodes), (other, theirs.nodes, this, ours.nodes))
-        for name, nodes, shorter, others in pairs:
-            if missing := sorted(set(nodes).difference(others)):
-                return (
-                    f'LITEFS["NODES"] contains {", ".join(missing)} on {name}, but not on {shorter}. '
-                    "Set the same NODES on all nodes for the first start."
-                )
+    if theirs.member_list.has_ignored_fork(ours.member_list):
+        return _describe_fork(lost=other, survivor=this, forked_list=ours.member_list)
+    if ours.member_list.has_ignored_fork(theirs.member_list):
+        return _describe_fork(lost=this, survivor=other, forked_list=theirs.member_list)
+    # At the first start, NODES becomes the member list.
+    if not theirs.member_list.names and not ours.member_list.names:
+        if only_here := set(ours.nodes) - set(theirs.nodes):
+            return _describe_missing_nodes(only_here, listed_on=this, missing_on=other)
+        if only_there := set(theirs.nodes) - set(ours.nodes):
+            return _describe_missing_nodes(only_there, listed_on=other, missing_on=this)
     return ""
+
+
+def _describe_fork(*, lost: str, survivor: str, forked_list: MemberList) -> str:
+    if lost in forked_list.names:
+        return f"{survivor} has started with --bootstrap, but {lost} has not. Restart {lost} with it, too."
+    return (
+        f"{lost} has continued with the old members, but {survivor} was recovered without them, so their data "
+        f"differs. To keep the data of {survivor}, stop {lost} and the other nodes that were given up. Move "
+        "their DATA_PATH away before you start them again."
+    )
+
+
+def _describe_missing_nodes(names: set[str], *, listed_on: str, missing_on: str) -> str:
+    return (
+        f'LITEFS["NODES"] contains {", ".join(sorted(names))} on {listed_on}, but not on {missing_on}. '
+        "Set the same NODES on all nodes for the first start."
+    )

@@ -50,7 +50,7 @@ class MessageReader:
         self._set_timer(self._heard_at)
         self._reader.take = self._take
         try:
-            # The loop gets only earlier data, and gets it without a pause, so the order is kept.
+            # This loop gets only the data that has arrived before, and gets it without a pause, so the order is kept.
             while data := await self._reader.read(MAX_MESSAGE_SIZE):
                 self._take(data)
         finally:
@@ -59,7 +59,8 @@ class MessageReader:
 
     def _take(self, data: bytes) -> bool:
         self._heard_at = self._loop.time()
-        if self._timer.when() < self._heard_at + self._interval / 2:  # a new timer costs less than a wake-up
+        # A new timer costs less than a wake-up.
+        if self._timer.when() < self._heard_at + self._interval / 2:
             self._timer.cancel()
             self._set_timer(self._heard_at)
         self._buffer += data
@@ -84,8 +85,10 @@ class MessageReader:
             self._on_message(self._decode(data))
 
     def _decode(self, data: bytearray) -> Message:
-        if self._last_short is not None and data == self._last_short[0]:
-            return self._last_short[1].copy()
+        if self._last_short is not None:
+            last_data, last_message = self._last_short
+            if data == last_data:
+                return last_message.copy()
         message = json.loads(data.decode())
         if not isinstance(message, dict) or not isinstance(message.get("type"), str):
             raise ValueError("no message")

@@ -23,6 +23,7 @@ from litefs_django._litefs.errors import LeaseError
 from litefs_django._litefs.raft.links.messages import MAX_MESSAGE_SIZE
 from litefs_django._litefs.raft.pysyncobj_adapter.transport import (
     APPLIED_STATE_LOST,
+    INDEX,
     KEEPALIVE,
     Entry,
     LeaseTransport,
@@ -96,7 +97,9 @@ class Snapshot:
     def checkSerializing(self) -> tuple[int, int | None]:  # noqa: N802
         last_index = self._last_index
         self._last_index = None
-        return SERIALIZER_STATE.NOT_SERIALIZING if last_index is None else SERIALIZER_STATE.SUCCESS, last_index
+        if last_index is None:
+            return SERIALIZER_STATE.NOT_SERIALIZING, None
+        return SERIALIZER_STATE.SUCCESS, last_index
 
     def getTransmissionData(self, node: Node) -> tuple[str, bool, bool]:  # noqa: N802
         return self._text, True, True  # the first part, and the last one
@@ -140,7 +143,7 @@ class Journal(MemoryJournal):
 
     def deleteEntriesFrom(self, first: int) -> None:  # noqa: N802
         """Raise LeaseError if this node has applied one of the entries."""
-        if self[first][1] <= self._sync_obj.raftLastApplied:
+        if self[first][INDEX] <= self._sync_obj.raftLastApplied:
             raise LeaseError(APPLIED_STATE_LOST)
         super().deleteEntriesFrom(first)
 
@@ -186,7 +189,8 @@ class ReplicatedLog(SyncObj):
         # Members that are not in this node's NODES have no entry.
         self._SyncObj__raftMatchIndex: dict[Node, int] = defaultdict(int)
         self._SyncObj__lastResponseTime: dict[Node, float] = defaultdict(float)
-        self._snapshot = self._SyncObj__serializer = Snapshot(applied)
+        self._snapshot = Snapshot(applied)
+        self._SyncObj__serializer = self._snapshot
         self._journal.add(*self._SyncObj__raftLog[0])
         self._SyncObj__raftLog: Sequence[Entry] = self._journal
         self._SyncObj__raftCurrentTerm = file.record.term
@@ -215,7 +219,7 @@ class ReplicatedLog(SyncObj):
         return bool(self._isLeader())
 
     def has_unapplied_entries(self) -> bool:
-        return bool(self._journal[-1][1] > self.raftLastApplied)
+        return bool(self._journal[-1][INDEX] > self.raftLastApplied)
 
     def seconds_until_campaign(self) -> float:
         return math.inf if self._isLeader() else self._SyncObj__raftElectionDeadline - steady_time()
@@ -227,9 +231,11 @@ class ReplicatedLog(SyncObj):
 
     def propose(self, command: Command, on_result: ResultCallback) -> None:
         """Propose a command with the next tick. Thread-safe."""
-        self._applyCommand(
-            states.encode(command), lambda result, error: on_result(result if error == FAIL_REASON.SUCCESS else None)
-        )
+
+        def on_applied(result: CommandResult | None, error: int) -> None:
+            on_result(result if error == FAIL_REASON.SUCCESS else None)
+
+        self._applyCommand(states.encode(command), on_applied)
 
     def set_members(self, names: Collection[str]) -> None:
         """Set the nodes that vote. The others only replicate the log."""
@@ -280,7 +286,7 @@ class ReplicatedLog(SyncObj):
         self._journal.clear()
         for entry in entries:
             self._journal.add(*entry)
-        self._SyncObj__raftLastApplied = entries[-1][1]
+        self._SyncObj__raftLastApplied = entries[-1][INDEX]
 
     def _onTick(self, timeToWait: float = 0.0) -> None:  # noqa: N802, N803
         """Postpone the next campaign while this node has no chance to win: a needless campaign deposes the leader."""
@@ -288,9 +294,13 @@ class ReplicatedLog(SyncObj):
         self._ticked_at = monotonic()
         was_stopped = self._ticked_at > ticked_at + ELECTION_TIMEOUT[0]
         is_alone = self.otherNodes and self.otherNodes.isdisjoint(self.transport.greeted)
-        if was_stopped or is_alone or not self.owner.try_to_admit():
+        may_campaign = False
+        if not was_stopped and not is_alone:
+            may_campaign = self.owner.membership.try_to_admit()
+        if not may_campaign:
             self._SyncObj__raftElectionDeadline = steady_time() + self._SyncObj__generateRaftTimeout()
-            self._SyncObj__transferInProgress = False  # otherwise it would ignore the next leader's heartbeats
+            # During a transfer of the leadership, this node would ignore the next leader's heartbeats.
+            self._SyncObj__transferInProgress = False
         elif self.otherNodes and self._ticked_at > self.transport.heard_at + _DEAF_AFTER:
             self._SyncObj__raftElectionDeadline = max(self._SyncObj__raftElectionDeadline, steady_time() + _HEARTBEAT)
         super()._onTick(timeToWait)

@@ -24,9 +24,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from time import monotonic
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
@@ -60,6 +59,8 @@ _LOG_MESSAGES = {"append_entries", "next_node_idx", "apply_command", "apply_comm
 
 # Command, index and term of a log entry.
 Entry = tuple[str | bytes, int, int]
+INDEX: Final = 1
+TERM: Final = 2
 
 
 def _remove_known_entries(message: dict[str, Any], log: Sequence[Entry]) -> bool:
@@ -69,26 +70,39 @@ def _remove_known_entries(message: dict[str, Any], log: Sequence[Entry]) -> bool
     If the log ends with the message's last entry, the message remains as a heartbeat.
     """
     if "prevLogIdx" not in message:
+        # The message is a snapshot, which must not commit anything.
         message["commit_index"] = 0
     entries: Sequence[Entry] = message.get("entries", ())
     known = 0
     for _, index, term in entries:
-        place = index - log[0][1]
-        if not 0 <= place < len(log) or log[place][2] != term:
+        place = index - log[0][INDEX]
+        if not 0 <= place < len(log) or log[place][TERM] != term:
             break
         known += 1
-    if known:
-        _, message["prevLogIdx"], message["prevLogTerm"] = entries[known - 1]
-        message["entries"] = entries[known:]
-    return not known or known < len(entries) or message["prevLogIdx"] == log[-1][1]
+    if not known:
+        return True
+    last_known = entries[known - 1]
+    message["prevLogIdx"] = last_known[INDEX]
+    message["prevLogTerm"] = last_known[TERM]
+    message["entries"] = entries[known:]
+    return known < len(entries) or last_known[INDEX] == log[-1][INDEX]
 
 
 def _lacks_applied_entry(message: Mapping[str, Any], log: Sequence[Entry], applied: int) -> bool:
     """Return True if the leader's log has another entry in a place that this node has applied."""
     before: int | None = message.get("prevLogIdx")
-    if before is None or not log[0][1] <= before <= applied:
+    if before is None or not log[0][INDEX] <= before <= applied:
         return False
-    return bool(log[before - log[0][1]][2] != message["prevLogTerm"])
+    entry = log[before - log[0][INDEX]]
+    return bool(entry[TERM] != message["prevLogTerm"])
+
+
+class VotingRules(Protocol):
+    """The methods of Membership that the transport calls."""
+
+    def on_wanted_list(self, wanted: MemberList) -> None: ...
+    def may_get_lease(self, name: str) -> bool: ...
+    def try_to_admit(self) -> bool: ...
 
 
 class MemberCallbacks(Protocol):
@@ -98,7 +112,7 @@ class MemberCallbacks(Protocol):
     connections: NodeConnections
 
     @property
-    def log(self) -> Sequence[Entry]: ...
+    def membership(self) -> VotingRules: ...
 
     @property
     def member_list(self) -> MemberList: ...
@@ -110,10 +124,7 @@ class MemberCallbacks(Protocol):
     def on_hello(self, name: str, hello: Hello) -> None: ...
     def on_times(self, name: str, times: HelloTimes) -> None: ...
     def on_refused(self, hello: Hello) -> None: ...
-    def on_wanted_list(self, wanted: MemberList) -> None: ...
-    def may_get_lease(self, name: str) -> bool: ...
     def on_disconnect(self, name: str) -> None: ...
-    def try_to_admit(self) -> bool: ...
 
 
 class LeaseTransport(Transport):
@@ -133,15 +144,20 @@ class LeaseTransport(Transport):
         self.next_hello = 0.0
 
     def send(self, node: Node, message: Message) -> bool:
-        if node not in self.greeted or (message["type"] == "request_vote" and not self._owner.try_to_admit()):
+        if node not in self.greeted:
             return False
         if message["type"] == "request_vote":
+            if not self._owner.membership.try_to_admit():
+                return False
             message["member_list"] = self._owner.member_list.order
-        if message["type"] == "next_node_idx":
+        elif message["type"] == "next_node_idx":
+            # This is a follower's answer to the leader. With "reset", it refuses the entries.
             message["term"] = self._sync_obj.raftCurrentTerm
-            self.refused = self.refused + 1 if message["reset"] else 0
             if message["reset"]:
+                self.refused += 1
                 message["next_node_idx"] = max(self._sync_obj.raftCommitIndex, self._sync_obj.raftLastApplied) + 1
+            else:
+                self.refused = 0
         self._owner.connections.send(node.id, message)
         return True
 
@@ -172,7 +188,9 @@ class LeaseTransport(Transport):
         received = self._owner.connections.received
         while received:
             name, message = received[0]
-            if message is None or not self._try_as_repetition(self._nodes[name], message):
+            if message is None:
+                return
+            if not self._try_as_repetition(self._nodes[name], message):
                 return
             received.popleft()
 
@@ -181,6 +199,7 @@ class LeaseTransport(Transport):
         while received:
             name, message = received.popleft()
             if message is None:
+                # A connection to the node was opened or closed.
                 self._disagreements.pop(self._nodes[name], None)
                 self._on_lost(self._nodes[name])
                 self.say_hello()
@@ -209,16 +228,18 @@ class LeaseTransport(Transport):
         if message["type"] == "hello":
             self._on_hello(node, message)
         elif node in self.greeted and message["type"] == "members":
-            self._owner.on_wanted_list(MemberList.read(message))
+            self._owner.membership.on_wanted_list(MemberList.read(message))
         elif node in self.greeted and self._accepts(node, message):
             self._onMessageReceived(node, message)
             if message["type"] == "next_node_idx" and message.get("success"):
                 self._last_answers[node] = message
 
     def _accepts(self, node: Node, message: Message) -> bool:
+        """Return True if PySyncObj may process the message. Remove the entries that it must not get again."""
         if message["type"] == "request_vote":
-            return self._owner.try_to_admit() and tuple(message["member_list"]) >= self._owner.member_list.order
-        if message["type"] == "apply_command" and not self._owner.may_get_lease(node.id):
+            may_vote = self._owner.membership.try_to_admit()
+            return may_vote and tuple(message["member_list"]) >= self._owner.member_list.order
+        if message["type"] == "apply_command" and not self._owner.membership.may_get_lease(node.id):
             # A removed node may not have received the new list yet.
             return not isinstance(states.decode(message["command"]), states.Acquire | states.TakeOver)
         if message["type"] == "next_node_idx":
@@ -226,11 +247,12 @@ class LeaseTransport(Transport):
         if message["type"] != "append_entries":
             return True
         if "transmission" in message:
+            # This is a part of a split entry, which PySyncObj would unpickle.
             return False
         is_current = message["term"] >= self._sync_obj.raftCurrentTerm
-        if is_current and _lacks_applied_entry(message, self._owner.log, self._sync_obj.raftLastApplied):
+        if is_current and _lacks_applied_entry(message, self._sync_obj.log, self._sync_obj.raftLastApplied):
             raise LeaseError(APPLIED_STATE_LOST)
-        return _remove_known_entries(message, self._owner.log)
+        return _remove_known_entries(message, self._sync_obj.log)
 
     def _hello_content(self, message: Message) -> object:
         """Return everything on which the effect of a hello depends, except for its times."""
@@ -241,10 +263,14 @@ class LeaseTransport(Transport):
         if node not in self.greeted:
             return False
         if message["type"] == "hello" and self._hello_content(message) == self._last_hellos.get(node):
-            with suppress(ValueError, TypeError):  # `_on_hello` refuses the node
-                self._owner.on_times(node.id, HelloTimes.read(message))
-                self.heard_at = monotonic()
-                return True
+            try:
+                times = HelloTimes.read(message)
+            except (ValueError, TypeError):
+                # `_on_hello` refuses the node.
+                return False
+            self._owner.on_times(node.id, times)
+            self.heard_at = monotonic()
+            return True
         if message == self._last_answers.get(node):
             self._on_message(node, message)
             return True

@@ -53,7 +53,9 @@ class InSync:
     @classmethod
     def read(cls, content: Mapping[str, Any]) -> InSync:
         """Return the record that JSON contains. Raise ValueError, TypeError or LookupError."""
-        settled, final = content["settled"], content["final"]
+        settled = content["settled"]
+        final = content["final"]
+        # Reject invalid positions now, and not during an election.
         parse_positions(settled | (final or {}))
         return cls(
             version=int(content["version"]),
@@ -90,15 +92,21 @@ class InSync:
             return True
         if positions is None:
             return False
-        if node in self.nodes:
-            if node in self.receivers and (
-                received is None
-                or received.id != self.receivers[node]
-                or not has_reached(positions, received.positions)
-            ):
+        if node not in self.nodes:
+            return self._are_final(positions)
+        if node in self.receivers:
+            # A standby confirms transactions before it applies them, and forgets which ones when it restarts.
+            if received is None or received.id != self.receivers[node]:
                 return False
-            return has_reached(positions, parse_positions(self.settled))
-        return self.final is not None and all(str(positions.get(name)) == it for name, it in self.final.items())
+            if not has_reached(positions, received.positions):
+                return False
+        return has_reached(positions, parse_positions(self.settled))
+
+    def _are_final(self, positions: Positions) -> bool:
+        """Return True if the last primary has stopped at exactly these positions."""
+        if self.final is None:
+            return False
+        return all(str(positions.get(name)) == final for name, final in self.final.items())
 
     def refusal(self, node: str, connected: Collection[str] = (), received: Receipt | None = None) -> str:
         """Return why `allows` has returned False, and the fix. A `connected` node need not be started."""
@@ -135,7 +143,7 @@ VERSIONS_OF_OTHERS = 10**9
 
 
 def refusal_without_record(lost: Sequence[str]) -> str:
-    """Return why a node cannot become the primary if it does not know the newest record (LocalMember)."""
+    """Return why a node cannot become the primary if it does not know the newest record (DataReports)."""
     names = " and ".join(lost)
     return (
         f"{names} may have newer data, but cannot be reached or has a new disk. Start {names} with the old disk. If it "

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 # The distance from which a node is far. Smaller differences can be the load of a machine.
 FAR = 0.01
-# As in config/settings.py. Workers of earlier versions import this module late, beside their own copy of that one.
+# As in config/settings.py. Workers of 3248435 and older import this module late, beside their own copy of that one.
 DEFAULT_PRIORITY = 1
 
 
@@ -25,7 +25,7 @@ class Layout:
     """The nodes that one node is connected to, and that node itself.
 
     - `distances`: what each node has measured, by the names of both nodes
-    - `priorities`: the PRIORITY of each node. Nodes with an earlier version are in neither.
+    - `priorities`: the PRIORITY of each node. Nodes with 3248435 or older are in neither.
     - `members`: the names of all nodes that vote
     - `candidates`: the members that could become the primary now
     """
@@ -54,8 +54,10 @@ class Layout:
 
     def write_time(self, primary: str) -> float:
         """Return the distance from this node to the farthest standby that it would have as the primary."""
-        others = [(-self.priority(name), self.distance(primary, name)) for name in self.candidates if name != primary]
-        return max((distance for _, distance in sorted(others)[: self.standby_count]), default=math.inf)
+        others = [name for name in self.candidates if name != primary]
+        others.sort(key=lambda name: (-self.priority(name), self.distance(primary, name)))
+        standbys = others[: self.standby_count]
+        return max((self.distance(primary, name) for name in standbys), default=math.inf)
 
     def prefers(self, name: str, other: str) -> bool:
         """Return True if the first node is clearly the better primary: by its priority, or else for faster writes."""

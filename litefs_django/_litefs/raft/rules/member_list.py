@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-# A version is fork_term * _FORK + the number of changes. Nodes with older code pass it on, but no new field.
+# A version is fork_term * _FORK + the number of changes. 482b8005 and older pass it on, but would drop a new field.
 _FORK = 10**6
 
 
@@ -35,7 +35,9 @@ class MemberList:
 
     def forked(self, names: Collection[str]) -> MemberList:
         """Return the next list, with these names, for a change that no majority has agreed to (--bootstrap)."""
-        return replace(self, version=(self.term + 1) * _FORK + self.version % _FORK).changed(names)
+        fork_term = self.term + 1
+        changes = self.version % _FORK
+        return replace(self, version=fork_term * _FORK + changes).changed(names)
 
     @property
     def fork_term(self) -> int:

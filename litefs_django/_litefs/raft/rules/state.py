@@ -202,6 +202,7 @@ def decode(text: str | bytes) -> Command | None:
 
 
 def _is_typed(command: Command) -> bool:
+    """Return True if all fields have valid types, so that applying the command cannot fail."""
     kinds: dict[str, Any] = {
         "after": int,
         "grant": int,
@@ -230,11 +231,10 @@ def apply(state: State, text: str | bytes) -> CommandResult:
             return CommandResult(True, _granted(state, command))
         case Renew() as command if state.lease and state.holds(command.session, command.grant):
             return CommandResult(True, replace(state, lease=replace(state.lease, renewals=state.lease.renewals + 1)))
-        case Release() | Expire() as command if state.lease and state.holds(command.session, command.grant):
-            if isinstance(command, Expire) and command.renewals != state.lease.renewals:
-                return CommandResult(False, state)
-            in_sync = command.in_sync if isinstance(command, Release) else NO_RECORD
-            return CommandResult(True, replace(state, lease=None, in_sync=newest(in_sync, state.in_sync)))
+        case Release() as command if state.holds(command.session, command.grant):
+            return CommandResult(True, _freed(state, command.in_sync))
+        case Expire() as command if _may_expire(state, command):
+            return CommandResult(True, _freed(state, NO_RECORD))
         case UpdateInSync() | AcceptDataLoss() as command if _may_update(state, command):
             return CommandResult(True, replace(state, in_sync=command.in_sync))
         case SetClusterId() as command if command.cluster_id:
@@ -246,6 +246,12 @@ def apply(state: State, text: str | bytes) -> CommandResult:
             return CommandResult(False, state)
 
 
+def _may_expire(state: State, command: Expire) -> bool:
+    if state.lease is None or command.renewals != state.lease.renewals:
+        return False
+    return state.holds(command.session, command.grant)
+
+
 def _may_update(state: State, command: UpdateInSync | AcceptDataLoss) -> bool:
     if command.in_sync.version <= state.in_sync.version:
         return False
@@ -254,11 +260,15 @@ def _may_update(state: State, command: UpdateInSync | AcceptDataLoss) -> bool:
     return state.lease is None and command.after == state.grants
 
 
+def _freed(state: State, in_sync: InSync) -> State:
+    return replace(state, lease=None, in_sync=newest(in_sync, state.in_sync))
+
+
 def _granted(state: State, command: Acquire | TakeOver) -> State:
     grant = state.grants + 1
     lease = HeldLease(session=command.session, node=command.node, value=command.value, ttl=command.ttl, grant=grant)
     start = StartPositions(grant=grant, node=command.node, positions=command.positions)
-    starts = (*state.starts[1 - MAX_STARTS :], start)
+    starts = (*state.starts, start)[-MAX_STARTS:]
     in_sync = newest(state.in_sync, command.in_sync).granted(command.node)
     return replace(state, grants=grant, lease=lease, starts=starts, in_sync=in_sync)
 
@@ -271,6 +281,7 @@ def encode_state(state: State) -> str:
 def decode_state(text: str) -> State:
     """Return the state that `encode_state` encoded. Raise ValueError for another version."""
     fields = json.loads(text)
-    if (version := fields.pop("version")) != VERSION:
+    version = fields.pop("version")
+    if version != VERSION:
         raise ValueError(f"snapshot has version {version}, litefs_django supports version {VERSION}")
     return State.read(fields)

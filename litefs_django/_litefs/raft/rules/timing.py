@@ -64,7 +64,9 @@ class LeaseTimes:
 
     def is_quiet(self, since_renewal: float, *, is_held: bool) -> bool:
         """Return True if no renewal is likely in progress, this many seconds after the last one."""
-        return since_renewal > self.ttl / 6 and not (is_held and self.ttl / 3 < since_renewal < self.ttl)
+        # LiteFS renews the lease every TTL/2.
+        is_next_one_near = is_held and self.ttl / 3 < since_renewal < self.ttl
+        return since_renewal > self.ttl / 6 and not is_next_one_near
 
 
 class ExpiryTimer:
@@ -82,17 +84,23 @@ class ExpiryTimer:
         """
         renewal = None if state.lease is None else (state.lease.grant, state.lease.renewals)
         if renewal != self._renewal or is_restored:
-            self._renewal, self._renewed_at, self._proposed_at = renewal, now, 0.0
+            self._renewal = renewal
+            self._renewed_at = now
+            self._proposed_at = 0.0
 
     def postpone(self, state: State, now: float, left: float) -> None:
         """Do not expire the lease before the holder's deadline, which is in `left` seconds by the holder's clock."""
         if state.lease is not None and left > 0:
             times = LeaseTimes(state.lease.ttl)
-            self._renewed_at = max(self._renewed_at, now + min(left, times.ttl) - times.expiry)
+            deadline = now + min(left, times.ttl)
+            self._renewed_at = max(self._renewed_at, deadline - times.expiry)
 
     def seconds_left(self, state: State, now: float) -> float | None:
         """Return the seconds until the lease expires without a renewal; None if no node holds it."""
-        return None if state.lease is None else max(0.0, self._renewed_at + LeaseTimes(state.lease.ttl).expiry - now)
+        if state.lease is None:
+            return None
+        expires_at = self._renewed_at + LeaseTimes(state.lease.ttl).expiry
+        return max(0.0, expires_at - now)
 
     def expire_command(self, state: State, now: float) -> Expire | None:
         """Return the command to propose if the lease has expired, at most once per RETRY seconds."""
@@ -112,12 +120,14 @@ class StallDetector:
     def __init__(self, timeout: float) -> None:
         self._timeout = timeout
         self._number = -1
-        self._called_at = self._waited = 0.0
+        self._called_at = 0.0
+        self._waited = 0.0
 
     def is_stalled(self, number: int, now: float, *, is_due: bool = True) -> bool:
         """Return True if the number is stalled. Call this regularly. `is_due` is False while no change is expected."""
         if not is_due or number != self._number:
-            self._number, self._waited = number, 0.0
+            self._number = number
+            self._waited = 0.0
         else:
             self._waited += min(now - self._called_at, MAX_STALL_STEP)
         self._called_at = now
@@ -194,18 +204,24 @@ class VotePermission:
 
     def may_vote(self, now: float) -> bool:
         """Return True if the node may vote. Once True, it stays True while the node is a member."""
-        self.is_admitted = self.is_member and (self.is_admitted or self._decide(now))
+        if not self.is_member:
+            self.is_admitted = False
+        elif not self.is_admitted:
+            self.is_admitted = self._decide(now)
         return self.is_admitted
 
     def _decide(self, now: float) -> bool:
         if self.is_only_member and self.has_vote_record:
-            return True  # no other node can hold a lease that this one has forgotten
+            # No other node can hold a lease that this one has forgotten.
+            return True
         if self.has_vote_record or self._has_caught_up:
             return now >= self._leases_expired_at
         if self._empty >= self._peers:
+            # The cluster is new: no node has ever voted.
             return True
         if self._is_bootstrap and self._heard <= self._empty:
             return now >= self._bootstrap_at
+        # This node may have lost its last vote. It needs the terms of all others, to vote only in higher ones.
         return now >= self._leases_expired_at and (self._is_bootstrap or self._heard >= self._peers)
 
     def status(self, now: float) -> VoteStatus:
@@ -215,7 +231,8 @@ class VotePermission:
         if not self.is_member:
             text = "This node is not a member, so it does not vote. To add it, run: manage.py litefs_members --add NODE"
             return VoteStatus(VoteReason.NOT_A_MEMBER, text)
-        if self.needs_catch_up and not self._is_bootstrap and (missing := sorted(self._peers - self._heard)):
+        missing = sorted(self._peers - self._heard)
+        if missing and self.needs_catch_up and not self._is_bootstrap:
             text = f"The first start needs all nodes, or a leader. Waiting for {', '.join(missing)}."
             if now < self._members_lost_at:
                 return VoteStatus(VoteReason.WAITING_FOR_MEMBERS, text, tuple(missing))
@@ -223,7 +240,10 @@ class VotePermission:
             first = "remove them from NODES, then " if is_majority else ""
             advice = f"If these nodes are lost for good, {first}restart litefs_run with --bootstrap."
             return VoteStatus(VoteReason.MEMBERS_LOST, f"{text} {advice}", tuple(missing))
-        left = max(self._bootstrap_at if self._is_bootstrap else 0.0, self._leases_expired_at) - now
+        votes_at = self._leases_expired_at
+        if self._is_bootstrap:
+            votes_at = max(votes_at, self._bootstrap_at)
+        left = votes_at - now
         if left <= 0:
             return VoteStatus(VoteReason.NOT_CONNECTED, "This node does not vote: it is not connected to another node.")
         return VoteStatus(VoteReason.JUST_STARTED, f"This node has just started and votes in {left:.1f} s.")

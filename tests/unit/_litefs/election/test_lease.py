@@ -9,6 +9,7 @@ import threading
 from base64 import b64decode
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import cast
 from unittest.mock import AsyncMock
 
@@ -55,10 +56,8 @@ class FakeMember:
         self.is_member = True
         self.member_list = MemberList(names=("web1", "web2"))
         self.in_sync = NO_RECORD
-        self.lost_records: list[str] = []
-        self.copies: Mapping[str, str] | None = None
+        self.reports = SimpleNamespace(missing_members=[], copies=None, declines_standby_role=False)
         self.is_disk_full = False
-        self.gives_way = False
         self.layout = Layout()
         self.commit_time = 0.0
         self.is_incomplete = False
@@ -256,7 +255,7 @@ async def test_no_lease_if_storing_the_start_takes_too_long(lease: LeaseService,
 
 
 async def test_node_with_a_full_disk_lets_the_others_try_first(lease: LeaseService, member: FakeMember) -> None:
-    member.gives_way = True
+    member.reports.declines_standby_role = True
     assert await lease.acquire("s1", "") is REFUSED
     assert member.state.grants == 0
     await asyncio.sleep(candidacy.FULL_DISK_WAIT)
@@ -289,7 +288,7 @@ async def test_reason_of_a_refusal(lease: LeaseService, member: FakeMember, capl
     member.in_sync = InSync(nodes=("web2",))
     assert await lease.acquire("s1", "") is REFUSED
     assert refusal() == ("it may lack the last transactions that web2 has written", True)
-    member.in_sync, member.lost_records = NO_RECORD, ["web3"]
+    member.in_sync, member.reports.missing_members = NO_RECORD, ["web3"]
     assert await lease.acquire("s1", "") is REFUSED
     assert refusal() == ("web3 may have newer data, but cannot be reached or has a new disk", True)
     member.apply(acquired_by_web2())

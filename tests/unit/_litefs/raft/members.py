@@ -184,7 +184,7 @@ def _serve(member: LocalMember) -> None:
         answer: Any = asdict(member.status()) | {"cluster_id": member.cluster_id}
         if "compact" in request:
             member._raft.forceLogCompaction()
-            answer["first"] = member.log[0][1]
+            answer["first"] = member._raft.log[0][1]
         if "change" in request:
             answer = add_or_remove.request(member, **request["change"])
         if "propose" in request:

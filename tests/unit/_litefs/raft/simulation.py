@@ -15,7 +15,7 @@ import pysyncobj.syncobj
 import pytest
 
 from litefs_django._litefs.errors import LeaseError
-from litefs_django._litefs.raft import add_or_remove, local_member, raft_file
+from litefs_django._litefs.raft import add_or_remove, leader_placement, local_member, membership, raft_file, throttle
 from litefs_django._litefs.raft.links.messages import Message
 from litefs_django._litefs.raft.local_member import TICK, LocalMember
 from litefs_django._litefs.raft.pysyncobj_adapter import replicated_log, transport
@@ -59,11 +59,13 @@ class SimulatedCluster:
             (transport, "monotonic"),
             (local_member, "monotonic"),
             (local_member, "now"),
+            (throttle, "monotonic"),
         ):
             patch.setattr(module, name, lambda: self._now)
-        for module in (replicated_log, local_member):
+        for module in (replicated_log, local_member, membership, leader_placement):
             patch.setattr(module, "steady_time", lambda: self._now)
-        patch.setattr(LocalMember, "_adapt_to_distances", lambda member: None)  # the delays are random
+        # The delays are random.
+        patch.setattr(leader_placement.LeaderPlacement, "_adapt_to_distances", lambda placement: None)
         patch.setattr(raft_file, "write_atomically", self._store)
         patch.setattr(local_member, "NodeConnections", lambda name, others, wake: _Connections(self, name))
         for name in sorted(self.names):

@@ -260,11 +260,11 @@ def test_a_hand_over_that_it_cannot_accept_is_forgotten(follower: Follower) -> N
 
 def test_the_next_leader_votes(follower: Follower) -> None:
     member = follower.member
-    member._store_list(MemberList(names=("web1", "web2", "web3"), version=1))
+    member.membership._store_list(MemberList(names=("web1", "web2", "web3"), version=1))
     for voters in (["web2"], ["web3"], []):
         for name in ("web2", "web3"):
             member.on_hello(name, replace(member.hello(), is_voting=name in voters))
-        assert member.next_leader == next(iter(voters), None)
+        assert member.placement.next_leader == next(iter(voters), None)
 
 
 def test_refusals_are_counted_per_connection(follower: Follower) -> None:

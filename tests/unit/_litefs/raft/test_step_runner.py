@@ -63,7 +63,7 @@ def test_a_repeated_hello_is_not_read_again(cluster: SimulatedCluster, monkeypat
     monkeypatch.setattr(Hello, "read", read)
     cluster.run_for(2)
     assert read.call_count < 15, "of about 50; some have a new distance"
-    cluster.nodes["web1"].is_disk_full = True
+    cluster.nodes["web1"].reports.is_disk_full = True
     cluster.run_until(lambda: cluster.nodes["web2"].peers["web1"].is_disk_full, 1.0)
 
 

@@ -111,6 +111,7 @@ def test_expected_has_all_private_names_in_use(objects: dict[type, Any]) -> None
 
 def test_only_the_adapter_uses_names_of_pysyncobj(objects: dict[type, Any]) -> None:
     """ReplicatedLog inherits them, so the contract of imports cannot show this."""
-    used = set(re.findall(r"self\._raft\.(\w+)", (RAFT / "local_member.py").read_text("utf-8")))
+    source = "".join(path.read_text("utf-8") for path in RAFT.glob("*.py"))
+    used = set(re.findall(r"self\._raft\.(\w+)", source))
     assert used
     assert used.isdisjoint(dir(objects[SyncObj]))

@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from litefs_django._litefs.databases.positions import Position, parse_positions
-from litefs_django._litefs.raft.in_sync_tracker import MAX_LAG, FollowerWatch, InSyncFile, InSyncTracker
+from litefs_django._litefs.raft.follower_watch import MAX_LAG, FollowerWatch
+from litefs_django._litefs.raft.in_sync_tracker import InSyncFile, InSyncTracker
 from litefs_django._litefs.raft.local_member import LocalMember
 from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync, Receipt, newest
 from litefs_django._litefs.raft.rules.member_list import MemberList
@@ -93,16 +94,16 @@ def test_a_majority_of_those_that_stored_the_record_must_be_known(tmp_path: Path
     member = LocalMember("web1", names, ttl=3.0, directory=tmp_path)
     new = replace(member.hello(), in_sync=NO_RECORD, member_list=MemberList(names=names, version=1))
     member.on_hello("web2", new)
-    assert member.lost_records == [], "a new cluster"
-    member.stored_in_sync = replace(RECORD, stored_by=names)
-    assert member.lost_records == ["web2", "web3"]
+    assert member.reports.missing_members == [], "a new cluster"
+    member.reports.stored_record = replace(RECORD, stored_by=names)
+    assert member.reports.missing_members == ["web2", "web3"]
     newer = replace(RECORD, version=4, stored_by=names)
     member.on_hello("web3", replace(new, in_sync=newer))
-    assert member.lost_records == []
+    assert member.reports.missing_members == []
     assert member.in_sync == newer
-    assert member.find_storing(NO_RECORD) == names
+    assert member.reports.find_storing(NO_RECORD) == names
     member.on_hello("web2", replace(new, in_sync=None))
-    assert member.find_storing(NO_RECORD) == ("web1", "web3"), "web2 has an older release"
+    assert member.reports.find_storing(NO_RECORD) == ("web1", "web3"), "web2 has an older release"
 
 
 def test_file_survives_a_restart(tmp_path: Path) -> None:
@@ -176,7 +177,9 @@ def test_record_after_synchronous_mode_was_switched_off(tmp_path: Path) -> None:
         update=update,
     )
     try:
-        member.stored_in_sync = InSync(version=3, nodes=("web1", "web2"), receivers={"web2": "07"}, alone_since=1.0)
+        member.reports.stored_record = InSync(
+            version=3, nodes=("web1", "web2"), receivers={"web2": "07"}, alone_since=1.0
+        )
         asyncio.run(asyncio.wait_for(keeper.run(), 0.5))
     except TimeoutError:
         pass

@@ -1,0 +1,74 @@
+"""The nodes' reports about their data, and what follows from them.
+
+The *record* names the nodes that may become the primary (rules/in_sync.py). It is in the replicated state, but a
+restart of all nodes loses that state. So each node also stores the record, and reports it in its hello.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from litefs_django._litefs.raft.member_protocol import Member
+from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync, newest
+
+
+class DataReports:
+    """A part of LocalMember. Thread-safe."""
+
+    def __init__(self, member: Member, *, is_bootstrap: bool) -> None:
+        # This node's report. InSyncTracker sets it, and each hello carries it.
+        self.stored_record = NO_RECORD
+        self.copies: Mapping[str, str] | None = None  # "TXID/checksum" of each database
+        self.is_disk_full = False
+
+        self._member = member
+        self._is_bootstrap = is_bootstrap
+
+    @property
+    def newest_record(self) -> InSync:
+        """The newest record in the state, on this node's disk, or on that of a connected node."""
+        records = [hello.in_sync for hello in self._member.peers.values() if hello.in_sync is not None]
+        return newest(self._member.state.in_sync, self.stored_record, *records)
+
+    @property
+    def missing_members(self) -> list[str]:
+        """The members that may have a newer record than `newest_record`, and newer data; none if a majority is known.
+
+        These members have new disks, or are not connected. With --bootstrap, they are lost for good.
+        """
+        member = self._member
+        stored_by = set(self.newest_record.stored_by)
+        # If the replicated state has a record, no disk has a newer one.
+        if member.state.in_sync.version != 0 or self._is_bootstrap:
+            return []
+        if not stored_by:
+            # The cluster is new, unless the absent members have a record.
+            connected = {member.name, *member.peers}
+            if member.member_list.has_majority(connected):
+                return []
+            return sorted(set(member.member_list.names) - connected)
+
+        on_disks = {name: hello.in_sync for name, hello in member.peers.items()}
+        on_disks[member.name] = self.stored_record
+        with_record = {name for name, record in on_disks.items() if record is not None and record.version}
+        is_majority_known = 2 * len(stored_by & with_record) > len(stored_by)
+        return [] if is_majority_known else sorted(stored_by - with_record)
+
+    @property
+    def declines_standby_role(self) -> bool:
+        """True if this node's disk is full, and a replica with free space could be the standby or the next primary."""
+        if not self.is_disk_full:
+            return False
+        replicas = set(self._member.member_list.names)
+        if lease := self._member.state.lease:
+            replicas.discard(lease.node)
+        return any(
+            name in replicas and hello.copies is not None and not hello.is_disk_full
+            for name, hello in self._member.peers.items()
+        )
+
+    def find_storing(self, last_record: InSync) -> tuple[str, ...]:
+        """Return the members that store records, for `InSync.stored_by`. Nodes with 955c9b4 store none."""
+        reporting = {name for name, hello in self._member.peers.items() if hello.in_sync is not None}
+        storing = {self._member.name, *reporting, *last_record.stored_by}
+        return tuple(name for name in self._member.member_list.names if name in storing)

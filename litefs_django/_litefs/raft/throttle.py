@@ -1,0 +1,21 @@
+"""A limit for work that Raft's steps repeat."""
+
+from __future__ import annotations
+
+from time import monotonic
+
+from litefs_django._litefs.raft.rules.timing import RETRY
+
+
+class Throttle:
+    """Allows one attempt per `interval` seconds. Each message causes a step, which is too often for a retry."""
+
+    def __init__(self, interval: float = RETRY) -> None:
+        self._interval = interval
+        self._next_attempt = 0.0
+
+    def is_due(self) -> bool:
+        return monotonic() >= self._next_attempt
+
+    def record_attempt(self) -> None:
+        self._next_attempt = monotonic() + self._interval
