@@ -84,9 +84,11 @@ async def connect(host: str, port: int, **tls: Any) -> Connection:
 
 async def connect_by_name(host: str, port: int, dns_timeout: float, **tls: Any) -> Connection:
     """Connect to a host name or an address. Raise OSError."""
-    is_address = host_names.is_address(host)
-    *others, last = [host] if is_address else await asyncio.to_thread(host_names.resolve, host, dns_timeout)
+    if host_names.is_address(host):
+        return await connect(host, port, **tls)
+    *others, last = await asyncio.to_thread(host_names.resolve, host, dns_timeout)
     for address in others:
+        # The next address may work. The caller gets the error of the last one.
         with suppress(OSError):
             return await connect(address, port, **tls)
     return await connect(last, port, **tls)

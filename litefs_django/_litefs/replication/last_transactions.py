@@ -26,9 +26,12 @@ logger = logging.getLogger(__name__)
 # Bytes. More would delay the failover for too long.
 MAX_SIZE = 32 << 20
 # Seconds that a replica waits for its LiteFS to store what it has received, and between two checks.
-_STORE_TIMEOUT, _PAUSE = 0.3, 0.01
+_STORE_TIMEOUT = 0.3
+_PAUSE = 0.01
 # Seconds to send the files, to wait for readers, and for LiteFS to apply one file.
-_SEND_TIMEOUT, _LOCK_TIMEOUT, _APPLY_TIMEOUT = 5.0, 0.5, 10.0
+_SEND_TIMEOUT = 5.0
+_LOCK_TIMEOUT = 0.5
+_APPLY_TIMEOUT = 10.0
 
 
 async def serve(data_path: Path, history: Callable[[], int], peer: Connection) -> None:
@@ -38,17 +41,23 @@ async def serve(data_path: Path, history: Callable[[], int], peer: Connection) -
         positions = parse_positions(request["positions"])
         # Transactions of an earlier primary have been given up, even if nothing was written since.
         if request["grant"] == history():
-            for database, content in await asyncio.to_thread(_read_files, data_path, positions, request["txids"]):
+            files = await asyncio.to_thread(_read_files, data_path, positions, request["txids"])
+            for database, content in files:
                 peer.writer.write(json.dumps([database, len(content)]).encode() + b"\n" + content)
         peer.writer.write(b"\n")
-        await peer.reader.read(1)  # until the other node has everything, and closes the connection
+        # Wait until the other node has everything, and closes the connection.
+        await peer.reader.read(1)
 
 
 def _read_files(data_path: Path, positions: Positions, txids: Txids) -> list[tuple[str, bytes]]:
-    found, size, until = [], 0, time.monotonic() + _STORE_TIMEOUT
+    found = []
+    size = 0
+    until = time.monotonic() + _STORE_TIMEOUT
     for database, position in positions.items():
-        for file in _following_files(data_path / "dbs" / database / "ltx", position, txids.get(database, 0), until):
-            if (size := size + file.stat().st_size) > MAX_SIZE:
+        directory = data_path / "dbs" / database / "ltx"
+        for file in _following_files(directory, position, txids.get(database, 0), until):
+            size += file.stat().st_size
+            if size > MAX_SIZE:
                 return []
             found.append((database, file.read_bytes()))
     return found
@@ -61,7 +70,10 @@ def _following_files(directory: Path, position: Position, last: int, until: floa
         file = directory / file_name(txid)
         while not exists(file) and txid <= last and time.monotonic() < until:
             time.sleep(_PAUSE)
-        if not exists(file) or (txid == position.txid + 1 and checksum_before(file) != position.checksum):
+        if not exists(file):
+            return
+        if txid == position.txid + 1 and checksum_before(file) != position.checksum:
+            # The other node has a different history.
             return
         yield file
         txid += 1
@@ -97,7 +109,10 @@ async def _download(peer: Connection, request: Mapping[str, object]) -> dict[str
     files = defaultdict(list)
     try:
         peer.writer.write(json.dumps(request).encode() + b"\n")
-        while line := (await peer.reader.readuntil(b"\n")).strip():
+        while True:
+            line = await peer.reader.readuntil(b"\n")
+            if not line.strip():
+                break
             database, size = json.loads(line)
             files[database].append(await peer.reader.readexactly(size))
     finally:
@@ -107,18 +122,26 @@ async def _download(peer: Connection, request: Mapping[str, object]) -> dict[str
 
 def _apply(litefs_url: str, database: str, files: Sequence[bytes], until: float) -> int:
     """Apply these files, or as many as time allows, and return their number. Raise LiteFSApiError."""
-    litefs, lock, count, is_applying = LiteFSClient(litefs_url, _APPLY_TIMEOUT), 1 + secrets.randbits(62), 0, False
+    litefs = LiteFSClient(litefs_url, _APPLY_TIMEOUT)
+    lock_id = 1 + secrets.randbits(62)
+    count = 0
+    is_applying = False
     try:
-        LiteFSClient(litefs_url, _LOCK_TIMEOUT).lock_database(database, lock)
+        LiteFSClient(litefs_url, _LOCK_TIMEOUT).lock_database(database, lock_id)
         while count < len(files) and time.monotonic() < until:
             is_applying = True
             litefs.apply_transaction(database, files[count])
-            count, is_applying = count + 1, False
+            is_applying = False
+            count += 1
     except LiteFSApiError as error:
-        is_applying &= error.status is None
-        time.sleep(_LOCK_TIMEOUT / 2)  # LiteFS may be taking the lock just now
+        if error.status is not None:
+            # LiteFS has answered, so it has stopped writing.
+            is_applying = False
+        # LiteFS may be taking the lock just now.
+        time.sleep(_LOCK_TIMEOUT / 2)
         raise
     finally:
-        if not is_applying:  # otherwise LiteFS may still be writing, and the lock has to expire
-            litefs.unlock_database(database, lock)
+        # If LiteFS may still be writing, the lock has to expire instead.
+        if not is_applying:
+            litefs.unlock_database(database, lock_id)
     return count

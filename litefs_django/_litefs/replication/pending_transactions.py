@@ -37,7 +37,7 @@ class PendingTransactions:
         publish: Callable[[int], None],
         litefs: str,
         find_primary: Callable[[], str | None] | None = None,
-        read_positions: Callable[[], Positions] = dict,
+        read_positions: Callable[[], Positions] = lambda: {},
     ) -> None:
         self._read_positions = read_positions
         self._publish = publish
@@ -76,7 +76,8 @@ class PendingTransactions:
         """Record a transaction that LiteFS is about to receive."""
         now = boottime_ns()
         with self._lock:
-            if txid == self._applied.get(database):  # LiteFS's event came before the primary's
+            if txid == self._applied.get(database):
+                # The event of this node's LiteFS came before the primary's.
                 self._remove(database, txid)
                 return
             if now > self._since + _MAX_WAIT_NS:
@@ -96,9 +97,10 @@ class PendingTransactions:
 
     def _forget(self) -> None:
         """Begin again with what LiteFS has applied: the primary's events about that may still arrive."""
-        positions: Positions = {}
-        with suppress(LiteFSApiError):
+        try:
             positions = self._read_positions()
+        except LiteFSApiError:
+            positions = {}
         with self._lock:
             self._applied = {name: position.txid for name, position in positions.items()}
             if self._waiting:
@@ -109,11 +111,13 @@ class PendingTransactions:
         self._is_replica.wait()
         for event in litefs_events(url):
             if not self._is_replica.is_set():
-                self._own_events.wake()  # no pause: the role may change again at once
+                # Skip the pause before the next call: the role may change again at once.
+                self._own_events.wake()
                 return
             if event["type"] == "tx":
                 self._remove(event["db"], int(event["data"]["txID"], 16))
-            else:  # a new connection, before which events may be lost, or a new primary
+            else:
+                # There is a new primary, or a new connection, before which events may be lost.
                 self._forget()
 
     def _follow_primary(self, url: str | None) -> None:

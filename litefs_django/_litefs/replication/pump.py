@@ -35,6 +35,7 @@ async def pump(
     """
     task: Any = asyncio.current_task()
     bypass = _BYPASS if read else math.inf
+    read_next = read or reader.read
 
     def forward(data: bytes) -> None:
         if observer is not None:
@@ -51,7 +52,7 @@ async def pump(
         # This keeps the order: if the reader has data, `read` returns before more can arrive.
         reader.take = partial(try_to_forward, monotonic() + bypass)
         try:
-            chunk = await (read or reader.read)(CHUNK)
+            chunk = await read_next(CHUNK)
         finally:
             reader.take = None
         if not chunk:

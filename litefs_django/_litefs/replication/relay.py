@@ -13,7 +13,6 @@ import logging
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -25,12 +24,12 @@ from litefs_django._litefs.replication.connection import (
     CHUNK,
     Connection,
     accept,
-    connect,
     connect_by_name,
     detect_dead_peer,
     open_connection,
     wait_until_readable,
 )
+from litefs_django._litefs.replication.local_litefs import LocalLiteFS
 from litefs_django._litefs.replication.pump import ConnectionObserver, pump
 from litefs_django._litefs.replication.spare_connections import SpareConnections
 from litefs_django._litefs.system import host_names, loopback
@@ -108,7 +107,7 @@ class Relay:
         self._identity = identity
         self._listening = identity.server_context()
         self._connecting = {protocol: identity.client_context(protocol) for protocol in (REPLICATION, RAFT, SPARE)}
-        self._litefs = litefs
+        self._litefs = LocalLiteFS(litefs, silence)
         self._control = control
         self._holds = holds
         self._serve_raft = serve_raft
@@ -134,7 +133,8 @@ class Relay:
                 f"Cannot listen on {host} port {port} ({error.strerror}): "
                 "RELAY_PORT is in use, or ADDRESS is not an address of this machine."
             ) from error
-        await asyncio.to_thread(host_names.resolve_in_advance, [_host_and_port(it)[0] for it in self._nodes.values()])
+        hosts = [_host_and_port(relay)[0] for relay in self._nodes.values()]
+        await asyncio.to_thread(host_names.resolve_in_advance, hosts)
         for node in self._nodes.keys() - {self._name}:
             listener = loopback.listen()
             self.addresses[node] = listener.getsockname()
@@ -155,7 +155,8 @@ class Relay:
 
         `holds` must return False for the node already, because LiteFS reconnects at once.
         """
-        for task in self._streams.get(node, ()):  # this node's NODES may lack a new node
+        # This node's NODES may lack a new node.
+        for task in self._streams.get(node, ()):
             task.cancel()
 
     async def connect_raft(self, node: str) -> Connection:
@@ -187,16 +188,19 @@ class Relay:
                 continue
             # As asyncio does for its own sockets. Without it small responses are delayed by 40 ms.
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            self._tasks.start(serve(accepted, address), is_vital=False)  # an error ends only this connection
+            # An error ends only this connection.
+            self._tasks.start(serve(accepted, address), is_vital=False)
 
     async def _serve_litefs(self, node: str, accepted: socket.socket, _: str) -> None:
         """Forward a connection of this node's LiteFS to `node`."""
         dial = self.spares.take if node in self.spares else self._dial
-        await self._serve_replication(node, await accept(accepted), partial(dial, node, REPLICATION))
+        asking = await accept(accepted)
+        await self._serve_replication(node, asking, partial(dial, node, REPLICATION))
 
     async def _serve_peer(self, accepted: socket.socket, address: str) -> None:
         """Serve a connection from another machine, once it has shown that it is a node."""
-        if not await self._is_known(accepted, address):
+        has_token = await self._wait_for_token(accepted, address)
+        if not has_token:
             accepted.close()
             return
         try:
@@ -204,7 +208,8 @@ class Relay:
                 accepted, ssl=self._listening, ssl_handshake_timeout=HANDSHAKE, ssl_shutdown_timeout=_LAST_DATA
             )
         except ConnectionResetError:
-            return  # the other node has just ended
+            # The other node has just ended.
+            return
         except OSError as error:
             self._warn("Refused a connection from %s: %s.", address, error)
             return
@@ -215,29 +220,33 @@ class Relay:
         try:
             protocol = await self._wait_for_protocol(peer)
             if protocol == REPLICATION:
-                await self._serve_replication(self._name, peer, lambda: connect(*self._litefs))
+                await self._serve_replication(self._name, peer, self._litefs.connect)
             elif protocol == RAFT:
-                await self._serve_raft(peer.node, *peer)
+                await self._serve_raft(peer.node, peer.reader, peer.writer)
             elif protocol in self._services:
                 await self._services[protocol](peer)
         except (OSError, ValueError, LookupError, TypeError, EOFError, asyncio.LimitOverrunError):
-            pass  # an invalid request, or the connection is lost
+            # The request is invalid, or the connection is lost.
+            pass
         finally:
             peer.cut()
 
     async def _wait_for_protocol(self, peer: Connection) -> str:
         if peer.protocol != SPARE:
             return peer.protocol or ""
-        set_tcp_options(peer.writer.get_extra_info("socket"))  # it may remain unused until the other machine fails
-        return (await peer.reader.readuntil(b"\n")).decode().strip()
+        # A spare connection may remain unused until the other machine fails.
+        set_tcp_options(peer.writer.get_extra_info("socket"))
+        line = await peer.reader.readuntil(b"\n")
+        return line.decode().strip()
 
-    async def _is_known(self, accepted: socket.socket, address: str) -> bool:
+    async def _wait_for_token(self, accepted: socket.socket, address: str) -> bool:
         """Return True if the client sends a valid token. Others get no buffer and no TLS handshake, which take time."""
         task: Any = asyncio.current_task()
         self._unverified[task] = None
         if len(self._unverified) > MAX_UNVERIFIED:
             oldest = next(iter(self._unverified))
-            del self._unverified[oldest]  # now, because the task ends later
+            # Remove it now, because the task ends later.
+            del self._unverified[oldest]
             oldest.cancel()
         try:
             async with asyncio.timeout(HANDSHAKE):
@@ -245,7 +254,8 @@ class Relay:
             first_message = accepted.recv(_FIRST_MESSAGE, socket.MSG_PEEK)
             if self._identity.is_known(first_message):
                 return True
-            if first_message:  # port scans and TCP health checks send nothing
+            # Port scans and TCP health checks send nothing.
+            if first_message:
                 self._warn("Refused a connection from %s. SECRET must be the same on all nodes.", address)
                 accepted.send(_ACCESS_DENIED)
         except (OSError, asyncio.CancelledError):
@@ -259,7 +269,7 @@ class Relay:
         async with asyncio.timeout(self._silence):
             head = await peer.reader.readuntil(b"\r\n\r\n")
         while head.startswith(b"GET /info HTTP/1.1\r\n") and b"\r\nConnection: keep-alive\r\n" in head:
-            peer.writer.write(await self._read_info())
+            peer.writer.write(await self._litefs.read_info())
             async with asyncio.timeout(_API_IDLE):
                 await peer.writer.drain()
                 head = await peer.reader.readuntil(b"\r\n\r\n")
@@ -268,28 +278,12 @@ class Relay:
             if request not in API_REQUESTS:
                 return
             # Drop the other headers. LiteFS accepts a bare line feed as a line end, so they could hide another request.
-            litefs = await self._request(request)
+            litefs = await self._litefs.request(request)
         try:
             async with asyncio.timeout(self._silence):
                 await self._pump(litefs.reader, peer.writer)
         finally:
             litefs.cut()
-
-    async def _read_info(self) -> bytes:
-        """Return LiteFS's response to GET /info, for a connection that stays open. Raise OSError or EOFError."""
-        async with asyncio.timeout(self._silence):
-            litefs = await self._request(b"GET /info")
-            try:
-                head = await litefs.reader.readuntil(b"\r\n\r\n")
-                return head.replace(b"\r\nConnection: close", b"") + await litefs.reader.read()
-            finally:
-                litefs.cut()
-
-    async def _request(self, request: bytes) -> Connection:
-        """Send a request to this node's LiteFS. Return the connection."""
-        litefs = await connect(*self._litefs)
-        litefs.writer.write(request + b" HTTP/1.1\r\nHost: litefs\r\nConnection: close\r\n\r\n")
-        return litefs
 
     async def _serve_control(self, peer: Connection) -> None:
         """Forward one of CONTROL_REQUESTS to the supervisor, which has its own timeouts."""
@@ -364,10 +358,12 @@ class Relay:
             # LiteFS reconnects at once. `cut` ends this sleep when another node gets the lease.
             await asyncio.sleep(_UNREACHABLE)
             return
-        observer = self._observe() if self._observe is not None and holder != self._name else None
-        if observer is not None:
+        observer = None
+        if self._observe is not None and holder != self._name:
+            observer = self._observe()
             asking.writer.transport.set_write_buffer_limits(_WINDOW)
         try:
+            # The lease may have changed while this node was connecting.
             if self._holds(holder):
                 await self._carry(holder, asking, answering, observer)
         finally:
@@ -397,34 +393,16 @@ class Relay:
         is_own: bool = False,
     ) -> None:
         """Forward data in one direction until its end, then close the other side. `is_own`: from this node's LiteFS."""
-        await pump(reader, writer, observer, partial(self._read_litefs, reader) if is_own else None)
+        read = partial(self._litefs.read_stream, reader) if is_own else None
+        await pump(reader, writer, observer, read)
         if observer is not None:
-            raise EOFError  # `_deliver_rest` ends the other direction
+            # `_deliver_rest` ends the other direction.
+            raise EOFError
         async with asyncio.timeout(self._silence):
-            if not writer.is_closing():  # after a second close(), abort() does nothing or fails
+            # After a second close(), abort() does nothing or fails.
+            if not writer.is_closing():
                 writer.close()
             await writer.wait_closed()
-
-    async def _read_litefs(self, reader: asyncio.StreamReader, size: int) -> bytes:
-        """Return the next data from this node's LiteFS. Raise TimeoutError if it hangs.
-
-        LiteFS sends data every 1.0 s, except before a large transaction: it first verifies the whole LTX file, which
-        takes 2 s per GB (http/server.go, streamLTX). Then it still answers other requests.
-        """
-        while True:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(self._silence / 2):
-                    return await reader.read(size)
-            try:
-                async with asyncio.timeout(self._silence / 2):
-                    litefs = await self._request(b"GET /info")
-                    try:
-                        await litefs.reader.readexactly(1)
-                    finally:
-                        litefs.cut()
-            except (OSError, EOFError):
-                async with asyncio.timeout(0):
-                    return await reader.read(size)  # data that arrived during the request
 
     def _warn(self, message: str, *args: object) -> None:
         """Log a warning, but the same one only every _WARNING_INTERVAL seconds, because clients keep retrying."""

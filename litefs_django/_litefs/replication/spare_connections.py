@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
 
 from litefs_django._litefs.replication.connection import Connection
 from litefs_django._litefs.system.async_tasks import BackgroundTasks
@@ -40,12 +39,13 @@ class SpareConnections:
 
     async def take(self, node: str, protocol: str) -> Connection:
         """Return a connection for this protocol, a new one if there is no spare one. Raise OSError."""
-        idle = self._find_open(node)
+        idle = self._prune(node)
         connection = idle.pop(0) if idle else await self._dial(node)
         connection.writer.write(f"{protocol}\n".encode())
         return connection
 
-    def _find_open(self, node: str) -> list[Connection]:
+    def _prune(self, node: str) -> list[Connection]:
+        """Drop the idle connections that are closed or not wanted. Return the list of the others."""
         idle = self._idle.get(node, [])
         for connection in idle.copy():
             if connection.writer.is_closing() or connection.reader.at_eof() or len(idle) > self._wanted[node]:
@@ -55,13 +55,16 @@ class SpareConnections:
 
     async def _refill(self, node: str) -> None:
         while True:
-            missing = self._wanted[node] - len(self._find_open(node))
+            idle = self._prune(node)
+            missing = self._wanted[node] - len(idle)
             results = await asyncio.gather(*(self._try_to_add(node) for _ in range(missing)))
             await asyncio.sleep(_INTERVAL if all(results) else _RETRY)
 
     async def _try_to_add(self, node: str) -> bool:
         idle = self._idle[node]
-        with suppress(OSError):
-            idle.append(await self._dial(node))
-            return True
-        return False
+        try:
+            connection = await self._dial(node)
+        except OSError:
+            return False
+        idle.append(connection)
+        return True

@@ -16,6 +16,21 @@ _DATA = 0  # type of a frame
 # LiteFS reads one response at a time. If it cancels one, the data in this direction does not show that.
 _MAX_BODIES = 4
 
+# The types of LiteFS's frames.
+_TRANSACTION = 1
+_READY = 2
+_END = 3
+_DELETED_DATABASE = 4
+_HANDOFF = 5
+_BACKED_UP = 6
+_HEARTBEAT = 7
+
+# The first bytes of an LTX file end with its last TXID. Its trailer begins with the database's checksum.
+_LTX_HEAD = 32
+_LAST_TXID = slice(24, 32)
+_LTX_TRAILER = 16
+_CHECKSUM = slice(0, 8)
+
 # Yields the number of bytes that it needs next.
 _Reader = Generator[int, bytes, None]
 
@@ -67,7 +82,8 @@ class StreamParser:
             if stream not in self._bodies:
                 self._bodies[stream] = _Body(self._observe())
                 if len(self._bodies) > _MAX_BODIES:
-                    del self._bodies[next(iter(self._bodies))]
+                    oldest = next(iter(self._bodies))
+                    del self._bodies[oldest]
             self._body = self._bodies[stream]
         header.clear()
 
@@ -82,7 +98,8 @@ class _Body:
         self._needs = next(self._reader)
 
     def feed(self, data: bytes) -> None:
-        buffer, at = self._buffer, 0
+        buffer = self._buffer
+        at = 0
         buffer += data
         while self._reader is not None and len(buffer) - at >= self._needs:
             part = bytes(buffer[at : at + self._needs])
@@ -97,33 +114,40 @@ class _Body:
             del buffer[:at]
 
     def _read(self) -> _Reader:
+        """Parse LiteFS's frames. `yield N` reads N bytes. A text follows its length, which has four bytes."""
         while True:
-            match int.from_bytes((yield 4)):
-                case 1:  # a transaction
-                    yield 8
-                    name = (yield int.from_bytes((yield 4))).decode()
-                    yield from self._read_transaction(name)
-                case 2:  # ready
-                    self._observer.on_ready()
-                case 3:  # the end
-                    pass
-                case 4 | 5:  # a deleted database, or the lease for this node
-                    yield int.from_bytes((yield 4))
-                case 6:  # the transactions that LiteFS has backed up
-                    yield 8
-                    yield int.from_bytes((yield 4))
-                case 7:  # a heartbeat
-                    yield 8
-                case _:
-                    return
+            frame_type = int.from_bytes((yield 4))
+            if frame_type == _TRANSACTION:
+                yield 8
+                length = int.from_bytes((yield 4))
+                name = yield length
+                yield from self._read_transaction(name.decode())
+            elif frame_type == _READY:
+                self._observer.on_ready()
+            elif frame_type in (_DELETED_DATABASE, _HANDOFF):
+                yield from self._skip_text()
+            elif frame_type == _BACKED_UP:
+                yield 8
+                yield from self._skip_text()
+            elif frame_type == _HEARTBEAT:
+                yield 8
+            elif frame_type != _END:
+                return
+
+    def _skip_text(self) -> _Reader:
+        length = int.from_bytes((yield 4))
+        yield length
 
     def _read_transaction(self, database: str) -> _Reader:
-        head = tail = b""
+        """Read the chunks of an LTX file, and keep only its first and last bytes. An empty chunk ends the file."""
+        head = b""
+        tail = b""
         while size := int.from_bytes((yield 2)):
             part = yield size
-            tail = (tail + part[-16:])[-16:]
-            if len(head) < 32:
-                head = (head + part)[:32]
-                if len(head) == 32:
-                    self._observer.on_begin(database, int.from_bytes(head[24:]))
-        self._observer.on_transaction(database, Position(int.from_bytes(head[24:]), tail[:8].hex()))
+            tail = (tail + part[-_LTX_TRAILER:])[-_LTX_TRAILER:]
+            if len(head) < _LTX_HEAD:
+                head = (head + part)[:_LTX_HEAD]
+                if len(head) == _LTX_HEAD:
+                    self._observer.on_begin(database, int.from_bytes(head[_LAST_TXID]))
+        position = Position(int.from_bytes(head[_LAST_TXID]), tail[_CHECKSUM].hex())
+        self._observer.on_transaction(database, position)

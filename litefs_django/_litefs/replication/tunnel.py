@@ -27,7 +27,8 @@ _LINGER = 30.0
 # Seconds until the next attempt to accept a connection.
 _RETRY = 0.1
 # The first byte from the primary's node.
-_CONNECTED, _FAILED = b"+", b"-"
+_CONNECTED = b"+"
+_FAILED = b"-"
 
 
 class TunnelEntrance:
@@ -69,12 +70,16 @@ class TunnelEntrance:
             return
 
         def accept_all() -> None:
-            with suppress(BlockingIOError):
-                while True:
-                    self._tasks.start(self._serve(node, listener.accept()[0], own_token), is_vital=False)
+            while True:
+                try:
+                    accepted, _ = listener.accept()
+                except BlockingIOError:
+                    return
+                self._tasks.start(self._serve(node, accepted, own_token), is_vital=False)
 
         with listener:
-            listener.listen(socket.SOMAXCONN)  # after a failover, all waiting requests come at once
+            # After a failover, all waiting requests come at once.
+            listener.listen(socket.SOMAXCONN)
             listener.setblocking(False)
             try:
                 while True:
@@ -84,7 +89,8 @@ class TunnelEntrance:
                     except OSError:
                         await asyncio.sleep(_RETRY)
             finally:
-                with suppress(OSError):  # clients that are connected may have sent their requests
+                # Clients that are connected may have sent their requests.
+                with suppress(OSError):
                     accept_all()
 
     async def _serve(self, node: str, accepted: socket.socket, own_token: str) -> None:
@@ -98,7 +104,8 @@ class TunnelEntrance:
                 return
             try:
                 # A server may read slowly, so the connection cannot keep the relay's short timeout.
-                set_tcp_options(tcp := relay.writer.get_extra_info("socket"))
+                tcp = relay.writer.get_extra_info("socket")
+                set_tcp_options(tcp)
                 tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
                 await _carry(client, relay, self._respond(client, relay, own_token))
             finally:
@@ -109,9 +116,11 @@ class TunnelEntrance:
             client.cut()
 
     async def _respond(self, client: Connection, relay: Connection, own_token: str) -> None:
-        if await relay.reader.read(1) == _FAILED:
+        first_byte = await relay.reader.read(1)
+        if first_byte == _FAILED:
             client.writer.write(_not_sent(own_token))
-            await asyncio.sleep(_LINGER)  # until the client closes the connection
+            # `_carry` cancels this sleep when the client closes the connection.
+            await asyncio.sleep(_LINGER)
         else:
             await _pump_response(relay, client)
 
@@ -165,7 +174,8 @@ async def _carry(client: Connection, server: Connection, respond: Awaitable[None
 
 async def _pump_request(client: Connection, server: Connection) -> None:
     while chunk := await client.reader.read(CHUNK):
-        if not server.writer.is_closing():  # a server can respond and close before it has read everything
+        # A server can respond and close before it has read everything.
+        if not server.writer.is_closing():
             server.writer.write(chunk)
             with suppress(OSError):
                 await server.writer.drain()
@@ -178,4 +188,5 @@ async def _pump_response(server: Connection, client: Connection) -> None:
         await client.writer.drain()
     if not client.writer.is_closing():
         client.writer.close()
-    await client.writer.wait_closed()  # for as long as a visitor needs to read the rest
+    # There is no timeout: a visitor may need long to read the rest.
+    await client.writer.wait_closed()

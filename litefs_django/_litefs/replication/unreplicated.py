@@ -16,7 +16,6 @@ import re
 import shutil
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -58,8 +57,13 @@ class UnreplicatedTransactions:
 
     def __str__(self) -> str:
         number = "1 transaction" if self.count == 1 else f"{self.count} transactions"
-        began, ended = (time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(at)) for at in (self.first_at, self.last_at))
+        began = _format_time(self.first_at)
+        ended = _format_time(self.last_at)
         return f"{number} of {self.database} (TXID {self.first:x} to {self.last:x}, {began} to {ended} UTC)"
+
+
+def _format_time(unix_time: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(unix_time))
 
 
 def last_shared_txids(
@@ -76,8 +80,11 @@ def last_shared_txids(
     for database, ltx in files.items():
         if not ltx.last:
             continue
-        lowest = None if own_start is None else own_start[database].txid if database in own_start else 0
-        shared = _last_shared_txid(ltx, [start[database] for start in later_starts if database in start], lowest)
+        lowest = None
+        if own_start is not None:
+            lowest = own_start[database].txid if database in own_start else 0
+        starts = [start[database] for start in later_starts if database in start]
+        shared = _last_shared_txid(ltx, starts, lowest)
         last_shared_txid = lowest if shared is None else shared
         if last_shared_txid is not None:
             found[database] = last_shared_txid
@@ -108,14 +115,16 @@ def save(data_path: Path, files: Mapping[str, LtxFiles], last_shared_txids: Mapp
     for database, last_shared_txid in last_shared_txids.items():
         directory = data_path / DIRECTORY / database
         above = list(files[database].above(last_shared_txid))
-        if above:
-            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if not above:
+            continue
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         links = [directory / f"{ltx.stem}.{ltx.stat().st_mtime_ns:x}.ltx" for ltx in above]
         for ltx, link in zip(above, links, strict=True):
             _link(ltx, link)
-        for changed in (directory, directory.parent, data_path) if above else ():
+        for changed in (directory, directory.parent, data_path):
             sync(changed)
-        saved += links[:1]
+        # `above` begins with the newest file.
+        saved.append(links[0])
     return saved
 
 
@@ -140,7 +149,8 @@ def copy_database(data_path: Path, last: Path, is_canceled: Callable[[], bool]) 
     if exists(target):
         return
     with (data_path / "dbs" / last.parent.name / "database").open("rb") as database:
-        size, free = os.fstat(database.fileno()).st_size, free_space(data_path)
+        size = os.fstat(database.fileno()).st_size
+        free = free_space(data_path)
         # LiteFS needs as much again for the new primary's database.
         if free is not None and free < 2 * size:
             raise OSError(errno.ENOSPC, f"{2 * size / 1e6:,.1f} MB needed, {free / 1e6:,.1f} MB free")
@@ -167,18 +177,24 @@ def delete_replicated(data_path: Path, databases: Collection[str]) -> None:
         replicated: dict[int, str | None] = {}  # checksums by TXID, from the saved files that follow
         for file in saved:
             first, last = txids(file.name)
-            history = _read(checksum, ltx.ending(last)) or _read(checksum_before, ltx.beginning(last + 1))
-            if _read(checksum, file) == (history or replicated.get(last, "")):
+            in_cluster = (
+                _read(checksum, ltx.ending(last))
+                or _read(checksum_before, ltx.beginning(last + 1))
+                or replicated.get(last, "")
+            )
+            if _read(checksum, file) == in_cluster:
                 replicated[first - 1] = _read(checksum_before, file)
                 _delete(file)
 
 
 def _read(part: Callable[[Path], str], file: Path | None) -> str | None:
     """Return this part of the file; None if the file is missing or incomplete."""
-    if file is not None:
-        with suppress(OSError):
-            return part(file)
-    return None
+    if file is None:
+        return None
+    try:
+        return part(file)
+    except OSError:
+        return None
 
 
 def saved_databases(data_path: Path) -> set[str]:
@@ -187,9 +203,10 @@ def saved_databases(data_path: Path) -> set[str]:
 
 def find(data_path: Path) -> list[UnreplicatedTransactions]:
     """Return the saved transactions; none if this user may not read the directory."""
-    with suppress(OSError):
+    try:
         return [_summary(files) for files in _histories(data_path)]
-    return []
+    except OSError:
+        return []
 
 
 def dismiss(data_path: Path) -> list[UnreplicatedTransactions]:
@@ -240,4 +257,7 @@ def _saved_files(data_path: Path, database: str | None = None) -> Iterator[Path]
     """Yield the saved files of one database, or of all."""
     directory = data_path / DIRECTORY
     directories = directory.glob("*/") if database is None else [directory / database]
-    return (file for each in directories for file in each.glob("*.ltx") if _SAVED_NAME.fullmatch(file.name))
+    for each in directories:
+        for file in each.glob("*.ltx"):
+            if _SAVED_NAME.fullmatch(file.name):
+                yield file

@@ -43,6 +43,7 @@ VERSION = 1
 # Seconds between two attempts, at first and at most.
 _RETRY = 0.1
 _MAX_RETRY = 1.0
+_ANSWER_TIMEOUT = 1.0
 
 
 class UnreplicatedSaver:
@@ -112,20 +113,9 @@ class UnreplicatedSaver:
 
     async def _follow(self, lease: HeldLease, starts: tuple[StartPositions, ...]) -> None:
         """Save what may be unreplicated, allow replication, and compare afterwards."""
-        await self._is_litefs_waiting.wait()  # until then, it may still apply transactions of the last primary
-        pause, logged = _RETRY, ""
-        while True:
-            try:
-                saved = await self._on_disk(self._save, lease, starts)
-                break
-            except (OSError, ValueError, LookupError, TypeError) as error:
-                if str(error) != logged:
-                    logged = str(error)
-                    logger.error(
-                        "Replication from %s is blocked: cannot save unreplicated transactions: %s", lease.node, error
-                    )
-                await asyncio.sleep(pause)
-                pause = min(2 * pause, _MAX_RETRY)
+        # Until LiteFS waits, it may still apply transactions of the last primary.
+        await self._is_litefs_waiting.wait()
+        saved = await self._save_until_done(lease, starts)
         if saved:
             await self._on_disk(self._copy_databases, saved, lease.grant)
         needs_comparison = await self._on_disk(self._finish, lease)
@@ -135,6 +125,22 @@ class UnreplicatedSaver:
         if needs_comparison:
             await self._compare(lease.node)
         self._publish_history(lease.grant)
+
+    async def _save_until_done(self, lease: HeldLease, starts: tuple[StartPositions, ...]) -> list[Path]:
+        """Repeat `_save` until it succeeds: replication would delete the transactions."""
+        pause = _RETRY
+        logged = ""
+        while True:
+            try:
+                return await self._on_disk(self._save, lease, starts)
+            except (OSError, ValueError, LookupError, TypeError) as error:
+                if str(error) != logged:
+                    logged = str(error)
+                    logger.error(
+                        "Replication from %s is blocked: cannot save unreplicated transactions: %s", lease.node, error
+                    )
+                await asyncio.sleep(pause)
+                pause = min(2 * pause, _MAX_RETRY)
 
     def _on_disk(self, work: Callable[..., T], *args: Any) -> asyncio.Future[T]:
         return asyncio.get_running_loop().run_in_executor(self._disk, work, *args)
@@ -177,7 +183,8 @@ class UnreplicatedSaver:
     def _finish(self, lease: HeldLease) -> bool:
         """Store which grant this node follows. Return True if there are files to compare with the cluster's."""
         if self._read_followed() != _as_followed(lease):
-            with suppress(OSError):  # the only effect is that the next start compares more files
+            # If this fails, the next start only compares more files.
+            with suppress(OSError):
                 write_atomically(self._followed, json.dumps(_as_followed(lease)))
         return exists(self._own_start) or self.is_incomplete() or bool(unreplicated.saved_databases(self._data_path))
 
@@ -215,7 +222,8 @@ class UnreplicatedSaver:
             self._incomplete.unlink(missing_ok=True)
         except OSError as error:
             logger.error("Cannot compare the saved transactions with the cluster's: %s", error)
-        logged, self._logged = self._logged, await self._on_disk(unreplicated.find, self._data_path)
+        logged = self._logged
+        self._logged = await self._on_disk(unreplicated.find, self._data_path)
         for found in self._logged:
             if found not in logged:
                 logger.error("Unreplicated: %s. Run manage.py litefs_status on this node.", found)
@@ -226,11 +234,13 @@ class UnreplicatedSaver:
         `targets` are positions of the holder that were not behind this node's at the same time. Once this node's own
         history contains its target, everything up to there is the same as on the holder.
         """
-        own, theirs = self._nodes.client(self._name, 1.0), self._nodes.client(holder, 1.0)
+        own = self._nodes.client(self._name, _ANSWER_TIMEOUT)
+        theirs = self._nodes.client(holder, _ANSWER_TIMEOUT)
         try:
             if own.info().primary != holder:
                 return False
-            here, there = own.positions(), theirs.positions()
+            here = own.positions()
+            there = theirs.positions()
             for name in there.keys() - copies:
                 txid = here[name].txid if name in here else 0
                 if name in targets and targets[name].txid > txid:
