@@ -15,4 +15,5 @@ if __name__ == "__main__":
     config = SupervisorConfig.read(Path(sys.argv[1]))
     output = Output(config.name, is_verbose="--verbose" in sys.argv[2:])
     logging.basicConfig(level=logging.INFO, handlers=[output.log_handler])
-    sys.exit((Supervisor(config, output) if config.litefs else WitnessSupervisor(config, output)).run())
+    supervisor = Supervisor(config, output) if config.litefs else WitnessSupervisor(config, output)
+    sys.exit(supervisor.run())

@@ -34,21 +34,29 @@ class CommitLocks:
         out of file descriptors or threads.
         """
         deadline = time.monotonic() + timeout
-        missing, errors = [], []
+        missing = []
+        errors = []
         with self._lock:
-            self._is_permanent = self._is_permanent or permanently
+            if permanently:
+                self._is_permanent = True
             for name in self._names():
                 try:
-                    if name not in self._commit_locks:
-                        self._commit_locks[name] = FileLock(commit_lock_path(self._run_path, name))
-                    commit_lock = self._commit_locks[name]
-                    if not commit_lock.is_held and not commit_lock.acquire(max(0.0, deadline - time.monotonic())):
+                    is_held = self._take_one(name, deadline)
+                    if not is_held:
                         missing.append(name)
                 except (OSError, RuntimeError) as error:
                     errors.append(error)
         if errors:
             raise errors[0]
         return missing
+
+    def _take_one(self, name: str, deadline: float) -> bool:
+        if name not in self._commit_locks:
+            self._commit_locks[name] = FileLock(commit_lock_path(self._run_path, name))
+        commit_lock = self._commit_locks[name]
+        if commit_lock.is_held:
+            return True
+        return commit_lock.acquire(max(0.0, deadline - time.monotonic()))
 
     def _names(self) -> Iterator[str]:
         """Yield all databases. The others are listed only after the caller has dealt with ADDED_DATABASES."""
@@ -69,21 +77,28 @@ class CommitLocks:
         try:
             for name in self._names():
                 if name not in self._commit_locks or not self._commit_locks[name].is_held:
-                    for path in (writer_lock_path(self._run_path, name), commit_lock_path(self._run_path, name)):
-                        new = path.with_name(f".{path.name}.{os.getpid()}")
-                        new.touch(mode=0o644)
-                        new.chmod(0o644)
-                        new.rename(path)
+                    _replace_file(writer_lock_path(self._run_path, name))
+                    _replace_file(commit_lock_path(self._run_path, name))
         finally:
             self._lock.release()
         return True
 
     def release(self) -> None:
         with self._lock:
-            for name in () if self._is_permanent else list(self._commit_locks):
+            if self._is_permanent:
+                return
+            for name in list(self._commit_locks):
                 self._commit_locks[name].release()
                 if name not in self._configured:
                     self._commit_locks.pop(name).close()
+
+
+def _replace_file(path: Path) -> None:
+    new = path.with_name(f".{path.name}.{os.getpid()}")
+    new.touch(mode=0o644)
+    # The umask limits the mode that `touch` sets.
+    new.chmod(0o644)
+    new.rename(path)
 
 
 def _create_locks(run_path: Path, database: str) -> FileLock:

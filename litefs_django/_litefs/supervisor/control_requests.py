@@ -85,19 +85,26 @@ class ControlRequests:
         return handlers
 
     def _status_json(self, request: Mapping[str, Any], report: ProgressCallback) -> dict[str, Any]:
-        return self._status().as_json() | {"lease": self.litefs.lease and self.litefs.lease.status_json()}
+        lease = self.litefs.lease
+        content = self._status().as_json()
+        content["lease"] = lease.status_json() if lease else None
+        return content
 
     def _status(self) -> SupervisorStatus:
-        config, mount, application = self.config, self.litefs.mount_report, self.app.application
-        has_no_disk = bool(self.health.disk.problem)  # reading it could hang
+        config = self.config
+        mount = self.litefs.mount_report
+        application = self.app.application
+        # Reading a disk that fails could hang.
+        has_no_disk = bool(self.health.disk.problem)
         positions: Mapping[str, Position] = {}
+        # The status is also needed while LiteFS is down.
         with suppress(LiteFSApiError):
             positions = config.peers.client(config.name, _ANSWER_TIMEOUT).positions()
         return SupervisorStatus(
             node=config.name,
             serves=mount.is_up,
             synced=mount.is_synced,
-            role="primary" if mount.is_primary else "replica" if mount.is_up else None,
+            role=mount.role,
             primary=config.name if mount.is_primary else mount.primary,
             is_chosen=self.cycle.chosen_at is not None,
             hands_over_in=self.cycle.waits,
@@ -141,7 +148,8 @@ class ControlRequests:
             logger.info(text)
             report(text)
 
-        name, is_automatic = str(request.get("node")), bool(request.get("automatic"))
+        name = str(request.get("node"))
+        is_automatic = bool(request.get("automatic"))
         is_forwarded = bool(request.get("forwarded"))
         try:
             catch_up = float(request.get("catch_up", CATCH_UP_TIMEOUT))
@@ -171,12 +179,17 @@ class ControlRequests:
         try:
             ask_node(self.config.peers, name, "keep_role", timeout=2 * _REPORT_INTERVAL)
         except SupervisorError:
+            # 3248435 and older do not support this request.
             report(f"{name} did not confirm that it will keep the role. Unless it runs an earlier version, try again.")
 
     def _check(self, request: Mapping[str, Any], report: ProgressCallback) -> bool:
         """Check the databases now. Return True if one is damaged."""
         checking = run_in_thread(self.health.check_databases)
-        while not wait([checking], _REPORT_INTERVAL).done and not self.health.disk.problem:
+        while True:
+            wait([checking], _REPORT_INTERVAL)
+            # With a disk that hangs, the check would never end.
+            if checking.done() or self.health.disk.problem:
+                break
             report(f"waiting for {self.config.name} to check its databases")
         return self.litefs.repair.is_damaged
 

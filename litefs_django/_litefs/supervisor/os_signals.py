@@ -8,8 +8,10 @@ import signal
 from contextlib import suppress
 from types import FrameType
 
+STOP = {signal.SIGTERM, signal.SIGINT}
 # A closed terminal sends SIGHUP. Without a terminal, SIGHUP tells application servers to reload.
-STOP = {signal.SIGTERM, signal.SIGINT} | ({signal.SIGHUP} if os.isatty(0) else set())
+if os.isatty(0):
+    STOP.add(signal.SIGHUP)
 
 # Application servers use these to reload, reopen logs, and change the number of workers.
 FORWARDED = {

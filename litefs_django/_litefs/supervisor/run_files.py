@@ -36,17 +36,22 @@ class RunFiles:
         self._inodes = {path: _inode(path) for path in self._in_use}
         self._copies: dict[Path, tuple[os.stat_result, bytes | None]] = {}
         for path in (run_path, *run_path.glob("[!.]*"), *run_path.glob("bin/*")):
-            with suppress(FileNotFoundError, PermissionError):  # not the node's own
-                found = path.stat()
-                if stat.S_ISDIR(found.st_mode):
-                    self._copies[path] = found, None
-                elif stat.S_ISREG(found.st_mode) and found.st_size < _MAX_SIZE and path not in self._in_use:
-                    self._copies[path] = found, path.read_bytes()
-        self._copies.pop(run_path / status_file.NAME, None)  # the backup process writes it again
+            # A file that vanishes or cannot be read is not the node's own.
+            with suppress(FileNotFoundError, PermissionError):
+                self._keep_copy(path)
+        # The backup process writes this file again.
+        self._copies.pop(run_path / status_file.NAME, None)
         self._directories = {str(path.parent) for path in self._copies if path != run_path} | {str(run_path)}
         self._versions: list[tuple[int, int] | None] = []
         self._changed_at = 0.0
         self._is_settled = False
+
+    def _keep_copy(self, path: Path) -> None:
+        found = path.stat()
+        if stat.S_ISDIR(found.st_mode):
+            self._copies[path] = (found, None)
+        elif stat.S_ISREG(found.st_mode) and found.st_size < _MAX_SIZE and path not in self._in_use:
+            self._copies[path] = (found, path.read_bytes())
 
     def add_in_use(self, path: Path, create: Callable[[], None]) -> None:
         self._in_use[path] = create
@@ -71,7 +76,7 @@ class RunFiles:
         return [Rule.NODE_FAULT.problem(error, fix=hint)] if error else []
 
     def _restore(self) -> None:
-        """Removing or replacing a file changes its directory, so most calls need not look at the files."""
+        # Removing or replacing a file changes its directory, so most calls need not look at the files.
         versions = [_version(directory) for directory in self._directories]
         now = time.monotonic()
         if versions != self._versions:
@@ -111,9 +116,10 @@ def _version(directory: str) -> tuple[int, int] | None:
 
 
 def _inode(path: Path) -> int | None:
-    with suppress(FileNotFoundError):
+    try:
         return path.stat().st_ino
-    return None
+    except FileNotFoundError:
+        return None
 
 
 def _create(path: Path, like: os.stat_result, content: bytes | None) -> None:

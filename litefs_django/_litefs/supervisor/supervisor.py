@@ -64,20 +64,18 @@ class Supervisor:
         self._signals = SignalQueue()
         self._output = output
         wake = self._signals.wake
-        self._children = children = ProcessManager(self._output)
+        children = ProcessManager(self._output)
+        self._children = children
         self._node_file = NodeFileWriter(config.run_path, config.litefs_address)
         commit_locks = CommitLocks(config.run_path, config.databases)
         self._lease = LeaseProcess(config.lease, children, self._node_file, wake) if config.lease else None
         self._litefs = LiteFSProcess(config, children, self._node_file, commit_locks, wake, self._lease)
         if config.lease is None and config.others:
-            url, client = config.urls[config.name], config.peers.client(config.name, 1.0)
+            # Without Raft, there is no lease process that reports the transactions which wait for readers.
+            url = config.urls[config.name]
+            client = config.peers.client(config.name, timeout=1.0)
             PendingTransactions(self._node_file.set_waiting_since, url, self._primary_url, client.positions)
-        self._fence: Fence | None = None
-        if lease := config.lease or config.consul:
-            own_locks = CommitLocks(config.run_path, config.databases)
-            self._fence = Fence(lease.ttl, own_locks, self._node_file, self._litefs).start()
-        if config.consul:
-            ConsulLease(config.consul, config.name, self._node_file, self._litefs).start()
+        self._fence = self._start_fence()
         self._backup = RestartedProcess("backup", config.backup, children, signal.SIGTERM) if config.backup else None
         self._app = ApplicationProcess(config, children, self._litefs)
         ReadinessWatch(config, self._lease, self._app)
@@ -116,7 +114,21 @@ class Supervisor:
             part.start()
         self._run_primary_commands = False
         self._shortage = ""  # the error that `_tick` has logged last
-        self._keep_litefs_running = self._keep_lease_running = True
+        self._keep_litefs_running = True
+        self._keep_lease_running = True
+
+    def _start_fence(self) -> Fence | None:
+        """Start to watch the lease. Return None with a fixed primary, which has none."""
+        config = self._config
+        lease = config.lease or config.consul
+        if lease is None:
+            return None
+        # With shared locks, the end of a switchover would release those that the fence holds.
+        own_locks = CommitLocks(config.run_path, config.databases)
+        fence = Fence(lease.ttl, own_locks, self._node_file, self._litefs).start()
+        if config.consul:
+            ConsulLease(config.consul, config.name, self._node_file, self._litefs).start()
+        return fence
 
     def _primary_url(self) -> str | None:
         return self._config.urls.get(self._litefs.mount_report.primary or "")
@@ -185,7 +197,8 @@ class Supervisor:
         except LiteFSError as error:
             logger.error(str(error))
             code = 1
-        except Exception:  # even a bug must not leave a mount and an application behind
+        except Exception:
+            # Even a bug must not leave a mount and an application behind.
             logger.exception("internal error, shutting down")
             code = 1
         yield from self._stop(f"litefs_run failed with exit code {code}" if code else "")
@@ -234,7 +247,8 @@ class Supervisor:
 
     def _forward(self, number: int) -> None:
         """Forward a signal to the server. After SIGHUP, the `--on-primary` commands also load the new code."""
-        if (server := self._app.application) is None:
+        server = self._app.application
+        if server is None:
             return
         self._app.signalled_at = time.monotonic()
         server.send_signal(number)
@@ -259,7 +273,8 @@ class Supervisor:
             self._ensure_running()
         except SupervisorError as error:
             interruption = None if self._switchovers.is_stopping else error
-        except (OSError, RuntimeError) as error:  # out of descriptors, memory or threads: the next pass retries
+        except (OSError, RuntimeError) as error:
+            # The process is out of descriptors, memory or threads. The next pass retries.
             if str(error) != self._shortage:
                 self._shortage = str(error)
                 logger.error("cannot check the processes, retrying: %s", error)

@@ -99,5 +99,8 @@ class SupervisorConfig(ConfigFile):
 
     def set_inheritable(self, is_inheritable: bool) -> None:
         """Set whether new processes inherit the directory locks and the lease process's socket."""
-        for descriptor in (*self.directory_locks, *((self.lease.listener,) if self.lease else ())):
+        descriptors = list(self.directory_locks)
+        if self.lease:
+            descriptors.append(self.lease.listener)
+        for descriptor in descriptors:
             os.set_inheritable(descriptor, is_inheritable)

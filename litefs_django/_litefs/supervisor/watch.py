@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Generic, Self, TypeVar
 
 from litefs_django._litefs.health.deploy_commands import (
@@ -63,14 +62,18 @@ class Probe(Watch, Generic[T]):
         self.interval = interval
         self._ask = ask
         self._on_result = on_result
-        self._current: tuple[object, list[T]] = None, []
+        # The occasion, and a list with at most one result. A call that ends after the occasion has changed puts its
+        # result into the old list, which nobody reads.
+        self._current: tuple[object, list[T]] = (None, [])
 
     def result(self, occasion: object) -> T | None:
         """Return the last result since `occasion` got this value, or None. A false value ends the calls."""
-        if occasion != self._current[0]:
-            self._current = occasion, []
+        last_occasion, results = self._current
+        if occasion != last_occasion:
+            results = []
+            self._current = (occasion, results)
             self.wake()
-        return next(iter(self._current[1]), None)
+        return results[0] if results else None
 
     def check(self) -> None:
         occasion, results = self._current
@@ -92,6 +95,9 @@ def restart_dead_watches() -> None:
     """Call this regularly, in the thread that stops the watches. A dead watch would look like a healthy node."""
     for watch, loop in _running.copy().items():
         if not loop.is_alive():
-            with suppress(RuntimeError):  # out of threads: the next call tries again
+            try:
                 watch.start()
-                logger.error("thread %s has died, restarted it", watch.name)
+            except RuntimeError:
+                # The process is out of threads. The next call tries again.
+                continue
+            logger.error("thread %s has died, restarted it", watch.name)

@@ -70,7 +70,10 @@ class WitnessSupervisor:
         logger.info("%s is a witness", self._name)
         code = 0
         try:
-            while not STOP.intersection(self._signals.wait(HEARTBEAT)):
+            while True:
+                received = self._signals.wait(HEARTBEAT)
+                if STOP.intersection(received):
+                    break
                 self._beat()
                 self._run_files.restore()
                 self._lease.ensure_running()

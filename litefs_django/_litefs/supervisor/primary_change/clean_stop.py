@@ -6,7 +6,6 @@ import logging
 import time
 from collections.abc import Callable, Generator, Mapping, Sequence
 from concurrent.futures import Future, as_completed
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -27,9 +26,11 @@ LITEFS_TIME = 2.0  # seconds of STOP_TIMEOUT for `stop_litefs`
 _LEAVE_TIME = 1.0  # seconds for LiteFS to hand over its lease
 # Seconds for requests that other nodes have forwarded to this node before it lost the primary role.
 _LAST_REQUESTS = 0.5
-_MIN_COMMIT_TIMEOUT, _MAX_COMMIT_TIMEOUT = 0.5, 1.5
+_MIN_COMMIT_TIMEOUT = 0.5
+_MAX_COMMIT_TIMEOUT = 1.5
 _MIN_REPLICATION_TIMEOUT = 1.0
 _ANSWER_TIMEOUT = 1.0
+_POLL_INTERVAL = 0.01
 _EXIT_TIME = 0.5  # seconds of LITEFS_TIME for LiteFS to exit
 
 
@@ -57,7 +58,8 @@ class CleanStop:
         if self.litefs.mount_report.is_up:
             yield from self._block_commits(deadline - _MIN_REPLICATION_TIMEOUT - _EXIT_TIME)
         if self.litefs.mount_report.is_primary and self.config.others:
-            yield from self._replicate(max(_MIN_REPLICATION_TIMEOUT, deadline - _EXIT_TIME - time.monotonic()))
+            time_left = deadline - _EXIT_TIME - time.monotonic()
+            yield from self._replicate(max(_MIN_REPLICATION_TIMEOUT, time_left))
         yield from self.litefs.stop()
 
     def _block_commits(self, deadline: float) -> Generator[str, None, None]:
@@ -65,7 +67,8 @@ class CleanStop:
         timeout = min(max(_MIN_COMMIT_TIMEOUT, deadline - time.monotonic()), _MAX_COMMIT_TIMEOUT)
 
         def take() -> None:
-            if missing := self.commit_locks.take(timeout, permanently=True):
+            missing = self.commit_locks.take(timeout, permanently=True)
+            if missing:
                 logger.warning("timed out waiting for a commit: %s", ", ".join(missing))
 
         yield from self._wait_for(take, timeout + HEARTBEAT, "waiting for commits in flight")
@@ -102,14 +105,20 @@ def _wait_until_replicated(
     deadline = time.monotonic() + timeout
 
     def has_all(name: str) -> bool:
-        with suppress(LiteFSApiError):
-            while (left := deadline - time.monotonic()) > 0:
-                if positions.items() <= peers.client(name, min(left, _ANSWER_TIMEOUT)).positions().items():
-                    return True
-                time.sleep(0.01)
-        return False
+        while True:
+            left = deadline - time.monotonic()
+            if left <= 0:
+                return False
+            try:
+                theirs = peers.client(name, min(left, _ANSWER_TIMEOUT)).positions()
+            except LiteFSApiError:
+                return False
+            if positions.items() <= theirs.items():
+                return True
+            time.sleep(_POLL_INTERVAL)
 
     futures = [run_in_thread(partial(has_all, name)) for name in names]
-    with suppress(TimeoutError):
+    try:
         return any(future.result() for future in as_completed(futures, timeout))
-    return False
+    except TimeoutError:
+        return False

@@ -6,7 +6,6 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
@@ -53,11 +52,12 @@ class SwitchoverCoordinator:
         Wait up to `catch_up` seconds for a node that lags. If another node is the primary, forward the request to its
         supervisor (Raft only), with `is_automatic` False if an admin has chosen the node.
         """
-        this, names = self._config.name, self._config.peers.urls
+        this = self._config.name
+        names = self._config.peers.urls
         if name not in names:
             raise SupervisorError(f'{name!r} is not one of LITEFS["NODES"]: {", ".join(sorted(names))}.')
         primary = self._find_primary()
-        if primary == name and (info := self._config.peers.find_info(name, _ANSWER_TIMEOUT)) and info.is_primary:
+        if primary == name and self._confirms_primary_role(name):
             return f"{name} is already the primary."
         if not self._config.is_elected:
             raise SupervisorError(HOW_TO_CHANGE_FIXED_PRIMARY.format(primary=primary or "the primary", name=name))
@@ -69,37 +69,54 @@ class SwitchoverCoordinator:
             return ask_primary(self._config.peers, primary, name, report, catch_up, is_automatic=is_automatic)
         if self.is_stopping:
             raise SupervisorError(f"{this} is stopping.")
-        if (lease := self.lease_status()) and name not in lease.members:
+        lease = self.lease_status()
+        if lease is not None and name not in lease.members:
             raise SupervisorError(f"{name} is not a member. Run first: manage.py litefs_members --add {name}")
         if defects := self._find_obstacles(name, report, migrates=is_automatic):
             raise SupervisorError(f"{defects.describe(name)}. litefs_status has details. {this} is still the primary.")
         return self.switch_over(name, report, catch_up)
 
+    def _confirms_primary_role(self, name: str) -> bool:
+        info = self._config.peers.find_info(name, _ANSWER_TIMEOUT)
+        return info is not None and info.is_primary
+
     def _find_obstacles(self, name: str, report: Callable[[str], None], *, migrates: bool) -> Defect:
-        """First let the node check its databases: as the primary, it could replicate their damage."""
+        """Return the defects that keep a node from the role. Raise SupervisorError if its LiteFS does not answer."""
+        timeouts = SwitchoverTimeouts().at_distance(self._distance(name))
         try:
-            self._config.peers.client(name, SwitchoverTimeouts().at_distance(self._distance(name)).answer).info()
+            self._config.peers.client(name, timeouts.answer).info()
         except LiteFSApiError as error:
             raise SupervisorError(f"{error} {self._config.name} is still the primary.") from error
-        with suppress(SupervisorError):  # it has an older version
-            if self._config.has_relay and ask_node(self._config.peers, name, "check", report, timeout=_REQUEST_TIMEOUT):
-                return Defect.DAMAGED
+        if self._finds_damage(name, report):
+            return Defect.DAMAGED
         self._survey.health.confirm_failing_servers()
         own, others = self._survey.ask([name], _REQUEST_TIMEOUT, asks_servers=False)
         return why_not_promote(others[name], own, migrates=migrates)
 
+    def _finds_damage(self, name: str, report: Callable[[str], None]) -> bool:
+        """Let the node check its databases: as the primary, it could replicate their damage."""
+        if not self._config.has_relay:
+            return False
+        try:
+            return bool(ask_node(self._config.peers, name, "check", report, timeout=_REQUEST_TIMEOUT))
+        except SupervisorError:
+            # 3248435 and older do not support this request.
+            return False
+
     def announce(self, names: Iterable[str], defect: str) -> None:
         """Tell these nodes why this one leaves its role (history.py). Returns at once, and ignores errors."""
+        if not self._config.has_relay:
+            return
         ask = partial(ask_node, self._config.peers, timeout=_REQUEST_TIMEOUT, node=self._config.name, defect=defect)
-        for name in names if self._config.has_relay else ():
+        for name in names:
             run_in_thread(partial(ask, name, "leaving"))
 
     def switch_over(self, name: str, report: Callable[[str], None], catch_up: float = CATCH_UP_TIMEOUT) -> str:
         """Hand this primary's role to node `name`. Return a message, or raise SupervisorError."""
         if not self._switchover_lock.acquire(blocking=False):
             raise SupervisorError("Another switchover is in progress.")
-        timeouts = replace(WITH_CONSUL if self._config.lease is None else SwitchoverTimeouts(), catch_up=catch_up)
-        timeouts = timeouts.at_distance(self._distance(name))
+        timeouts = WITH_CONSUL if self._config.lease is None else SwitchoverTimeouts()
+        timeouts = replace(timeouts, catch_up=catch_up).at_distance(self._distance(name))
         switchover = Switchover(self._config, self._commit_locks, timeouts, report, lambda: self.is_stopping)
         try:
             if self._config.on_primary:
@@ -157,19 +174,22 @@ class SwitchoverCoordinator:
             logger.warning(str(error))
             return False
         finally:
+            # While LiteFS may still hand over, it could lose a commit.
             if not switchover.is_undecided:
                 self._commit_locks.release()
         logger.info("%s is the primary now", name)
         return True
 
     def lease_status(self) -> LeaseStatus | None:
-        return lease.status() if (lease := self._survey.litefs.lease) else None
+        lease_process = self._survey.litefs.lease
+        return lease_process.status() if lease_process else None
 
     def ask_members(
         self, limit: float = _SURVEY_TIMEOUT, started_after: float | None = None
     ) -> tuple[Defect, dict[str, Defect]]:
         """Return `Survey.ask` for the connected members (without Raft: all), in `limit` s plus their distance."""
-        names, timeout = self._config.others, min(limit, _SURVEY_TIMEOUT)
+        names = self._config.others
+        timeout = min(limit, _SURVEY_TIMEOUT)
         if status := self.lease_status():
             names = [name for name in names if name in status.members and name in status.reachable]
             timeout += REQUEST_TRIPS * status.layout.farthest(self._config.name)
@@ -185,20 +205,27 @@ class SwitchoverCoordinator:
         Use the first group in which a node can become the primary. Raise SupervisorError if there is none.
         """
         status = self.lease_status()
-        layout, successors = (status.layout, status.successors) if status else (Layout(), [])
+        layout = status.layout if status else Layout()
+        successors = status.successors if status else []
         timeout = _ANSWER_TIMEOUT + REQUEST_TRIPS * layout.farthest(self._config.name)
         for names in groups:
             best = layout.best_primaries([name for name in names if name in successors])
             distances = {name: layout.distance(self._config.name, name) for name in best}
             near = [name for name in best if not is_clearly_less(min(distances.values()), distances[name])]
-            for group in (near, [name for name in names if name not in near]):
-                counts = call_for_each(group, partial(self._count_transactions, timeout=timeout), 2 * timeout)
-                if able := [name for name in counts if counts[name] >= 0]:
-                    return max(able, key=counts.__getitem__)
+            rest = [name for name in names if name not in near]
+            for group in (near, rest):
+                if found := self._most_advanced(group, timeout):
+                    return found
         raise SupervisorError("No other node can become the primary now.")
 
-    def _count_transactions(self, name: str, timeout: float) -> int:
-        """Return the sum of the TXIDs of all databases; -1 if the node cannot become the primary."""
+    def _most_advanced(self, names: Sequence[str], timeout: float) -> str | None:
+        """Return the node with the most transactions; None if none of them can become the primary."""
+        answers = call_for_each(names, partial(self._count_transactions, timeout=timeout), 2 * timeout)
+        counts = {name: count for name, count in answers.items() if count is not None}
+        return max(counts, key=lambda name: counts[name], default=None)
+
+    def _count_transactions(self, name: str, timeout: float) -> int | None:
+        """Return the sum of the TXIDs of all databases; None if the node cannot become the primary."""
         client = self._config.peers.client(name, timeout)
         try:
             info = client.info()
@@ -206,12 +233,14 @@ class SwitchoverCoordinator:
                 return sum(position.txid for position in client.positions().values())
         except LiteFSApiError as error:
             if isinstance(error.__cause__, TimeoutError):
-                return 0  # it is busy, and may answer the next time
-        return -1
+                # The node is busy, and may answer the next time.
+                return 0
+        return None
 
     def _find_primary(self) -> str | None:
         """Wait a moment for a primary: after a change, LiteFS on a far node is the last to name the new one."""
-        this, deadline = self._config.name, time.monotonic() + _FOLLOW_TIMEOUT
+        this = self._config.name
+        deadline = time.monotonic() + _FOLLOW_TIMEOUT
         while True:
             try:
                 info = self._config.peers.client(this, _ANSWER_TIMEOUT).info()

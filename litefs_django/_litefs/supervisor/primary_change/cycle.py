@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import logging
-import math
 import time
+from collections.abc import Sequence
 from concurrent.futures import Future
 
 from litefs_django._litefs.errors import LiteFSError
+from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.supervisor.primary_change.coordinator import SwitchoverCoordinator
 from litefs_django._litefs.supervisor.primary_change.decision import Defect, HandOver, Restart, Situation, decide
 from litefs_django._litefs.supervisor.primary_change.preference import HandoverPause, Preference
 from litefs_django._litefs.supervisor.primary_change.survey import Survey
+from litefs_django._litefs.supervisor.processes.mount_watch import MountReport
 from litefs_django._litefs.supervisor.watch import Probe, Watch
 from litefs_django._litefs.supervisor.watches import activity
 from litefs_django._litefs.system.file_lock import is_migrating
@@ -24,7 +26,10 @@ _RETRY = 1.0  # seconds between two switchovers
 
 
 class Cycle(Watch):
-    """Never blocks: probes and switchovers have their own threads."""
+    """Decides four times a second whether this node stays as it is, hands over the primary role, or restarts LiteFS.
+
+    It never blocks: probes and switchovers have their own threads.
+    """
 
     name = "cycle"
     interval = activity.INTERVAL
@@ -65,31 +70,46 @@ class Cycle(Watch):
             self._logged.clear()
 
     def _has_rested(self, seconds: float = 0.0) -> bool:
-        return (not self._switchover or self._switchover.done()) and time.monotonic() > self._next_switchover + seconds
+        """Return True if no switchover is running, and the next one has been allowed for this long."""
+        if self._switchover is not None and not self._switchover.done():
+            return False
+        return time.monotonic() > self._next_switchover + seconds
+
+    def _observe_primary(self, report: MountReport, own: Defect, now: float) -> None:
+        """Remember who has the role, and whether there is a defect, for the waits between handovers."""
+        primary = self._config.name if report.is_primary else report.primary
+        if report.has_primary and primary:
+            self._preference.observe_primary(primary, now)
+            # An admin's choice ends with the role. A report from before the choice does not show that.
+            chosen_at = self.chosen_at
+            if not report.is_primary and chosen_at is not None and report.time > chosen_at:
+                self.chosen_at = None
+        if own > Defect.NOT_READY or primary in self._health.failing_servers:
+            self._pause.observe_defect(now)
+
+    def _last_survey(self, report: MountReport, own: Defect) -> Situation:
+        """Return the last result of `_ask_cluster`, which runs only while a switchover could begin."""
+        config = self._config
+        is_possible = report.is_primary and config.is_elected and config.others and not self._switchovers.is_stopping
+        occasion = None
+        if is_possible and self._has_rested():
+            # A change of these values discards the other nodes' answers.
+            occasion = (own, self._survey.suspected, self.chosen_at, self.migrated_at)
+        return self._cluster.result(occasion) or Situation(own=own)
 
     def _read_facts(self) -> Situation:
-        config = self._config
         health = self._health
         report = self._litefs.mount_report
         now = time.monotonic()
         own = self._survey.own_defects()
-        primary = config.name if report.is_primary else report.primary
-        if report.has_primary and primary:
-            self._preference.observe_primary(primary, now)
-            if not report.is_primary and report.time > (self.chosen_at or math.inf):
-                self.chosen_at = None
-        if own > Defect.NOT_READY or primary in health.failing_servers:
-            self._pause.observe_defect(now)
-        is_possible = report.is_primary and config.is_elected and config.others and not self._switchovers.is_stopping
-        # A change of this state discards the other nodes' answers.
-        state = None
-        if is_possible and self._has_rested():
-            state = (own, self._survey.suspected, self.chosen_at, self.migrated_at)
-        cluster = self._cluster.result(state) or Situation(own=own)
+        self._observe_primary(report, own, now)
+        cluster = self._last_survey(report, own)
         self.waits = self._preference.waits(cluster.better, now)
         health.disk.check()
-        write_fault = next(filter(None, (watch.fault for watch in health.writes)), "")
+        write_fault = self._find_write_fault()
         has_successor = self._successor.result(write_fault or health.disk.problem)
+        # The slow check for damage matters only if LiteFS would have to restart without a successor.
+        reason_to_check = write_fault if has_successor is False else ""
         return Situation(
             is_primary=report.is_primary,
             deadlocked_for=health.deadlocked_for(),
@@ -97,17 +117,24 @@ class Cycle(Watch):
             write_fault=write_fault,
             stall=health.stall.fault,
             has_successor=has_successor,
-            is_undamaged=self._databases.result(has_successor is False and write_fault),
+            is_undamaged=self._databases.result(reason_to_check),
             own=cluster.own,
             paused=self._uncertain if now < self._pause.until else Defect.NONE,
             others=cluster.others,
             better={name: reason for name, reason in cluster.better.items() if not self.waits[name]},
         )
 
+    def _find_write_fault(self) -> str:
+        for watch in self._health.writes:
+            if fault := watch.fault:
+                return fault
+        return ""
+
     @property
     def _uncertain(self) -> Defect:
         """The defects that a successor may have, although it seems fit."""
         if not self._config.has_relay:
+            # With Consul, this node cannot ask the other supervisors, so that holds for all defects.
             return ~Defect.NONE
         # Load moves with the role. But a server that has not answered since the last handover is not just busy.
         since = self._health.server.failing_since if self._health.server else None
@@ -115,15 +142,10 @@ class Cycle(Watch):
 
     def _ask_cluster(self) -> Situation:
         """Ask the other nodes if there may be a reason to hand over. Blocks."""
-        config = self._config
         lease = self._switchovers.lease_status()
         better = {}
         if lease and self.chosen_at is None:
-            layout = lease.layout
-            for name in sorted(lease.successors, key=lambda name: (-layout.priority(name), layout.write_time(name))):
-                if layout.prefers(name, config.name):
-                    has_priority = layout.priority(name) > layout.priority(config.name)
-                    better[name] = f"{name} has a higher PRIORITY" if has_priority else f"writes are faster with {name}"
+            better = _find_better_primaries(lease, self._config.name)
         has_defect = self._survey.own_defects() > Defect.NOT_READY or self._survey.suspected
         if not has_defect and not better:
             return Situation()
@@ -131,19 +153,29 @@ class Cycle(Watch):
         fit = {name: reason for name, reason in better.items() if others.get(name) == Defect.NONE}
         return Situation(own=own, others=others, better={} if has_defect and self.migrated_at else fit)
 
+    def _avoid_last_primary(self, groups: Sequence[Sequence[str]]) -> Sequence[Sequence[str]]:
+        """Try each group first without a node that has recently lost the role: it may have the same defect."""
+        last_primary = self._preference.previous
+        if time.monotonic() >= self._preference.changed_at + HandoverPause.CALM:
+            return groups
+        ordered: list[Sequence[str]] = []
+        for names in groups:
+            ordered.append([name for name in names if name != last_primary])
+            ordered.append(names)
+        return ordered
+
     def _hand_over(self, decision: HandOver) -> None:
-        previous = self._preference.previous
-        groups = decision.successors
-        if time.monotonic() < self._preference.changed_at + HandoverPause.CALM:  # it may have the same defect
-            groups = [part for names in groups for part in ([name for name in names if name != previous], names)]
+        groups = self._avoid_last_primary(decision.successors)
+        is_urgent = decision.defect >= Defect.DISK_FULL
         try:
-            if decision.defect < Defect.DISK_FULL and is_migrating(self._config.run_path, self._config.databases):
+            if not is_urgent and is_migrating(self._config.run_path, self._config.databases):
                 return
             name = self._switchovers.best_successor(groups)
             self._log_once(f"{decision.reason}, making {name} the primary")
             if decision.defect:
                 self._switchovers.announce([name], decision.reason)
-            logger.warning(self._switchovers.switch_over(name, self._log_once))
+            result = self._switchovers.switch_over(name, self._log_once)
+            logger.warning(result)
             self._logged.clear()
             if decision.defect & self._uncertain:
                 self._pause.count_handover(time.monotonic())
@@ -151,7 +183,9 @@ class Cycle(Watch):
             reason = error if isinstance(error, LiteFSError) else repr(error)
             self._log_once(f"{decision.reason}, still the primary: {reason}")
             if not decision.defect:
-                self._preference.count_loss(decision.successors[0][0], time.monotonic())
+                # Without a defect, the only successor is a better node. It now has to wait for longer.
+                better_node = decision.successors[0][0]
+                self._preference.count_loss(better_node, time.monotonic())
         finally:
             self._next_switchover = time.monotonic() + _RETRY
 
@@ -159,3 +193,17 @@ class Cycle(Watch):
         if text not in self._logged:
             self._logged.add(text)
             logger.log(level, text)
+
+
+def _find_better_primaries(lease: LeaseStatus, primary: str) -> dict[str, str]:
+    """Return the nodes that would be a better primary, the best one first, each with the reason."""
+    layout = lease.layout
+    better = {}
+    for name in sorted(lease.successors, key=lambda name: (-layout.priority(name), layout.write_time(name))):
+        if not layout.prefers(name, primary):
+            continue
+        if layout.priority(name) > layout.priority(primary):
+            better[name] = f"{name} has a higher PRIORITY"
+        else:
+            better[name] = f"writes are faster with {name}"
+    return better

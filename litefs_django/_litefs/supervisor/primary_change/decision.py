@@ -28,7 +28,8 @@ class Defect(IntFlag):
     STOPPING = auto()
 
     def describe(self, name: str) -> str:
-        return f"{name} {_DESCRIPTIONS[max(self)]}"
+        worst = max(self)
+        return f"{name} {_DESCRIPTIONS[worst]}"
 
 
 _DESCRIPTIONS = {
@@ -63,13 +64,21 @@ def why_not_primary(status: SupervisorStatus, *, is_ready: bool = True, has_wron
         Defect.DOWN: not status.serves and not status.damaged,
         Defect.STOPPING: status.stopping,
     }
-    return Defect(sum(defect for defect, is_found in found.items() if is_found))
+    defects = Defect.NONE
+    for defect, is_found in found.items():
+        if is_found:
+            defects |= defect
+    return defects
 
 
 def wrong_clocks(clocks: Mapping[str, float]) -> set[str]:
     """Return the nodes whose clock is far from a majority of these clocks."""
-    far = {name: sum(abs(clock - it) > MAX_CLOCK_OFFSET for it in clocks.values()) for name, clock in clocks.items()}
-    return {name for name, count in far.items() if 2 * count > len(clocks)}
+    wrong = set()
+    for name, clock in clocks.items():
+        far = [other for other in clocks.values() if abs(clock - other) > MAX_CLOCK_OFFSET]
+        if 2 * len(far) > len(clocks):
+            wrong.add(name)
+    return wrong
 
 
 def rank(others: Mapping[str, Defect], tolerated: Defect = ~Defect.STOPPING) -> list[list[str]]:
@@ -80,7 +89,9 @@ def rank(others: Mapping[str, Defect], tolerated: Defect = ~Defect.STOPPING) -> 
 
 def why_not_promote(target: Defect, own: Defect, *, migrates: bool) -> Defect:
     """Return the defects that prevent a requested switchover. A node migrates before its server starts."""
-    tolerated = Defect.NOT_READY | own & (Defect.WRONG_CLOCK | Defect.DISK_FULL)
+    tolerated = Defect.NOT_READY
+    # The target is no worse for one of these defects if this primary has it, too.
+    tolerated |= own & (Defect.WRONG_CLOCK | Defect.DISK_FULL)
     if migrates or own & _NO_SERVER:
         tolerated |= _NO_SERVER | Defect.WRONG_CLOCK
     return target & ~tolerated
@@ -150,7 +161,8 @@ def _give_up(defect: Defect, facts: Situation, others: Mapping[str, Defect]) -> 
     reason = REASONS[defect]
     if defect in facts.paused:
         return Stay(f"{reason}, still the primary: All nodes may have this problem. The last switchover did not help.")
-    tolerated = Defect.WRONG_CLOCK & ~defect  # such a primary still saves the writes of its own visitors
+    # A primary with a wrong clock still saves the writes of its own visitors.
+    tolerated = Defect.NONE if defect == Defect.WRONG_CLOCK else Defect.WRONG_CLOCK
     if defect > Defect.SERVER_FAILS and facts.own & _NO_SERVER:
         tolerated |= _NO_SERVER
     if successors := rank(others, tolerated):

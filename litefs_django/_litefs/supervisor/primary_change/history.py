@@ -28,8 +28,11 @@ class PrimaryHistory:
         self._delay = _PROBE_DELAY if failing_servers else _DELAY
         self._primary: str | None = None
         self._predecessor: str | None = None  # of this node, until the change is recorded
-        self._updated = self._changed_at = self._used_handoff = time.monotonic()
-        self._notices: dict[str, tuple[float, str]] = {}
+        now = time.monotonic()
+        self._updated = now
+        self._changed_at = now
+        self._used_handoff = now  # each handoff explains only one change
+        self._notices: dict[str, tuple[float, str]] = {}  # the time and the defect, by node
         self._unplanned: list[tuple[float, UnplannedChange]] = []
 
     @property
@@ -47,23 +50,38 @@ class PrimaryHistory:
             self.seconds_without += now - self._updated
         self._updated = now
         primary = self._this_name if report.is_primary else report.primary
-        has_changed = primary not in (None, self._primary) and report.is_primary == (primary == self._this_name)
+        # A replica that names itself as its primary tells nothing about the current one.
+        is_consistent = report.is_primary or primary != self._this_name
+        has_changed = is_consistent and primary not in (None, self._primary)
         if self._predecessor and (has_changed or now > self._changed_at + self._delay):
-            self._record(self._predecessor, is_handoff=handoff_at > max(self._used_handoff, now - _NOTICE_TIME))
-            self._predecessor, self._used_handoff = None, handoff_at
+            is_handoff = handoff_at > max(self._used_handoff, now - _NOTICE_TIME)
+            self._record(self._predecessor, is_handoff=is_handoff)
+            self._predecessor = None
+            self._used_handoff = handoff_at
         if has_changed:
-            self.changes += self._primary is not None
+            if self._primary is not None:
+                self.changes += 1
             if report.is_primary:
                 self._predecessor = self._primary
-            else:
-                self._notices.pop(self._primary or "", None)
-            self._primary, self._changed_at = primary, now
+            elif self._primary is not None:
+                self._notices.pop(self._primary, None)
+            self._primary = primary
+            self._changed_at = now
+
+    def _take_notice(self, name: str) -> str | None:
+        """Return the defect that a node has recently announced: "" for a planned stop, None without a notice."""
+        notice = self._notices.pop(name, None)
+        if notice is None:
+            return None
+        received_at, defect = notice
+        return defect if received_at > self._changed_at - _NOTICE_TIME else None
 
     def _record(self, previous: str, *, is_handoff: bool) -> None:
-        notice = self._notices.pop(previous, None)
-        defect = notice[1] if notice and notice[0] > self._changed_at - _NOTICE_TIME else None
+        """Keep the change from `previous` to this node, unless it was planned."""
+        defect = self._take_notice(previous)
         if is_handoff and self._failing_servers and previous in self._failing_servers():
             defect = REASONS[Defect.SERVER_FAILS]
-        if defect or (defect is None and not is_handoff):
+        has_vanished = defect is None and not is_handoff
+        if defect or has_vanished:
             change = UnplannedChange(id=secrets.token_hex(8), age=0.0, previous=previous, reason=defect or "")
             self._unplanned = [*self._unplanned, (self._changed_at, change)][-_KEPT:]

@@ -23,12 +23,14 @@ class Preference:
     def observe_primary(self, name: str, now: float) -> None:
         if self._primary not in (None, name):
             self.count_loss(self._primary, now)
-            self.previous, self.changed_at = self._primary, now
+            self.previous = self._primary
+            self.changed_at = now
         self._primary = name
 
     def count_loss(self, name: str, now: float) -> None:
         """Count that this node has lost the role, or has failed to take it."""
-        self._losses[name] = [*self._losses[name][1 - len(WAITS) :], now]
+        losses = [*self._losses[name], now]
+        self._losses[name] = losses[-len(WAITS) :]
         self._better_since.pop(name, None)
 
     def waits(self, better: Collection[str], now: float) -> dict[str, float]:
@@ -37,24 +39,31 @@ class Preference:
         return {name: max(0.0, since + self._wait(name, now) - now) for name, since in self._better_since.items()}
 
     def _wait(self, name: str, now: float) -> float:
-        losses = sum(at > now - MEMORY for at in self._losses[name])
-        return WAITS[min(losses, len(WAITS) - 1)]
+        recent_losses = [at for at in self._losses[name] if at > now - MEMORY]
+        return WAITS[min(len(recent_losses), len(WAITS) - 1)]
 
 
 class HandoverPause:
     """The pause after a handover for a defect that all nodes may have: a minute, then ten times longer each time."""
 
+    FIRST = 60.0  # seconds
+    GROWTH = 10
     CALM = 300.0  # seconds without a defect, after which the handovers are forgotten
 
     def __init__(self) -> None:
-        self.began = self.until = self._length = self._last_defect = 0.0
+        self.began = 0.0
+        self.until = 0.0
+        self._length = 0.0
+        self._last_defect = 0.0
 
     def observe_defect(self, now: float) -> None:
         if now > self._last_defect + self.CALM:
-            self.until = self._length = 0.0
+            self.until = 0.0
+            self._length = 0.0
         self._last_defect = now
 
     def count_handover(self, now: float) -> None:
         self.observe_defect(now)
-        self._length = 10 * self._length or 60.0
-        self.began, self.until = now, now + self._length
+        self._length = max(self.FIRST, self.GROWTH * self._length)
+        self.began = now
+        self.until = now + self._length

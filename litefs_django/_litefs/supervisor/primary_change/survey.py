@@ -43,16 +43,26 @@ class Survey:
         return found
 
     def _clocks(self) -> dict[str, float]:
-        clocks = {name: clock for name, probe in self.health.servers.items() if (clock := probe.clock) is not None}
-        return clocks | {self.config.name: time.time() - time.monotonic()}
+        """Return each node's Unix time minus this node's time.monotonic(), as the health checks have shown it."""
+        clocks = {}
+        for name, probe in self.health.servers.items():
+            # Read the value only once: the probe's thread may reset it.
+            clock = probe.clock
+            if clock is not None:
+                clocks[name] = clock
+        clocks[self.config.name] = time.time() - time.monotonic()
+        return clocks
 
     @property
     def suspected(self) -> Defect:
         """Possible defects of this node that only the other nodes can confirm."""
-        clocks = self._clocks().values()
         server = self.health.server
-        found = Defect.SERVER_FAILS if server and server.may_be_unreachable else Defect.NONE
-        return found | Defect.WRONG_CLOCK if _differ(clocks) else found
+        found = Defect.NONE
+        if server and server.may_be_unreachable:
+            found |= Defect.SERVER_FAILS
+        if _differ(self._clocks().values()):
+            found |= Defect.WRONG_CLOCK
+        return found
 
     def ask(
         self, names: Collection[str], timeout: float, *, asks_servers: bool = True, started_after: float | None = None
@@ -70,15 +80,20 @@ class Survey:
             if not config.has_relay:
                 return SupervisorStatus(node=name, serves=config.peers.find_info(name, timeout) is not None)
             status = ask_status(relays, name, timeout)
+            # 5aab46b and older send no time.
             if status.time:
                 clocks[name] = status.time - time.monotonic()
             return status
 
-        asked = [name for name in names if name in servers and asks_servers]
+        def ask_server(name: str) -> bool:
+            return servers[name].is_ready(timeout)
+
+        asked = [name for name in names if name in servers] if asks_servers else []
         working = [name for name in asked if not servers[name].fault]
-        readiness = run_in_thread(lambda: call_for_each(working, lambda name: servers[name].is_ready(timeout), timeout))
+        readiness = run_in_thread(lambda: call_for_each(working, ask_server, timeout))
         statuses = call_for_each(names, ask_supervisor, timeout)
-        if _differ((self._clocks() | clocks).values()):  # a witness decides between two nodes with data
+        if _differ((self._clocks() | clocks).values()):
+            # A witness decides between two nodes with data.
             call_for_each(config.witnesses, ask_supervisor, timeout)
         ready = readiness.result()
         now = time.monotonic()
@@ -86,14 +101,25 @@ class Survey:
         found = {}
         for name in names:
             status = statuses.get(name, SupervisorStatus(node=name))
-            is_outdated = started_after is not None and now - (status.uptime or 0.0) < started_after
+            started_at = now - (status.uptime or 0.0)
+            is_outdated = started_after is not None and started_at < started_after
+            has_ready_server = name not in asked or ready.get(name, False)
             has_started = bool(status.application) or not config.has_relay
             found[name] = why_not_primary(
                 replace(status, failing_servers={**status.failing_servers, **self.health.failing_servers}),
-                is_ready=has_started and ready.get(name, name not in asked) and not is_outdated,
+                is_ready=has_started and has_ready_server and not is_outdated,
                 has_wrong_clock=name in wrong,
             )
-        own = self.own_defects() | (Defect.WRONG_CLOCK if config.name in wrong else Defect.NONE)
-        if {config.name in status.failing_servers for status in statuses.values() if status.serves} == {True}:
-            own |= self.suspected & Defect.SERVER_FAILS
-        return own, found
+        return self._confirm_own_defects(statuses.values(), wrong), found
+
+    def _confirm_own_defects(self, others: Collection[SupervisorStatus], wrong_clocks: Collection[str]) -> Defect:
+        """Return `own_defects`, and the `suspected` ones that the other nodes confirm."""
+        name = self.config.name
+        own = self.own_defects()
+        if name in wrong_clocks:
+            own |= Defect.WRONG_CLOCK
+        serving = [status for status in others if status.serves]
+        is_unreachable = serving and all(name in status.failing_servers for status in serving)
+        if is_unreachable and Defect.SERVER_FAILS in self.suspected:
+            own |= Defect.SERVER_FAILS
+        return own

@@ -49,8 +49,15 @@ class SwitchoverTimeouts:
 
     def at_distance(self, distance: float) -> SwitchoverTimeouts:
         """Return longer timeouts for a far target. `distance` is the round trip in seconds."""
-        names = ("answer", "connect", "rest", "arrive", "delay")
-        return replace(self, **{name: getattr(self, name) + 2 * REQUEST_TRIPS * distance for name in names})
+        extra = 2 * REQUEST_TRIPS * distance
+        return replace(
+            self,
+            answer=self.answer + extra,
+            connect=self.connect + extra,
+            rest=self.rest + extra,
+            arrive=self.arrive + extra,
+            delay=self.delay + extra,
+        )
 
 
 class Switchover:
@@ -95,9 +102,11 @@ class Switchover:
 
     def _block_commits(self) -> None:
         """Take the commit locks while no request has saved a part of its changes, if there is such a moment."""
-        deadline, has_waited = time.monotonic() + self._timeouts.requests, False
+        deadline = time.monotonic() + self._timeouts.requests
+        has_waited = False
         while True:
-            if missing := self._commit_locks.take(self._timeouts.commit_locks):
+            missing = self._commit_locks.take(self._timeouts.commit_locks)
+            if missing:
                 raise SupervisorError(f"Timed out waiting for a commit on {', '.join(missing)}. {self._unchanged}")
             if time.monotonic() > deadline or not unfinished_requests.exist(self._config.run_path):
                 return
@@ -134,14 +143,16 @@ class Switchover:
 
     def _wait_until_nearly_caught_up(self, name: str) -> None:
         """Measure how long current transactions take to reach the target. Commits continue."""
-        positions, start = self._positions(self._this), time.monotonic()
+        positions = self._positions(self._this)
+        start = time.monotonic()
 
         def problem() -> str:
             nonlocal positions, start
             if gap := _describe_gap(positions, self._positions(name)):
                 return gap
             delay = time.monotonic() - start
-            positions, start = self._positions(self._this), time.monotonic()
+            positions = self._positions(self._this)
+            start = time.monotonic()
             return "" if delay < self._timeouts.delay else f"replication is {delay:.1f} s behind"
 
         self.wait_while(problem, self._timeouts.catch_up, f"{name} to catch up")
@@ -160,7 +171,7 @@ class Switchover:
 
         Mark the grant as complete: once the lease is gone, only this mark shows that another node has the commits.
         """
-        if self._config.lease is None or not self._wait_for_acknowledgements():
+        if not self._wait_for_acknowledgements():
             yield
             return
         received = ReceivedFileWriter(self._config.run_path)
@@ -168,11 +179,16 @@ class Switchover:
         try:
             yield
         except BaseException:
-            received.set_complete(False)  # commits may continue
+            # The handoff has failed, so commits may continue.
+            received.set_complete(False)
             raise
 
     def _wait_for_acknowledgements(self) -> bool:
-        received, deadline = ReceivedFile(self._config.run_path), time.monotonic() + _ACKNOWLEDGEMENT_TIMEOUT
+        """Return True once the standbys have confirmed all commits; False after a timeout, or if none has to."""
+        if self._config.lease is None:
+            return False
+        received = ReceivedFile(self._config.run_path)
+        deadline = time.monotonic() + _ACKNOWLEDGEMENT_TIMEOUT
         positions = self._positions(self._this)
         while received.grant() and time.monotonic() < deadline:
             if all(received.has_received(name, position.txid) for name, position in positions.items()):
@@ -194,7 +210,10 @@ class Switchover:
 
     def _wait_until_replica(self) -> None:
         deadline = time.monotonic() + self._timeouts.leave
-        while (is_primary := self._is_primary(self._this)) is not False:
+        while True:
+            is_primary = self._is_primary(self._this)
+            if is_primary is False:
+                break
             if time.monotonic() > deadline:
                 state = self._unchanged if is_primary else f"LiteFS on {self._this} does not answer."
                 raise SupervisorError(
@@ -205,7 +224,10 @@ class Switchover:
 
     def _wait_until_primary(self, name: str) -> None:
         deadline = time.monotonic() + self._timeouts.arrive
-        while not (is_primary := self._is_primary(name)):
+        while True:
+            is_primary = self._is_primary(name)
+            if is_primary:
+                return
             if time.monotonic() > deadline:
                 state = "does not answer" if is_primary is None else "is not the primary yet"
                 raise SupervisorError(
@@ -216,7 +238,8 @@ class Switchover:
 
     def wait_while(self, problem: Callable[[], str], timeout: float, goal: str) -> None:
         """Wait until `problem` returns "". Report the problem every second."""
-        deadline, next_report = time.monotonic() + timeout, time.monotonic() + _REPORT_INTERVAL
+        deadline = time.monotonic() + timeout
+        next_report = time.monotonic() + _REPORT_INTERVAL
         while text := problem():
             self._check_canceled()
             now = time.monotonic()

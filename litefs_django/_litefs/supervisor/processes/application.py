@@ -19,6 +19,7 @@ from litefs_django._litefs.system import supervised
 logger = logging.getLogger(__name__)
 
 _APPLICATION = "app"
+_FIRST_SYSTEMD_SOCKET = 3
 
 
 class ApplicationProcess:
@@ -120,7 +121,7 @@ class ApplicationProcess:
         backoff = Backoff()
         while True:
             try:
-                child = self.child = self._children.start(
+                child = self._children.start(
                     name,
                     argv,
                     parent_death_signal=signal.SIGTERM,
@@ -130,6 +131,7 @@ class ApplicationProcess:
                 )
             except OSError as error:
                 raise SupervisorError(f"Cannot start {argv[0]!r}: {error}.") from error
+            self.child = child
             while child.is_running:
                 yield status()
             logger.info("%s exited: %s", label, child.exit_reason)
@@ -144,8 +146,10 @@ class ApplicationProcess:
 
 def _sockets_from_systemd() -> range:
     """Return the descriptors of a socket unit (sd_listen_fds(3)). Requests wait in them while the node restarts."""
-    count = os.environ.get("LISTEN_FDS", "") if os.environ.get("LISTEN_PID") == str(os.getpid()) else ""
-    return range(3, 3 + int(count) if count.isdecimal() else 3)
+    count = os.environ.get("LISTEN_FDS", "")
+    if os.environ.get("LISTEN_PID") != str(os.getpid()) or not count.isdecimal():
+        return range(0)
+    return range(_FIRST_SYSTEMD_SOCKET, _FIRST_SYSTEMD_SOCKET + int(count))
 
 
 def _shell_exit_code(code: int) -> int:

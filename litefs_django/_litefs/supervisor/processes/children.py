@@ -21,6 +21,7 @@ from litefs_django._litefs.supervisor.processes.output import Output
 logger = logging.getLogger(__name__)
 
 GRACE = 5.0  # seconds between SIGTERM and SIGKILL
+_KILL_TIME = 0.5  # seconds for SIGKILL to take effect
 
 _PR_SET_PDEATHSIG = 1
 _libc = ctypes.CDLL(None)
@@ -59,7 +60,7 @@ class ChildProcess:
             except PermissionError:  # running as another user
                 pass
         # Killed but not reaped by PID 1, or running as another user: waiting longer would not help.
-        return self._kill_at is not None and time.monotonic() > self._kill_at + 0.5
+        return self._kill_at is not None and time.monotonic() > self._kill_at + _KILL_TIME
 
     @property
     def exit_reason(self) -> str:
@@ -90,8 +91,9 @@ class ChildProcess:
             os.killpg(self.pid, number)
 
     def _set_exit_status(self, status: int) -> None:
+        self.returncode = os.waitstatus_to_exitcode(status)
         # Popen must not wait for a process that is already reaped.
-        self.returncode = self._process.returncode = os.waitstatus_to_exitcode(status)
+        self._process.returncode = self.returncode
 
 
 class ProcessManager:
@@ -140,7 +142,8 @@ class ProcessManager:
         finally:
             if pipe is not None:
                 os.close(pipe)
-        child = self._running[process.pid] = ChildProcess(name, process)
+        child = ChildProcess(name, process)
+        self._running[process.pid] = child
         return child
 
     def reap(self) -> list[ChildProcess]:
@@ -153,7 +156,8 @@ class ProcessManager:
                 return exited
             if pid == 0:
                 return exited
-            if child := self._running.pop(pid, None):
+            child = self._running.pop(pid, None)
+            if child is not None:
                 child._set_exit_status(status)
                 exited.append(child)
 
@@ -161,6 +165,7 @@ class ProcessManager:
 class Backoff:
     """Delay before restarting a process: none at first, then doubling up to MAX seconds."""
 
+    MIN = 0.25
     MAX = 5.0
     HEALTHY = 60.0  # seconds of running after which the delay is reset
 
@@ -178,7 +183,8 @@ class Backoff:
         if now - start_time >= self.HEALTHY:
             self._delay = 0.0
         self._next_start = now + self._delay
-        self._delay = min(self.MAX, self._delay * 2 or 0.25)
+        doubled = max(self.MIN, 2 * self._delay)
+        self._delay = min(self.MAX, doubled)
 
 
 class RestartedProcess:
@@ -201,7 +207,8 @@ class RestartedProcess:
 
     def ensure_running(self) -> None:
         if self._child is not None and not self._child.is_running:
-            child, self._child = self._child, None
+            child = self._child
+            self._child = None
             self._handle_exit(child)
         if self._child is None and self._backoff.may_start:
             try:

@@ -23,16 +23,20 @@ from litefs_django._litefs.system.threads import call_for_each
 logger = logging.getLogger(__name__)
 
 # Seconds.
-_INTERVAL, _BUSY_INTERVAL = 1.0, 0.25  # between two steps: normally, and while there is damage
+_INTERVAL = 1.0  # between two steps
+_BUSY_INTERVAL = 0.25  # the same while there is damage
 _ANSWER_TIMEOUT = 1.0
 _RETRY = 60.0  # until a LiteFS that has refused a database is started again: the error may have been temporary
 _PATIENCE = 3.0  # until the log says that the repair has to wait
-_PERIOD, _MAX_ATTEMPTS = 3600.0, 10  # restarts of LiteFS and new copies within that time
+_PERIOD = 3600.0
+
+_MAX_ATTEMPTS = 10  # restarts of LiteFS and new copies within _PERIOD
 
 # LiteFS's log (store.go, openDatabases; db.go, Open and WriteSnapshotTo). A panic does not name the database.
 _OPENING = re.compile(rb'(?:wal-sync: [^"]*|open database\(\\?)"([^"\\/]+)\\?"')
 _REFUSED = b"open databases: open database("
-_PANIC, _IN_OPEN = b"panic: ", b"litefs.(*DB).Open("  # Go calls a lack of memory or threads a "fatal error"
+_PANIC = b"panic: "  # Go calls a lack of memory or threads a "fatal error"
+_IN_OPEN = b"litefs.(*DB).Open("
 _NO_DAMAGE = re.compile(
     rb"no space left|quota exceeded|file too large|permission denied|not permitted|read-only file system|"
     rb"too many open files|cannot allocate memory"
@@ -99,8 +103,12 @@ class DatabaseRepair(Watch):
         return bool(self._refused)
 
     def take_command(self) -> Command:
-        self._is_start_wanted, self._opening, self._has_panicked = False, "", False
-        command, self._command = self._command, None
+        # The order matters: a start that is wanted without a command tells the thread that it may move databases.
+        self._is_start_wanted = False
+        self._opening = ""
+        self._has_panicked = False
+        command = self._command
+        self._command = None
         assert command is not None
         self.starts += 1
         return command
@@ -110,12 +118,10 @@ class DatabaseRepair(Watch):
     def on_line(self, line: bytes) -> None:
         if found := _OPENING.search(line):
             self._opening = found[1].decode(errors="surrogateescape")
-        self._has_panicked |= line.startswith(_PANIC)
-        if (
-            (_REFUSED in line or (self._has_panicked and _IN_OPEN in line))
-            and self._opening
-            and not _NO_DAMAGE.search(line)
-        ):
+        if line.startswith(_PANIC):
+            self._has_panicked = True
+        has_failed_to_open = _REFUSED in line or (self._has_panicked and _IN_OPEN in line)
+        if has_failed_to_open and self._opening and not _NO_DAMAGE.search(line):
             self._refuse(self._opening, "LiteFS cannot open it")
         elif _SNAPSHOT_FAILED in line:
             self.snapshot_failed_at = time.monotonic()
@@ -138,11 +144,8 @@ class DatabaseRepair(Watch):
         """Return what litefs_status shows. The fix is a part of the message, as in the log."""
         obstacle = self._obstacle
         if names := " and ".join(self._damaged()):
-            return [
-                Rule.DATABASE_DAMAGED.problem(
-                    f"Its copy of {names} is damaged. {obstacle or 'The node is replacing it.'}"
-                )
-            ]
+            state = obstacle or "The node is replacing it."
+            return [Rule.DATABASE_DAMAGED.problem(f"Its copy of {names} is damaged. {state}")]
         if self.is_copying:
             state = obstacle or "The node is copying the database from the primary."
             return [Rule.DATABASE_DAMAGED.problem(f"It has put a damaged database aside. {state}")]
@@ -150,12 +153,16 @@ class DatabaseRepair(Watch):
 
     def _damaged(self) -> list[str]:
         found = {name for name, starts in self._found.copy().items() if starts == self.starts}
-        return sorted((found | {self._refused}) - {""})
+        if refused := self._refused:
+            found.add(refused)
+        return sorted(found)
 
     def _refuse(self, name: str, reason: str) -> None:
         if name != self._refused:
             logger.error("%s is damaged: %s", name, reason)
-        self._refused, self._refused_at = name, time.monotonic()
+        # Set the time first: the thread reads it as soon as it sees the name.
+        self._refused_at = time.monotonic()
+        self._refused = name
 
     # The thread.
 
@@ -164,38 +171,49 @@ class DatabaseRepair(Watch):
         return DamagedDirectory(self._config.data_path)
 
     def check(self) -> None:
-        starts, obstacle = self.starts, None
+        # Read this first: LiteFS may restart during the check.
+        starts = self.starts
         if self._command is not None:
             return
-        if self._is_start_wanted:
-            obstacle = self._prepare_start()
-        elif (report := self._report()).is_up and starts != self._restarted:
-            if self._is_second_opinion_due:
-                logger.info("LiteFS has repaired the database when it started")
-            self._refused, self._is_second_opinion_due = "", False
-            if self.is_copying:
-                obstacle = self._finish_copy(report, starts)
-            elif names := self._damaged():
-                obstacle = self._restart_replica(names[0], report, starts)
-        elif self.is_damaged:
-            obstacle = self._obstacle
+        obstacle = self._prepare_start() if self._is_start_wanted else self._check_running(starts)
         self._set_obstacle(obstacle)
         self._loop.interval = _BUSY_INTERVAL if self.is_damaged and self._logged is None else _INTERVAL
+
+    def _check_running(self, starts: int) -> str | None:
+        """Continue a repair while LiteFS runs. Return why that has to wait."""
+        report = self._report()
+        if not report.is_up or starts == self._restarted:
+            return self._obstacle if self.is_damaged else None
+        if self._is_second_opinion_due:
+            logger.info("LiteFS has repaired the database when it started")
+        self._refused = ""
+        self._is_second_opinion_due = False
+        if self.is_copying:
+            return self._finish_copy(report, starts)
+        if names := self._damaged():
+            return self._restart_replica(names[0], report, starts)
+        return None
 
     def _prepare_start(self) -> str | None:
         """Put damaged databases aside, and let LiteFS start. Return why that has to wait."""
         obstacle = None
-        while name := (invalid := find_invalid_header(self._config.data_path / "dbs")) or self._refused:
+        while True:
+            invalid = find_invalid_header(self._config.data_path / "dbs")
+            name = invalid or self._refused
+            if not name:
+                break
             if invalid:
                 self._refuse(name, "its header is invalid")
             if obstacle := self._find_obstacle(name):
+                # LiteFS must not start with an invalid header, because it would delete the database.
                 if invalid or time.monotonic() < self._refused_at + _RETRY:
                     return obstacle
                 break
             self._attempts.append(time.monotonic())
             self._copies.put_aside(name)
             logger.warning("moved the damaged %s to %s, copying it from the primary", name, self._copies.directory)
-            self._refused, self._is_second_opinion_due = "", False
+            self._refused = ""
+            self._is_second_opinion_due = False
             self.is_copying = True
         self.is_copying = exists(self._copies.marker)
         self._command = self._config.litefs_as_replica if self.is_copying else self._config.litefs
@@ -205,7 +223,9 @@ class DatabaseRepair(Watch):
     def _restart_replica(self, name: str, report: MountReport, starts: int) -> str | None:
         """Restart LiteFS so that it checks the database, but only if the database could then be replaced."""
         if report.is_primary:
-            return self._as_only_primary() or (
+            if obstacle := self._as_only_primary():
+                return obstacle
+            return (
                 "No other node has taken over the primary role. "
                 f"Start a node that has an undamaged copy. If there is none: {_RESTORE}"
             )
@@ -214,7 +234,8 @@ class DatabaseRepair(Watch):
         if starts == self.starts and not self._report().is_primary:
             logger.warning("restarting LiteFS to replace the damaged %s", name)
             self._attempts.append(time.monotonic())
-            self._restarted, self._is_second_opinion_due = starts, True
+            self._restarted = starts
+            self._is_second_opinion_due = True
             self._restart()
         return None
 
@@ -233,14 +254,17 @@ class DatabaseRepair(Watch):
         config = self._config
         if obstacle := self._as_only_primary():
             return obstacle
-        if not any(call_for_each(config.others, partial(_is_whole_primary, config), 3 * _ANSWER_TIMEOUT).values()):
+        answers = call_for_each(config.others, partial(_is_whole_primary, config), 3 * _ANSWER_TIMEOUT)
+        if not any(answers.values()):
             return (
                 "There is no primary with an undamaged copy. "
                 f"Start the other nodes, and run litefs_status there. If none can be the primary: {_RESTORE}"
             )
-        if name is not None and (missing := self._copies.missing_space(name)):
+        if name is None:
+            return None
+        if missing := self._copies.missing_space(name):
             return f"There is no space for a new copy. Free {math.ceil(missing / 1e6):,} MB in {config.data_path}."
-        if name is not None and time.monotonic() < self._attempts[0] + _PERIOD:
+        if time.monotonic() < self._attempts[0] + _PERIOD:
             return (
                 "The database was damaged too often within an hour. "
                 "Check the disk and the memory, and which programs write to DATA_PATH. Then restart litefs_run."
@@ -255,7 +279,8 @@ class DatabaseRepair(Watch):
 
     def _set_obstacle(self, obstacle: str | None) -> None:
         if obstacle != self._obstacle:
-            self._obstacle, self._obstacle_since = obstacle, time.monotonic()
+            self._obstacle = obstacle
+            self._obstacle_since = time.monotonic()
         if obstacle is None:
             self._logged = None
         elif obstacle != self._logged and time.monotonic() > self._obstacle_since + _PATIENCE:

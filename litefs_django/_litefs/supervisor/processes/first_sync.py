@@ -15,6 +15,7 @@ from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watch import Watch
 
 _INTERVAL = 1.0  # seconds between two requests, and their timeout
+_MEGABYTE = 1e6
 _NO_PRIMARY = "a primary"
 # Seconds for the nodes with newer data to start. After that, this node serves reads from its own.
 _PATIENCE = 10.0
@@ -24,20 +25,26 @@ def wait_until_synced(
     config: SupervisorConfig, litefs: LiteFSProcess, lease: LeaseProcess | None
 ) -> Generator[str, None, bool]:
     """Yield the status until LiteFS is mounted and in sync. Return False if only nodes with old data are up."""
-    start, shown, copied = time.monotonic(), "", ""
+    start = time.monotonic()
+    shown = ""
+    copied = ""
     progress = _SyncProgress(config, litefs, lease)
     try:
-        while not (report := litefs.mount_report).is_synced:
+        while True:
+            report = litefs.mount_report
+            if report.is_synced:
+                return True
             missing = progress.missing if report.is_up else f"LiteFS to mount {config.mount_path}"
             if litefs.repair.is_damaged:
                 missing = "an undamaged copy of the databases"
             elapsed = format_elapsed(time.monotonic() - start)
-            if elapsed != shown:  # each new status is a line of the log
-                shown, copied = elapsed, progress.copied
+            # Each new status is a line of the log, so the size changes only with the time.
+            if elapsed != shown:
+                shown = elapsed
+                copied = progress.copied
             yield f"waiting for {missing}{copied} {elapsed}"
             if report.is_up and progress.old_data_since and time.monotonic() > progress.old_data_since + _PATIENCE:
                 return False
-        return True
     finally:
         progress.stop()
 
@@ -68,10 +75,12 @@ class _SyncProgress(Watch):
         if self._initial_size is None:
             self._initial_size = size
         # LiteFS receives a database as a temporary LTX file, which is compressed, and then writes it.
-        if (received := total_size(databases, "*/ltx/*.tmp")) >= 1e6:
-            self.copied = f", {received / 1e6:,.0f} MB received"
-        elif (written := size - self._initial_size) >= 1e6:
-            self.copied = f", {written / 1e6:,.0f} MB written"
+        received = total_size(databases, "*/ltx/*.tmp")
+        written = size - self._initial_size
+        if received >= _MEGABYTE:
+            self.copied = f", {received / _MEGABYTE:,.0f} MB received"
+        elif written >= _MEGABYTE:
+            self.copied = f", {written / _MEGABYTE:,.0f} MB written"
         primary = self._config.primary or self._litefs.mount_report.primary
         if primary:
             self.old_data_since = None
@@ -82,7 +91,10 @@ class _SyncProgress(Watch):
             # If each node asked all that only read, a large cluster would be busy with TLS handshakes.
             others = [name for name in self._config.others if status is None or status.layout.priority(name)]
             self.missing = describe_no_primary(self._config.peers, others, refused)
-            self.old_data_since = (self.old_data_since or time.monotonic()) if status and status.has_old_data else None
+            if status is None or not status.has_old_data:
+                self.old_data_since = None
+            elif self.old_data_since is None:
+                self.old_data_since = time.monotonic()
 
 
 def describe_no_primary(peers: Peers, others: Iterable[str], refused: Mapping[str, str]) -> str:
@@ -125,5 +137,7 @@ def total_size(directory: Path, pattern: str) -> int:
 
 def format_elapsed(seconds: float) -> str:
     """Return '(3 s)'. Above 5 s it changes only every 10 s, to keep the log short."""
-    whole = int(seconds)
-    return f"({whole if whole <= 5 else max(5, whole // 10 * 10)} s)"
+    shown = int(seconds)
+    if shown > 5:
+        shown = max(5, shown // 10 * 10)
+    return f"({shown} s)"

@@ -8,7 +8,7 @@ import os
 import signal
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing, suppress
+from contextlib import closing
 from http.client import HTTPConnection, HTTPException
 from typing import Any
 from urllib.parse import urlencode
@@ -88,9 +88,9 @@ class LeaseProcess(RestartedProcess):
 
     def release_lease(self) -> None:
         """Return the lease in a thread, so that other nodes need not wait until it expires."""
-        self._releasing = releasing = Loop("release", self._release, 0.0)
+        self._releasing = Loop("release", self._release, 0.0)
         try:
-            releasing.start()
+            self._releasing.start()
         except RuntimeError:
             self._releasing = None
             raise
@@ -129,7 +129,8 @@ class LeaseProcess(RestartedProcess):
         report(f"waiting until {name} is the primary")
         deadline = time.monotonic() + _CHANGE_TIMEOUT
         while time.monotonic() < deadline:
-            if (status := self.status()) and status.holder == name:
+            status = self.status()
+            if status is not None and status.holder == name:
                 return f"{name} is the primary now."
             time.sleep(_RETRY_INTERVAL)
         raise SupervisorError(f"{name} may become the primary now, but has not yet done so. Its log has the reason.")
@@ -145,21 +146,24 @@ class LeaseProcess(RestartedProcess):
             if "done" in answer:
                 return str(answer["done"])
             time.sleep(_RETRY_INTERVAL / 2)
+        if reason := answer.get("waiting"):
+            raise SupervisorError(reason)
         raise SupervisorError(
-            answer.get("waiting")
-            or f"No majority of the members has confirmed the change within {_CHANGE_TIMEOUT:g} s. It may still take "
+            f"No majority of the members has confirmed the change within {_CHANGE_TIMEOUT:g} s. It may still take "
             "effect: see manage.py litefs_status."
         )
 
     def _request(self, method: str, path: str) -> bytes | None:
         """Return the response's body; None after an error."""
-        with closing(HTTPConnection("lease")) as connection, suppress(OSError, HTTPException):
-            connection.sock = unix_socket.connect(self._spec.path, _ANSWER_TIMEOUT)
-            connection.request(method, path)
-            response = connection.getresponse()
-            body = response.read()
-            return body if response.status == 200 else None
-        return None
+        with closing(HTTPConnection("lease")) as connection:
+            try:
+                connection.sock = unix_socket.connect(self._spec.path, _ANSWER_TIMEOUT)
+                connection.request(method, path)
+                response = connection.getresponse()
+                body = response.read()
+            except (OSError, HTTPException):
+                return None
+        return body if response.status == 200 else None
 
     def stop(self) -> Iterator[str]:
         """Stop the process after LiteFS, whose lease is returned first. Yield the status."""

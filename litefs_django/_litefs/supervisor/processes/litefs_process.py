@@ -99,25 +99,49 @@ class LiteFSProcess:
 
     def ensure_running(self) -> None:
         """Start or restart LiteFS if necessary. Raise SupervisorError if it refuses to start."""
-        if self._has_failed_to_start(self._handle_exit()):
+        returncode = self._handle_exit()
+        self._check_first_start(returncode)
+        if self._failed_at is not None:
             return
         if self._litefs is None:
-            if self._may_start and self._unmount() and self.repair.prepare_start() and self._commit_locks.renew():
-                self._start()
-        elif self._was_killed:  # with a disk that hangs, it cannot exit
+            self._start_when_prepared()
+        elif self._was_killed:
+            # With a disk that hangs, LiteFS cannot exit.
             self._is_up = False
             self._node_file.mark_mount_down()
-        elif self._mount_watch is None:  # `_start` ran out of descriptors or threads
+        elif self._mount_watch is None:
+            # `_start` ran out of descriptors or threads.
             self._observe(self._litefs)
-        elif self._is_up and not self._mount_watch.report.is_up and not is_mounted(self._config.mount_path):
-            self._node_file.mark_mount_down()  # no commit is confirmed from now on
-            if not self._litefs.is_stopping:
+        else:
+            self._publish_mount_state(self._litefs, self._mount_watch)
+
+    def _start_when_prepared(self) -> None:
+        """Do the next preparation for a start, and start LiteFS after the last one. Each can take several calls."""
+        if not self._may_start:
+            return
+        is_unmounted = self._unmount()
+        if not is_unmounted:
+            return
+        are_databases_ready = self.repair.prepare_start()
+        if not are_databases_ready:
+            return
+        has_new_locks = self._commit_locks.renew()
+        if has_new_locks:
+            self._start()
+
+    def _publish_mount_state(self, litefs: ChildProcess, watch: MountWatch) -> None:
+        if self._is_up and not watch.report.is_up and not is_mounted(self._config.mount_path):
+            # No commit is confirmed from now on.
+            self._node_file.mark_mount_down()
+            if not litefs.is_stopping:
                 logger.error("%s was unmounted by another process, restarting LiteFS", self._config.mount_path)
-            self._litefs.stop(_GRACE)
-        elif self._mount_watch.report.is_up and not self.repair.is_copying:
-            self._was_synced = self._was_synced or self._mount_watch.report.is_synced
+            litefs.stop(_GRACE)
+        elif watch.report.is_up and not self.repair.is_copying:
+            if watch.report.is_synced:
+                self._was_synced = True
             if not self._is_up:
-                self._is_up = self._was_ever_up = True
+                self._is_up = True
+                self._was_ever_up = True
                 self._node_file.mark_mount_up()
                 logger.info("LiteFS mounted on %s", self._config.mount_path)
 
@@ -126,15 +150,17 @@ class LiteFSProcess:
         is_lease_returned = self.lease is None or self.lease.can_start_litefs
         return is_lease_returned and self._backoff.may_start and time.monotonic() >= self._suspended_until
 
-    def _has_failed_to_start(self, returncode: int | None) -> bool:
-        """Return True until the reason for a failed first start is known. Raise SupervisorError unless it is damage."""
+    def _check_first_start(self, returncode: int | None) -> None:
+        """Raise SupervisorError after a failed first start, unless the reason is a damaged database.
+
+        Only LiteFS's last lines show the reason. `_failed_at` is set while they may still arrive.
+        """
         if not self._was_ever_up and returncode is not None and returncode > 0 and returncode != _FATAL:
             self._failed_at = time.monotonic()
         if self.repair.has_refused:
             self._failed_at = None
         if self._failed_at is not None and time.monotonic() > self._failed_at + _LOG_DELAY:
             raise SupervisorError('LiteFS cannot start. See the lines "litefs | ..." above.')
-        return self._failed_at is not None
 
     def is_surely_replica(self) -> bool:
         """Return True if LiteFS does not run or its mount says that it is a replica. Blocks while the mount hangs."""
@@ -168,7 +194,8 @@ class LiteFSProcess:
         """
         self._node_file.mark_mount_down()
         if self._mount_watch is not None:
-            self._mount_watch.stop(_READ_TIME)  # LiteFS cannot unmount while a file is open
+            # LiteFS cannot unmount while a file is open.
+            self._mount_watch.stop(_READ_TIME)
         if self._litefs is not None:
             if not self._was_synced:
                 # LiteFS ignores SIGTERM until it has joined its cluster (cmd/litefs/main.go). It has no writers yet.
@@ -177,21 +204,27 @@ class LiteFSProcess:
             while self._litefs is not None:
                 self._litefs.stop(_GRACE)
                 yield "stopping LiteFS"
-                if self._handle_exit() == 1:
+                returncode = self._handle_exit()
+                if returncode == 1:
                     logger.warning("another process has open files on the mount, unmounting anyway")
         deadline = time.monotonic() + _UNMOUNT_INTERVAL
-        while not self._unmount() and time.monotonic() < deadline:
+        while True:
+            is_unmounted = self._unmount()
+            if is_unmounted or time.monotonic() >= deadline:
+                return
             yield f"unmounting {self._config.mount_path}"
 
     def _start(self) -> None:
-        self._was_killed = False  # `kill` may have been called without a process
+        # `kill` may have been called without a process.
+        self._was_killed = False
         self._node_file.set_role(is_primary=False)
         environment = {"PATH": self._config.search_path}
         command = self.repair.take_command()
         descriptors = []
         try:
             for file in self._config.data_path.glob("dbs/*/ltx/*.tmp"):
-                file.unlink()  # LiteFS was killed while it wrote a transaction, and never deletes it
+                # LiteFS was killed while it wrote this transaction, and never deletes it.
+                file.unlink()
             with ExitStack() as stack:
                 if self._config.lease is not None:
                     address, directory = stack.enter_context(unix_socket.address_of(self._config.lease.path))
@@ -212,7 +245,8 @@ class LiteFSProcess:
             logger.error("cannot start LiteFS: %s", error)
             self._backoff.record_exit(time.monotonic())
             return
-        self.restarts += self._was_ever_up
+        if self._was_ever_up:
+            self.restarts += 1
         self._was_synced = False
         self._observe(self._litefs)
 

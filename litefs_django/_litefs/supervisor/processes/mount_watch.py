@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TypeVar
+from typing import Literal, TypeVar
 
 from litefs_django._litefs.databases.mount import WRITABLE, LiteFSMount
 from litefs_django._litefs.errors import MountError
@@ -62,6 +62,12 @@ class MountReport:
     time: float = field(default=0.0, compare=False)
     heard_at: float = field(default=-math.inf, compare=False)
 
+    @property
+    def role(self) -> Literal["primary", "replica"] | None:
+        if self.is_primary:
+            return "primary"
+        return "replica" if self.is_up else None
+
 
 class MountWatch(Watch):
     """Observes the mount of one LiteFS process.
@@ -93,7 +99,8 @@ class MountWatch(Watch):
         self._is_lease_elsewhere = is_lease_elsewhere
         self._skipped_reads = 0
         self._files_read_at = 0.0
-        self._sent_at = self._heard_at = -math.inf
+        self._sent_at = -math.inf
+        self._heard_at = -math.inf
 
     def is_surely_replica(self) -> bool:
         """Return True if the mount says that this node is a replica. Blocks while LiteFS hangs."""
@@ -105,7 +112,8 @@ class MountWatch(Watch):
         if self._is_still_replica(now):
             self._skipped_reads += 1
             return
-        self.blocked_since = now - self._skipped_reads * _INTERVAL  # those reads might have blocked, too
+        # The skipped reads might have blocked, too.
+        self.blocked_since = now - self._skipped_reads * _INTERVAL
         self._skipped_reads = 0
         try:
             previous = self.report
@@ -120,7 +128,8 @@ class MountWatch(Watch):
         """Return True if the node is a replica, without asking LiteFS. Linux caches a stat of the mount's root."""
         if self.report.is_primary or not self._is_settled(self.report, now) or not self._is_lease_elsewhere():
             return False
-        self.blocked_since = now  # the cache expires once a minute
+        # The stat can block, because the cache expires once a minute.
+        self.blocked_since = now
         try:
             return os.stat(self._mount.mount_path).st_dev == self._device
         except OSError:
@@ -152,7 +161,8 @@ class MountWatch(Watch):
             status = os.stat(self._database_path)
         except OSError:
             return False
-        if status.st_dev != self._device:  # after an unmount, SQLite can create a plain file
+        # After an unmount, SQLite can create a plain file.
+        if status.st_dev != self._device:
             self._device = status.st_dev
             return False
         return bool(status.st_mode & WRITABLE) == is_primary
@@ -161,8 +171,10 @@ class MountWatch(Watch):
         # MOUNT_PATH was empty before LiteFS started, so a readable `.lag` proves that LiteFS is mounted.
         try:
             lag = self._mount.lag()
-            # LiteFS names no primary between two attempts to connect.
-            primary = self._mount.primary_name() or (None if lag == 0.0 else self.report.primary)
+            primary = self._mount.primary_name()
+            if not primary:
+                # LiteFS names no primary between two attempts to connect, or if it is the primary itself.
+                primary = None if lag == 0.0 else self.report.primary
             if self._database is None:
                 is_primary = primary is None and lag == 0.0
             else:
@@ -170,7 +182,8 @@ class MountWatch(Watch):
         except (MountError, ValueError) as error:
             cause = error.__cause__
             if isinstance(cause, OSError) and cause.errno in (errno.EMFILE, errno.ENFILE):
-                raise cause from None  # this process is out of descriptors; LiteFS may be fine
+                # This process is out of descriptors. LiteFS may be fine.
+                raise cause from None
             return MountReport()
         if lag is not None and abs(start - lag - self._sent_at) > _NEW_MESSAGE:
             self._sent_at = start - lag

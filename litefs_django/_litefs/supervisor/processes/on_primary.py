@@ -55,38 +55,57 @@ class CommandRunner:
 
         `lock` is a descriptor that the command inherits, or None if it must not run.
         """
-        if self._is_wanted != (lock is not None):
-            self._is_wanted = lock is not None
+        is_wanted = lock is not None
+        if is_wanted != self._is_wanted:
+            self._is_wanted = is_wanted
             self._backoff = Backoff()
-            self._run_id, self._failures = secrets.token_hex(8), 0
-        if self.child is not None and self._is_wanted and not self.child.is_stopping:
-            if self.child.returncode == 0 or time.monotonic() > self.child.start_time + Backoff.HEALTHY:
-                self._failures = 0
-            elif not self.child.is_running:
-                self._count_failure(f"keeps exiting ({self.child.exit_reason})")
-        if self.child is not None and not (self._is_wanted and self.child.is_running and not self.child.is_stopping):
-            if self.child.is_gone and self.child.is_running and not self._is_stop_failure_logged:
-                self._is_stop_failure_logged = True
-                logger.error("cannot stop %s: process %d hangs or runs as another user", self._name, self.child.pid)
-            self.child.stop(self._stop_timeout)
-            if self.child.is_gone and not self.child.is_running:
-                logger.info("%s exited: %s", self._name, self.child.exit_reason)
-                self._backoff.record_exit(self.child.start_time)
-                self.child = None
+            self._begin_run()
+        child = self.child
+        if child is not None:
+            should_run = is_wanted and not child.is_stopping
+            if should_run:
+                self._update_failures(child)
+            # A command that has exited may have left processes in its group.
+            if not should_run or not child.is_running:
+                self._continue_stop(child)
         if self.child is None and lock is not None and self._backoff.may_start:
             self._start(lock)
 
+    def _begin_run(self) -> None:
+        self._run_id = secrets.token_hex(8)
+        self._failures = 0
+
+    def _update_failures(self, child: ChildProcess) -> None:
+        if child.returncode == 0 or time.monotonic() > child.start_time + Backoff.HEALTHY:
+            self._failures = 0
+        elif not child.is_running:
+            self._count_failure(f"keeps exiting ({child.exit_reason})")
+
+    def _continue_stop(self, child: ChildProcess) -> None:
+        if child.is_gone and child.is_running and not self._is_stop_failure_logged:
+            self._is_stop_failure_logged = True
+            logger.error("cannot stop %s: process %d hangs or runs as another user", self._name, child.pid)
+        child.stop(self._stop_timeout)
+        if child.is_gone and not child.is_running:
+            logger.info("%s exited: %s", self._name, child.exit_reason)
+            self._backoff.record_exit(child.start_time)
+            self.child = None
+
     def _count_failure(self, text: str) -> None:
-        self._last_failure, self._failures = text, self._failures + 1
+        self._last_failure = text
+        self._failures += 1
 
     def problems(self) -> list[Problem]:
-        message = f"The --on-primary command {self._name} {self._last_failure}."  # its arguments may be secret
-        return [Rule.WORKER_EXITS.problem(message)] if self._failures >= _MAX_FAILURES else []
+        if self._failures < _MAX_FAILURES:
+            return []
+        # The message leaves out the command's arguments, which may be secret.
+        return [Rule.WORKER_EXITS.problem(f"The --on-primary command {self._name} {self._last_failure}.")]
 
     def restart(self) -> None:
-        self._run_id, self._failures = secrets.token_hex(8), 0
+        """Stop the command. `update` starts it again."""
+        self._begin_run()
         if self.child is not None:
-            self.child.stop(self._stop_timeout)  # `update` starts it again
+            self.child.stop(self._stop_timeout)
 
     def _start(self, lock: int) -> None:
         try:
@@ -131,7 +150,8 @@ class OnPrimaryCommands:
     @property
     def are_running(self) -> bool:
         """True if commands run on this node, even those of an earlier litefs_run, or if they may start."""
-        if self._lock is not None:  # its file may have been removed
+        # The file of a lock that this process holds may have been removed.
+        if self._lock is not None:
             return True
         lock = _take_lock(self._config.run_path)
         if lock is not None:
@@ -161,12 +181,14 @@ class OnPrimaryCommands:
 
     def update(self, *, may_run: bool) -> None:
         """Start or stop the commands if necessary. Does not block."""
-        self._has_orphans = self._has_orphans and self._lock is None and self.are_running
+        if self._has_orphans:
+            self._has_orphans = self._lock is None and self.are_running
         report = self._litefs.mount_report
         if report.is_primary:
             self._primary_until = report.time + _ROLE_TIMEOUT
             self._is_paused = report.time < self._resume_time
-        elif report.is_up or self._config.lease is not None:  # the lease is returned at once when LiteFS exits
+        elif report.is_up or self._config.lease is not None:
+            # This node is a replica, or its LiteFS is down. With Raft, the lease is then returned at once.
             self._primary_until = 0.0
             self._remote = None
         may_run = may_run and not self._is_paused and time.monotonic() < self._primary_until
@@ -220,6 +242,7 @@ class _RemoteCommands:
 
     def _may_run_on(self, name: str) -> bool:
         if self._config.has_relay:
+            # If the node does not answer, the deadline decides.
             with suppress(SupervisorError):
                 return bool(ask_node(self._config.peers, name, "commands", timeout=_ANSWER_TIMEOUT))
         return time.monotonic() < self._deadline

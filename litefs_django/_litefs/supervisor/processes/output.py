@@ -52,7 +52,8 @@ class Output:
     """
 
     def __init__(self, node: str, stderr: int = 2, *, is_verbose: bool = False) -> None:
-        self._node, self._stderr = node, stderr
+        self._node = node
+        self._stderr = stderr
         self._is_journal = _is_journal(stderr)
         self._shows_routine = is_verbose or self._is_journal
         self._litefs_lines = RoutineLines()
@@ -99,11 +100,8 @@ class Output:
 
     def _process_line(self, name: str, line: bytes) -> bytes:
         """Return the line in the format of the log, b"" if it is left out. Add it to `events`."""
-        text, level, now = line.decode(errors="backslashreplace"), "INFO", time.time()
-        if found := _LEVEL.match(text):
-            level, text = "WARNING" if found[1] == "WARN" else found[1], text[found.end() :]
-        if text.startswith('msg="') and text.endswith('"'):
-            text = text[5:-1].replace('\\"', '"')
+        now = time.time()
+        level, text = _split_level(line.decode(errors="backslashreplace"))
         if name == "litefs" and level == "INFO" and self._litefs_lines.is_routine(text, time.monotonic()):
             if not self._shows_routine:
                 return b""
@@ -131,6 +129,18 @@ class _PipeHandler(logging.Handler):
             os.write(self._pipe, f"{self.format(record)}\n".encode(errors="backslashreplace"))
 
 
+def _split_level(line: str) -> tuple[str, str]:
+    """Return the level of a line, and its message without LiteFS's quotes."""
+    level = "INFO"
+    text = line
+    if found := _LEVEL.match(line):
+        level = "WARNING" if found[1] == "WARN" else found[1]
+        text = line[found.end() :]
+    if text.startswith('msg="') and text.endswith('"'):
+        text = text.removeprefix('msg="').removesuffix('"').replace('\\"', '"')
+    return level, text
+
+
 def _is_journal(descriptor: int) -> bool:
     """Return True if systemd has connected this descriptor to its journal (systemd.exec(5), $JOURNAL_STREAM)."""
     status = os.fstat(descriptor)
@@ -140,7 +150,8 @@ def _is_journal(descriptor: int) -> bool:
 def _write(target: int, data: bytes) -> None:
     while data:
         try:
-            data = data[os.write(target, data) :]
+            written = os.write(target, data)
+            data = data[written:]
         except BlockingIOError:  # another process made the shared stderr non-blocking
             select.select([], [target], [])
         except OSError:  # the reader is gone

@@ -10,7 +10,7 @@ _QUIET = 10.0  # seconds without a retry that end a series
 
 
 def _any_of(*patterns: str) -> re.Pattern[str]:
-    """Some messages begin with LiteFS's id of the node."""
+    """Return a pattern for any of these messages. Some begin with LiteFS's id of the node."""
     return re.compile(f"(?:[0-9A-F]{{16}}: )?(?:{'|'.join(patterns)})")
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 
 from litefs_django._litefs.raft.rules.timing import StallDetector
@@ -30,13 +29,16 @@ class HangDetector:
     def is_hanging(self, work: object) -> bool:
         """Return True if the work hangs. `work` identifies it, and is None while there is none."""
         if work is None or work != self._work:
-            self._work, self._bytes = work, None
+            self._work = work
+            self._bytes = None
             self._steps += 1
         elif self._bytes is None:
             self._bytes = self._count_bytes()
-        elif abs((count := self._count_bytes()) - self._bytes) >= _PROGRESS:
-            self._bytes = count
-            self._steps += 1
+        else:
+            count = self._count_bytes()
+            if abs(count - self._bytes) >= _PROGRESS:
+                self._bytes = count
+                self._steps += 1
         return self._stall_detector.is_stalled(self._steps, time.monotonic())
 
 
@@ -45,10 +47,16 @@ def bytes_written(device: int) -> int:
 
     For a file system without a single device, such as Btrfs, ZFS or NFS, count those of the whole machine.
     """
+    try:
+        lines = Path("/proc/diskstats").read_text().splitlines()
+    except FileNotFoundError:
+        lines = []
     disks = {}
-    with suppress(FileNotFoundError):
-        for fields in map(str.split, Path("/proc/diskstats").read_text().splitlines()):
-            disks[os.makedev(int(fields[0]), int(fields[1]))] = int(fields[9]) * _SECTOR
+    for line in lines:
+        fields = line.split()
+        disk = os.makedev(int(fields[0]), int(fields[1]))
+        sectors_written = int(fields[9])
+        disks[disk] = sectors_written * _SECTOR
     if device in disks:
         return disks[device]
     pages = int(_read_fields("/proc/vmstat", " ").get("nr_written", 0))
@@ -75,8 +83,13 @@ def is_stopped(pid: int) -> bool:
 
 
 def _read_fields(path: str, separator: str = ":") -> dict[str, str]:
-    """Return nothing if the process has ended, or belongs to another user."""
-    with suppress(FileNotFoundError, ProcessLookupError, PermissionError):
+    """Return the fields of a file in /proc; none if its process has ended, or belongs to another user."""
+    try:
         lines = Path(path).read_text(errors="replace").splitlines()
-        return {name: value.strip() for name, _, value in (line.partition(separator) for line in lines)}
-    return {}
+    except (FileNotFoundError, ProcessLookupError, PermissionError):
+        return {}
+    fields = {}
+    for line in lines:
+        name, _, value = line.partition(separator)
+        fields[name] = value.strip()
+    return fields

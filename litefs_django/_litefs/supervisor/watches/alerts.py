@@ -38,8 +38,11 @@ class AlertWatch(Watch):
 
     def __init__(self, config: WatchConfig, peers: Peers, children: ProcessManager) -> None:
         self.interval = times.INTERVAL
-        self._config, self._peers, self._children = config, peers, children
-        node, now = config.settings.cluster.this_name, time.monotonic()
+        self._config = config
+        self._peers = peers
+        self._children = children
+        node = config.settings.cluster.this_name
+        now = time.monotonic()
         heartbeat = [HEARTBEAT_CHANNEL] if config.heartbeat_url else []
         self._lock = threading.RLock()  # for the following attributes; never held during I/O
         self._file = LedgerFile(config.settings.data_path)
@@ -61,16 +64,22 @@ class AlertWatch(Watch):
             self._file.save(self._ledger, now)
             is_busy = view.problems or any(entry.pending or entry.kind == "open" for entry in self._ledger.values())
             self._loop.interval = times.INTERVAL if is_busy else times.IDLE_INTERVAL
-            if (url := self._config.heartbeat_url) and self._dispatcher.take_heartbeat(view, now):
-                try:
-                    run_in_thread(lambda: self._finish(HEARTBEAT_CHANNEL, request_heartbeat(url)))
-                except RuntimeError as error:
-                    self._finish(HEARTBEAT_CHANNEL, str(error))
+            if url := self._config.heartbeat_url:
+                is_due = self._dispatcher.take_heartbeat(view, now)
+                if is_due:
+                    self._start_heartbeat(url)
+
+    def _start_heartbeat(self, url: str) -> None:
+        try:
+            run_in_thread(lambda: self._finish(HEARTBEAT_CHANNEL, request_heartbeat(url)))
+        except RuntimeError as error:
+            self._finish(HEARTBEAT_CHANNEL, str(error))
 
     def run_senders(self) -> None:
         """Start and end the processes that send. Call this regularly, in the main thread."""
         with self._lock:
-            messages, self._outbox = self._outbox, {}
+            messages = self._outbox
+            self._outbox = {}
             for child in list(self._senders):
                 if child.is_running and time.monotonic() - child.start_time > _COMMAND_TIMEOUT:
                     child.stop(0)
@@ -113,7 +122,8 @@ class AlertWatch(Watch):
 
     def receive_result(self, request: Mapping[str, Any], report: ProgressCallback) -> None:
         """Record a channel's result at once, while the command may still wait for other channels."""
-        channel, error = request["channel"], request["error"]
+        channel = request["channel"]
+        error = request["error"]
         with self._lock:
             if not error:
                 self._dispatcher.clear_error(channel)
@@ -125,7 +135,8 @@ class AlertWatch(Watch):
 
 def start_alerts(config: SupervisorConfig, children: ProcessManager, handlers: dict[str, Handler]) -> AlertWatch | None:
     """Start the watch if alerts are on, and add its part to the `handlers` of the control socket."""
-    if (watch_config := read_config(config.run_path)) is None:
+    watch_config = read_config(config.run_path)
+    if watch_config is None:
         return None
     watch = AlertWatch(watch_config, config.peers, children)
     handlers.update(status=partial(watch.add_status, handlers["status"]), alert_result=watch.receive_result)

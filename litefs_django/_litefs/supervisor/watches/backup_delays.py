@@ -44,7 +44,8 @@ class BackupDelayWatch(Watch):
     def check(self) -> None:
         primary = self._ask_primary()
         now = time.monotonic()
-        elapsed = min(now - self._checked_at, 2 * self.interval)  # the machine may have been paused
+        # The machine may have been paused.
+        elapsed = min(now - self._checked_at, 2 * self.interval)
         self._checked_at = now
         if primary is None:
             return
@@ -74,17 +75,23 @@ class BackupDelayWatch(Watch):
 
     def _save(self) -> None:
         content = {"version": _VERSION, "databases": {name: asdict(each) for name, each in self.delays.items()}}
-        with suppress(OSError):  # with a full disk, the counts last until the next restart
+        try:
             write_atomically(self._data_path / _NAME, json.dumps(content))
-            self._saved = self.delays
+        except OSError:
+            # With a full disk, the counts last until the next restart.
+            return
+        self._saved = self.delays
 
 
 def _read(path: Path) -> Mapping[str, Delays]:
-    with suppress(OSError, ValueError, LookupError, TypeError):
+    """Return the saved delays; none if the file is missing, damaged, or of another version."""
+    try:
         content = json.loads(path.read_bytes())
-        if content["version"] == _VERSION:
-            return {name: from_json(Delays, each) for name, each in content["databases"].items()}
-    return {}
+        if content["version"] != _VERSION:
+            return {}
+        return {name: from_json(Delays, each) for name, each in content["databases"].items()}
+    except (OSError, ValueError, LookupError, TypeError):
+        return {}
 
 
 def watch_backup_delays(config: SupervisorConfig, litefs: LiteFSProcess) -> BackupDelayWatch | None:

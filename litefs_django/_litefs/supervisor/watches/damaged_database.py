@@ -19,7 +19,8 @@ from litefs_django._litefs.supervisor.watch import Watch
 
 _MIN_PAUSE = 10.0  # seconds between two checks of a database
 # The pause as a multiple of the last check's processor time: normally, and after LiteFS has failed to send a snapshot.
-_PAUSE_FACTOR, _URGENT_PAUSE_FACTOR = 500, 10
+_PAUSE_FACTOR = 500
+_URGENT_PAUSE_FACTOR = 10
 _ANSWER_TIMEOUT = 3.0
 # A checkpoint or a rollback can make one comparison fail, so damage has to show this many times in a row.
 _CONFIRMATIONS = 3
@@ -39,7 +40,8 @@ def check(directory: Path, read_position: Callable[[], Position | None]) -> Verd
     `read_position` returns LiteFS's position of the database; None if that is unknown.
     """
     for attempt in range(_CONFIRMATIONS):
-        time.sleep(_PAUSE if attempt else 0)
+        if attempt > 0:
+            time.sleep(_PAUSE)
         position = read_position()
         try:
             verdict = Verdict.UNKNOWN if position is None else _compare(directory, position)
@@ -97,15 +99,17 @@ class DamageWatch(Watch):
 
     def check(self) -> None:
         is_urgent = time.monotonic() < self._repair.snapshot_failed_at + _MIN_PAUSE
+        factor = _URGENT_PAUSE_FACTOR if is_urgent else _PAUSE_FACTOR
         for name in self._config.databases:
             ended, duration = self._checked.setdefault(name, (time.monotonic(), 0.0))
-            pause = max(_MIN_PAUSE, duration * (_URGENT_PAUSE_FACTOR if is_urgent else _PAUSE_FACTOR))
+            pause = max(_MIN_PAUSE, duration * factor)
             if self._litefs.mount_report.is_up and time.monotonic() >= ended + pause:
                 self.check_database(name)
 
     def check_database(self, name: str) -> None:
         """Check a database now. Blocks."""
-        starts, began = self._repair.starts, time.thread_time()
+        starts = self._repair.starts
+        began = time.thread_time()
         try:
             verdict = check(self._config.data_path / "dbs" / name, partial(self._read_position, name))
         finally:

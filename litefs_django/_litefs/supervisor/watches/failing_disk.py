@@ -39,22 +39,27 @@ class DiskProbe(Watch):
         self.is_waiting = True
         self.free_space = free_space(self._data_path)
         if self._has_written:
-            self.is_waiting = self._has_written = False
+            self.is_waiting = False
+            self._has_written = False
             return
         try:
             # The file has no name, so it is never left behind. Overwriting it needs no free space.
-            self._file = self._file or TemporaryFile(dir=self._data_path, buffering=0)  # noqa: SIM115
+            if self._file is None:
+                self._file = TemporaryFile(dir=self._data_path, buffering=0)  # noqa: SIM115
             os.pwrite(self._file.fileno(), self.writes.to_bytes(8), 0)
             os.fdatasync(self._file.fileno())
         except OSError as error:
-            file, self._file = self._file, None
+            file = self._file
+            self._file = None
             if file is not None:
                 file.close()
             if error.errno not in _HARMLESS:
                 self.error = error.strerror or str(error)
                 return
         self.writes += 1
-        self.is_waiting, self.error, self._has_written = False, "", True
+        self.is_waiting = False
+        self.error = ""
+        self._has_written = True
 
 
 class FailingDiskWatch(Watch):
@@ -73,7 +78,8 @@ class FailingDiskWatch(Watch):
         self._device = data_path.stat().st_dev
         self._detector = activity.HangDetector(lambda: 0 if self.probe.error else self.bytes_written())
         self._is_slow = False
-        self._slow, self._too_slow = activity.HangDetector(), activity.HangDetector(timeout=_MAX_WAIT)
+        self._slow = activity.HangDetector()
+        self._too_slow = activity.HangDetector(timeout=_MAX_WAIT)
 
     def bytes_written(self) -> int:
         """Return the bytes that the disk has finished writing, for all programs."""
@@ -82,16 +88,26 @@ class FailingDiskWatch(Watch):
     def problems(self) -> list[Problem]:
         """Return `problem` with its fix, for the status."""
         hint = "Check the disk and the kernel's log (dmesg). The node continues by itself once the disk works."
-        slow = f"The disk of {self._data_path} is overloaded or hangs." if self._is_slow else ""
-        return [Rule.DISK_FAILS.problem(problem, fix=hint)] if (problem := self.problem or slow) else []
+        problem = self.problem
+        if not problem and self._is_slow:
+            problem = f"The disk of {self._data_path} is overloaded or hangs."
+        return [Rule.DISK_FAILS.problem(problem, fix=hint)] if problem else []
 
     def check(self) -> None:
-        previous, write = self.problem, self.probe.writes if self.probe.is_waiting else None
+        previous = self.problem
+        write = self.probe.writes if self.probe.is_waiting else None
+        # Each detector counts the time between its calls, so all of them need each call.
         self._is_slow = self._slow.is_hanging(write)
-        if any([self._detector.is_hanging(write), self._too_slow.is_hanging(write)]):
+        makes_no_progress = self._detector.is_hanging(write)
+        is_too_slow = self._too_slow.is_hanging(write)
+        if makes_no_progress or is_too_slow:
             what = f"fails ({self.probe.error})" if self.probe.error else "hangs"
             self.problem = f"The disk of {self._data_path} {what}."
         else:
             self.problem = ""
-        if self.problem != previous:
-            logger.log(logging.ERROR if self.problem else logging.INFO, self.problem or "the disk works again")
+        if self.problem == previous:
+            return
+        if self.problem:
+            logger.error(self.problem)
+        else:
+            logger.info("the disk works again")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import time
-from contextlib import suppress
 from pathlib import Path
 
 from litefs_django._litefs.errors import LiteFSApiError
@@ -81,21 +80,40 @@ class FailingWritesWatch(Watch):
         previous = self._writes
         report = self._litefs.mount_report
         generation = self._litefs.generation
-        self._writes = writes = write_counters.read(self._path)
+        writes = write_counters.read(self._path)
+        self._writes = writes
         if report.is_up and not report.is_primary and report.has_primary and writes.failures:
             write_counters.reset(self._path)
-        if not report.is_primary and not self._was_primary:  # the first check as a replica has reset the rest
+        if not report.is_primary and not self._was_primary:
+            # The first check as a replica has reset the rest.
             return
-        is_quiet = report.is_primary and writes.transactions == previous.transactions
-        self._holder = self._find_holder(self._writer_lock) if is_quiet else None
-        if is_quiet or not report.is_primary:  # transactions still begin while the commit lock is taken
-            holders = (self._holder, self._find_holder(self._commit_lock)) if is_quiet else ()
-            self._stopped_holder = next((pid for pid in holders if pid and activity.is_stopped(pid)), None)
-        self._foreign = self._find_foreign() if is_quiet else None
-        is_open = self._holder is not None or self._foreign is not None
-        self._is_blocked = self._blocking.is_hanging(self._foreign or "own" if is_open else None)
-        self._fault = generation, self._find_reason(writes, is_primary=report.is_primary)
+        if report.is_primary and writes.transactions == previous.transactions:
+            # No transaction has begun since the last check, so one may be stuck.
+            self._holder = self._find_holder(self._writer_lock)
+            self._stopped_holder = self._find_stopped_holder()
+            self._foreign = self._find_foreign()
+        else:
+            self._holder = None
+            self._foreign = None
+            # A primary keeps this value: transactions still begin while a stopped process has the commit lock.
+            if not report.is_primary:
+                self._stopped_holder = None
+        self._is_blocked = self._blocking.is_hanging(self._open_transaction())
+        reason = self._find_reason(writes, is_primary=report.is_primary)
+        self._fault = (generation, reason)
         self._was_primary = report.is_primary
+
+    def _find_stopped_holder(self) -> int | None:
+        for pid in (self._holder, self._find_holder(self._commit_lock)):
+            if pid and activity.is_stopped(pid):
+                return pid
+        return None
+
+    def _open_transaction(self) -> int | str | None:
+        """Return a value that stays the same while one transaction is open; None if there is none."""
+        if self._holder is None and self._foreign is None:
+            return None
+        return self._foreign or "own"
 
     def _is_still_stopped(self) -> bool:
         return self._stopped_holder is not None and activity.is_stopped(self._stopped_holder)
@@ -105,13 +123,16 @@ class FailingWritesWatch(Watch):
         holder = self._holder
         name = self._database
         sleep = activity.find_sleep(holder, writes.thread) if holder and writes.thread else None
-        is_hanging = self._hanging.is_hanging(sleep and (writes.statements, sleep))
+        sleeping_statement = (writes.statements, sleep) if sleep else None
+        is_hanging = self._hanging.is_hanging(sleeping_statement)
         is_stopped = self._stopped.is_hanging(self._stopped_holder if self._is_still_stopped() else None)
         is_failing = self._failing.is_hanging(writes.generation if is_primary and self._has_failed(writes) else None)
         if is_stopped:
             return f"process {self._stopped_holder} is stopped in the middle of a write to {name}"
-        if self._disk.probe.is_waiting and not self.fault:  # a gap in a fault would start the check for damage anew
-            return ""  # the FailingDiskWatch decides: a restart does not help with a disk that hangs
+        # A restart does not help with a disk that hangs, so FailingDiskWatch decides. But a known fault continues:
+        # a gap in it would start the check for damage anew.
+        if self._disk.probe.is_waiting and not self.fault:
+            return ""
         if is_hanging:
             return f"a write to {name} has made no progress for {activity.TIMEOUT:g} s"
         return f"writes to {name} have been failing for {activity.TIMEOUT:g} s" if is_failing else ""
@@ -126,9 +147,10 @@ class FailingWritesWatch(Watch):
         """Return the next TXID while any process has SQLite's write lock, otherwise None."""
         if time.monotonic() < self._next_request:
             return self._foreign
-        found = None
-        with suppress(LiteFSApiError):
+        try:
             found = self._client.open_transactions().get(self._database)
+        except LiteFSApiError:
+            found = None
         self._next_request = time.monotonic() + (_API_TIMEOUT if found else _API_INTERVAL)
         return found
 
@@ -137,7 +159,8 @@ class FailingWritesWatch(Watch):
         if path not in self._locks:
             self._locks[path] = FileLock(path)
         lock = self._locks[path]
+        # Trying the lock is much faster than looking for its holder.
         if lock.acquire(0):
             lock.release()
             return None
-        return find_holder(path) or 0  # takes much longer
+        return find_holder(path) or 0

@@ -11,7 +11,6 @@ import logging
 import os
 import time
 from base64 import b64decode
-from contextlib import suppress
 from http.client import HTTPException
 from urllib.error import HTTPError
 from urllib.parse import quote, unquote, urlsplit
@@ -65,7 +64,8 @@ class Fence(Watch):
         self._loop.wake()
 
     def check(self) -> None:
-        self._loop.interval = _SHORT_INTERVAL  # after an error
+        # The short interval remains if the step raises an error.
+        self._loop.interval = _SHORT_INTERVAL
         self._loop.interval = self._step()
 
     def _step(self) -> float:
@@ -73,7 +73,9 @@ class Fence(Watch):
         deadline = self._node_file.deadline
         left = deadline / 1e9 - boottime_ns() / 1e9
         problem = self._problem(left)
-        if deadline in (0, self._enforced_deadline) or not problem:
+        # There is nothing to guard without a lease, or once LiteFS has stepped down or was killed for this deadline.
+        has_lease = deadline not in (0, self._enforced_deadline)
+        if not has_lease or not problem:
             if self._holds_commit_locks:
                 self._commit_locks.release()
                 self._holds_commit_locks = False
@@ -111,10 +113,12 @@ class Fence(Watch):
 
     def _enforce(self, deadline: int) -> None:
         """Kill LiteFS unless it is a replica by now, or the lease was renewed."""
-        is_replica = False
-        with suppress(OSError, RuntimeError):  # too slow, or out of descriptors or threads: treat it as the primary
-            timeout = max(0.0, deadline / 1e9 - self._times.margin - boottime_ns() / 1e9)
+        timeout = max(0.0, deadline / 1e9 - self._times.margin - boottime_ns() / 1e9)
+        try:
             is_replica = run_in_thread(self._litefs.is_surely_replica).result(timeout)
+        except (OSError, RuntimeError):
+            # The mount is too slow, or this process is out of descriptors or threads. LiteFS may be the primary.
+            is_replica = False
         if self._node_file.deadline != deadline:
             return
         if not is_replica:
@@ -141,7 +145,8 @@ class ConsulLease(Watch):
         self._litefs = litefs
         url = urlsplit(config.url)
         address = url.netloc.rpartition("@")[2]
-        token = unquote(url.password or "") or os.environ.get("CONSUL_HTTP_TOKEN", "")  # as LiteFS
+        # LiteFS looks for the token in the same places.
+        token = unquote(url.password or "") or os.environ.get("CONSUL_HTTP_TOKEN", "")
         self._request = Request(
             f"{url.scheme}://{address}/v1/kv/{quote(config.key)}", headers={"X-Consul-Token": token} if token else {}
         )
@@ -183,4 +188,7 @@ class ConsulLease(Watch):
             if error.code == 404:  # no node holds it
                 return False
             raise
-        return "Session" in entry and json.loads(b64decode(entry["Value"] or ""))["hostname"] == self._node
+        if "Session" not in entry:
+            return False
+        holder: str = json.loads(b64decode(entry["Value"] or ""))["hostname"]
+        return holder == self._node

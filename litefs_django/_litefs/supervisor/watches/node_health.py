@@ -50,7 +50,8 @@ class NodeHealth:
         self.servers = {name: ServerProbe(config, name, litefs) for name in config.applications}
         self.server: OwnServerProbe | None = None
         if config.name in config.applications:
-            self.servers[config.name] = self.server = OwnServerProbe(config, litefs, app, reports)
+            self.server = OwnServerProbe(config, litefs, app, reports)
+            self.servers[config.name] = self.server
 
     def start(self) -> None:
         for watch in (self._damage, self._api, self.disk.probe, self.stall, *self.writes, *self.servers.values()):
@@ -72,7 +73,8 @@ class NodeHealth:
 
     @property
     def failing_servers(self) -> dict[str, str]:
-        return {name: fault for name, probe in self.servers.items() if (fault := probe.fault)}
+        faults = {name: probe.fault for name, probe in self.servers.items()}
+        return {name: fault for name, fault in faults.items() if fault}
 
     def confirm_failing_servers(self) -> dict[str, str]:
         """Return `failing_servers` without those that answer now. Blocks for a moment."""
@@ -93,8 +95,10 @@ class NodeHealth:
             return False
         if self._received is not None and self._received.grant:
             return True
-        peers, timeout = self._config.peers, _ANSWER_TIMEOUT
-        return any(call_for_each(self._config.others, lambda name: peers.find_info(name, timeout), timeout).values())
+        peers = self._config.peers
+        others = self._config.others
+        answers = call_for_each(others, lambda name: peers.find_info(name, _ANSWER_TIMEOUT), _ANSWER_TIMEOUT)
+        return any(answers.values())
 
     def deadlocked_for(self) -> float:
         """Return how many seconds LiteFS has hung, or 0. Call this regularly.
@@ -105,7 +109,10 @@ class NodeHealth:
         """
         since = self._litefs.blocked_since()
         seconds = 0.0 if since is None else time.monotonic() - since
-        return seconds if self._api.result(seconds > _DEADLOCK_TIMEOUT and since) else 0.0
+        # Ask the API only while the mount hangs, and anew for each read that hangs.
+        occasion = since if seconds > _DEADLOCK_TIMEOUT else None
+        has_api_timed_out = self._api.result(occasion)
+        return seconds if has_api_timed_out else 0.0
 
     def _api_times_out(self) -> bool:
         try:

@@ -28,17 +28,23 @@ class ReadinessWatch(Watch):
         self._app = app
         # Children must not inherit it: gunicorn would report readiness before it has loaded the project.
         self._address = os.environ.pop("NOTIFY_SOCKET", "")
+        if self._address.startswith("@"):
+            # The socket is in the abstract namespace.
+            self._address = "\0" + self._address[1:]
         if self._address:
             self.start()
 
     def check(self) -> None:
         if self._is_voting() and self._is_serving():
             with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
-                systemd.sendto(b"READY=1", f"\0{self._address[1:]}" if self._address[0] == "@" else self._address)
+                systemd.sendto(b"READY=1", self._address)
             self.stop()
 
     def _is_voting(self) -> bool:
-        return self._lease is None or bool((status := self._lease.status()) and status.votes)
+        if self._lease is None:
+            return True
+        status = self._lease.status()
+        return status is not None and status.votes
 
     def _is_serving(self) -> bool:
         if self._app is None:

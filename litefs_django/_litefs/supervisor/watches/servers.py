@@ -54,7 +54,8 @@ class ServerProbe(Watch):
         try:
             status, headers, _ = self._checks.ask(check, timeout)
             if status >= 500 and (status, headers.get_content_type()) != (503, "application/json"):
-                raise HTTPException(f"status {status}")  # from a proxy, or from a project that cannot be loaded
+                # This comes from a proxy, or from a project that cannot be loaded.
+                raise HTTPException(f"status {status}")
         except (OSError, HTTPException) as error:
             self._error = error
             self.clock = None
@@ -63,13 +64,22 @@ class ServerProbe(Watch):
         self.fault = ""
         self._error = None
         if time.monotonic() < began + _PROMPT:
-            with suppress(ValueError):  # uWSGI sends no Date, but Django sets Expires to the current time
-                date = parsedate_to_datetime(headers["Date"] or headers["Expires"] or "")
-                self.clock = date.timestamp() + 0.5 - time.monotonic()
+            # uWSGI sends no Date, but Django sets Expires to the current time.
+            self._read_clock(headers["Date"] or headers["Expires"] or "")
         return status
 
+    def _read_clock(self, header: str) -> None:
+        try:
+            timestamp = parsedate_to_datetime(header).timestamp()
+        except ValueError:
+            return
+        # The header has only whole seconds, so take the middle of that second.
+        self.clock = timestamp + 0.5 - time.monotonic()
+
     def is_ready(self, timeout: float) -> bool:
-        return (self.ask("readiness", timeout) or 500) < 500  # without LiteFSMiddleware, it is 404 or 400
+        status = self.ask("readiness", timeout)
+        # Without LiteFSMiddleware, the status is 404 or 400.
+        return status is not None and status < 500
 
     def confirm_fault(self, timeout: float) -> None:
         """Ask a failing server again: it may just have started. One that hangs has a request already."""
@@ -82,7 +92,8 @@ class ServerProbe(Watch):
         if status:
             self._on_answer(status)
         else:
-            self.failing_since = since = self.failing_since or began
+            since = self.failing_since or began
+            self.failing_since = since
             self._loop.interval = max(0.0, began + _SHORT_INTERVAL - time.monotonic())
             self._on_silence(time.monotonic() - since)
 
@@ -91,9 +102,11 @@ class ServerProbe(Watch):
 
     def _on_silence(self, seconds: float) -> None:
         if seconds >= TIMEOUT:
-            self.fault = f"has not answered for {seconds:.0f} s ({getattr(self._error, 'strerror', '') or self._error})"
+            reason = getattr(self._error, "strerror", "") or self._error
+            self.fault = f"has not answered for {seconds:.0f} s ({reason})"
         if self._litefs and self._config.has_relay and self._litefs.mount_report.primary == self._node:
-            with suppress(SupervisorError):  # it is down, or has an older version
+            # The node may be down. 5aab46b and older do not support this request.
+            with suppress(SupervisorError):
                 ask_node(self._config.peers, self._node, "unreachable", timeout=_PROMPT)
 
 
@@ -108,14 +121,17 @@ class OwnServerProbe(ServerProbe):
         self._own_litefs = litefs
         self._app = app
         self._reports = reports
-        self._answered_at = self._held_at = 0.0
+        self._answered_at = 0.0
+        self._held_at = 0.0
         self._complaints = 0.0, 0.0  # the times of the first and the last one of a series
 
     def add_complaint(self) -> None:
         """Note that another node has reached this supervisor, but not the server."""
         first, last = self._complaints
         now = time.monotonic()
-        self._complaints = first if now < last + _COMPLAINT_TIME else now, now
+        if now >= last + _COMPLAINT_TIME:
+            first = now
+        self._complaints = (first, now)
 
     @property
     def may_be_unreachable(self) -> bool:
@@ -140,7 +156,6 @@ class OwnServerProbe(ServerProbe):
 
     def _on_silence(self, seconds: float) -> None:
         config = self._config
-        server = self._app.application
         now = time.monotonic()
         if isinstance(self._error, TimeoutError) and overload.has_made_progress(config.run_path, TIMEOUT):
             # The server is only busy. Another primary would get the same load.
@@ -150,19 +165,29 @@ class OwnServerProbe(ServerProbe):
             return
         if self._reports.is_server_held or is_migrating(config.run_path, config.databases):
             self._held_at = now
-        self._complaints = 0.0, 0.0
-        self.is_excused = (
-            server is None
-            or max(server.start_time, self._held_at) > max(self._answered_at, now - START_TIME)
-            or now < self._app.signalled_at + RELOAD_TIME
-            or (seconds < TIMEOUT_OF_UNFINISHED and unfinished_requests.exist(config.run_path))
-            or self._is_other_process_writing(server.pid)
-        )
+        self._complaints = (0.0, 0.0)
+        self.is_excused = self._has_harmless_cause(seconds, now)
         super()._on_silence(seconds)
+
+    def _has_harmless_cause(self, silent_for: float, now: float) -> bool:
+        server = self._app.application
+        if server is None:
+            return True
+        started_at = max(server.start_time, self._held_at)
+        is_starting = started_at > self._answered_at and started_at > now - START_TIME
+        is_reloading = now < self._app.signalled_at + RELOAD_TIME
+        if is_starting or is_reloading:
+            return True
+        # After a switchover, a request that has committed a part of its changes could not continue.
+        if silent_for < TIMEOUT_OF_UNFINISHED and unfinished_requests.exist(self._config.run_path):
+            return True
+        # All threads of the server may be waiting for that write.
+        return self._is_other_process_writing(server.pid)
 
     def _is_other_process_writing(self, server: int) -> bool:
         for database in self._config.databases:
             holder = find_holder(writer_lock_path(self._config.run_path, database))
+            # The holder may just have ended.
             with suppress(ProcessLookupError):
                 if holder is not None and os.getpgid(holder) != server:
                     return True

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
-from contextlib import suppress
 
 from litefs_django._litefs.databases.positions import Positions
 from litefs_django._litefs.errors import LiteFSApiError
@@ -77,7 +76,8 @@ class StalledReplicaWatch(Watch):
             self._end_stall()
         elif positions != self._positions:
             self._positions = positions
-            self._behind_since = self._worked_at = now
+            self._behind_since = now
+            self._worked_at = now
         else:
             self._handle_stall(generation, now)
 
@@ -120,7 +120,10 @@ class StalledReplicaWatch(Watch):
         found = set()
         for pattern in _WORK_FILES:
             for path in self._config.data_path.glob(pattern):
-                with suppress(FileNotFoundError):  # LiteFS has renamed it
+                try:
                     status = path.stat()
-                    found.add((status.st_size, status.st_mtime_ns))
+                except FileNotFoundError:
+                    # LiteFS has renamed the file.
+                    continue
+                found.add((status.st_size, status.st_mtime_ns))
         return found
