@@ -30,6 +30,7 @@ def test_machines_lose_power_one_after_the_other(start_cluster: MakeCluster) -> 
     survivor.kill_remaining()
     survivor.start()
     assert "waiting for a primary" in survivor.wait_for_line("(20 s)")
+    assert not survivor.lease_status()["has_old_data"]
     with pytest.raises(NotConnected):
         authors(survivor)
 
