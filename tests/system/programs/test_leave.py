@@ -45,7 +45,7 @@ MIDDLEWARE = [
     "django.contrib.sessions.middleware.SessionMiddleware",
     "django.contrib.auth.middleware.AuthenticationMiddleware",
 ]
-ROOT_URLCONF = "urls"
+ROOT_URLCONF = "site_urls"
 MEDIA_URL = "/media/"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 CACHES = {
@@ -57,7 +57,7 @@ HUEY = {"huey_class": "litefs_django.huey.DatabaseHuey", "immediate": False}
 NODE_SETTINGS = """
 import json, os
 from litefs_django.deploy.node_settings import configure_node
-from settings import *
+from site_settings import *
 LITEFS_DEPLOY = {"DOMAINS": ["testserver"], "PUBLIC_UPLOADS": ["avatars/"]}
 configure_node(globals(), {"default": "db.sqlite3"})
 LITEFS = json.loads(os.environ["LITEFS_TEST_LITEFS"])
@@ -132,7 +132,7 @@ echo("interrupted")
 HUEY.storage.reserve()
 HUEY.lock_task("one").acquire()
 echo("waiting")
-echo.schedule(["later"], delay=3600)
+echo.schedule(("later",), delay=3600)
 """
 CHECK_LINKS = """
 signed, public, deleted = Article.objects.get(pk=2).text.split('"')[1::2]
@@ -166,9 +166,9 @@ class Project:
         (path / "shop").mkdir(parents=True)
         self.data.mkdir()
         self.append("manage.py", MANAGE)
-        self.append("settings.py", SETTINGS)
+        self.append("site_settings.py", SETTINGS)
         self.append("node_settings.py", NODE_SETTINGS)
-        self.append("urls.py", "from django.urls import path\nurlpatterns = []\n")
+        self.append("site_urls.py", "from django.urls import path\nurlpatterns = []\n")
         self.append("helpers.py", HELPERS)
         self.append("shop/__init__.py", "")
         self.append("shop/models.py", MODELS)
@@ -179,7 +179,7 @@ class Project:
 
     def run(self, script: str, code: int = 0) -> str:
         environment = os.environ | {
-            "DJANGO_SETTINGS_MODULE": "settings",
+            "DJANGO_SETTINGS_MODULE": "site_settings",
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         }
         command = ["bash", "-eo", "pipefail", "-c", script]
@@ -227,14 +227,14 @@ def move_to_sqlite(node: Node, project: Project) -> None:
     for line in code_after(PAGE, "the uploads on web1:").replace("/var/lib/mysite", str(project.data)).splitlines():
         node.succeed(*shlex.split(line.removeprefix("mysite-manage ")))
     project.run(code_after(PAGE, "remove them from the database:"))
-    project.append("settings.py", code_after(PAGE, "Use Django's own backends:"))
-    project.append("urls.py", code_after(PAGE, "`urls.py` instead:"))
+    project.append("site_settings.py", code_after(PAGE, "Use Django's own backends:"))
+    project.append("site_urls.py", code_after(PAGE, "`urls.py` instead:"))
     project.run(code_after(PAGE, "and their locks:"))
-    project.append("settings.py", code_after(PAGE, "`NAME` on the nodes:"))
+    project.append("site_settings.py", code_after(PAGE, "`NAME` on the nodes:"))
 
 
 def move_to_postgresql(database: dict[str, Any], project: Project) -> None:
-    project.append("settings.py", f"DATABASES['default'] = {database}\n")
+    project.append("site_settings.py", f"DATABASES['default'] = {database}\n")
     project.append("copy_rows.py", code_after(PAGE, "as `copy_rows.py`:"))
     commands = code_after(PAGE, "and then delete it:")
     project.set_title("more than ten characters")
