@@ -26,10 +26,10 @@ def test_machines_lose_power_one_after_the_other(start_cluster: MakeCluster) -> 
     second.kill_remaining()
     assert authors(survivor) == ["held"]
 
-    # Beside a majority with old data, a node would begin to serve reads after 10 seconds.
+    # A restarted node serves reads without a primary only if a majority has told it that it has old data.
     survivor.kill_remaining()
     survivor.start()
-    assert "waiting for a primary" in survivor.wait_for_line("(20 s)")
+    survivor.wait_for_line("waiting for a primary", 3)
     assert not survivor.lease_status()["has_old_data"]
     with pytest.raises(NotConnected):
         authors(survivor)
