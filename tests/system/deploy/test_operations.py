@@ -19,7 +19,7 @@ NODE_KEY = "/etc/caddy/litefs-node.pem"
 def test_operations(deployed: Project, machines: Machines) -> None:
     turn_on(machines)
     with visitors(machines, *ALL) as early:
-        fail_in_the_trial(deployed)
+        fail_in_the_checks(deployed)
         fail_on_one_machine(deployed, machines)
         resync_the_primary(deployed, machines)
         shrink(deployed, machines)
@@ -40,7 +40,7 @@ def test_operations(deployed: Project, machines: Machines) -> None:
     assert request(machines, replica, "/static/first.css") == (200, "first")
 
 
-def fail_in_the_trial(project: Project) -> None:
+def fail_in_the_checks(project: Project) -> None:
     project.next_release()
     project.append(URLS, "import forgotten_dependency")
     project.write("forgotten_dependency.py", "")
