@@ -136,7 +136,7 @@ def _release_abandoned_locks(error: BaseException) -> None:
         if lock is None:
             continue
         try:
-            # Another thread may hold it rightly, but only for a moment.
+            # Another thread may be using the lock, but only for a moment.
             lock.acquire(timeout=_ABANDONED)
         finally:
             # The lock may be free if a second signal has ended the wait.

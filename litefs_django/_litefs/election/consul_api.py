@@ -129,7 +129,7 @@ class ConsulApi:
         if self._lease.local_lease is not None:
             return
         now = asyncio.get_running_loop().time()
-        # After a quiet time, the first attempts are due in the past.
+        # After a quiet time, the first attempts are already due, and do not wait.
         earliest = now - _FAST_ATTEMPTS * RETRY
         self._next_attempt = max(self._next_attempt, earliest) + RETRY
         await asyncio.sleep(self._next_attempt - now)

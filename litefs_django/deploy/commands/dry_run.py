@@ -22,7 +22,7 @@ from litefs_django.deploy.rollout.installing import fetch_stored, find_stored, n
 from litefs_django.deploy.rollout.old_secrets import IN_THE_DATA, OldSecrets
 from litefs_django.moments import format_moment, parse_moment
 
-# Not a task, because 32061063 and older would lack it.
+# Sent as source code, because on_machine/tasks.py of 32061063 and older has no such function.
 _STATE = f"""
 import django, json
 django.setup()

@@ -26,7 +26,7 @@ from litefs_django.deploy.rollout.old_secrets import IN_THE_DATA, OldSecrets
 from litefs_django.deploy.rollout.rebuilding import record_key
 from litefs_django.deploy.rollout.switching import Switch
 
-# Not a task, because 32061063 and older would lack it.
+# Sent as source code, because on_machine/tasks.py of 32061063 and older has no such function.
 # `litefs_migrate --check` has the same exit code for missing migrations as for any other error.
 _FITS = f"""
 import django, json

@@ -14,7 +14,8 @@ from litefs_django.deploy.machines.machine import Machine
 
 _BACKUP_TIMEOUT = 30  # seconds
 _KEPT = layout.STATE / "litefs/replaced"
-# Not a task, because 32061063 and older would lack it. The arguments are the timeout, the second and the databases.
+# Sent as source code, because on_machine/tasks.py of 32061063 and older has no such function.
+# The arguments are the timeout, the second and the databases.
 CHECK = f"""
 import contextlib, django, json, sqlite3, sys, time
 django.setup()

@@ -112,7 +112,7 @@ def restore_copies(moment: str) -> dict[str, object]:
         try:
             call_command("litefs_restore", name, at=moment, output=path, stdout=output)
         except CommandError as error:
-            # The user has typed neither that option nor that path.
+            # The message names --at and an internal path, which the user has not typed.
             reason = str(error).replace("--at", "litefs_deploy restore").replace(f" {path} was not created.", "")
             if name in configured:
                 raise DeployError(f"{reason} Nothing was changed.") from error

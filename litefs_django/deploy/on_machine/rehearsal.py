@@ -28,7 +28,8 @@ _DIRECTORY = layout.STATE / "rehearsal"
 _PAGE_COST = 6
 _COMMIT_COST = 60
 _SAMPLES = 2000  # requests, to measure their time
-_STARTS = 6  # of the site: for the copy, its reader, the migrations and the new server; a server takes as long as two
+# The site starts for the copy, its reader, the migrations and the new server. Each of the two servers counts twice.
+_STARTS = 6
 _STOPS = 4.0  # seconds in which three servers stop, one after the other, and the deploy calls ssh
 _FEW_PAGES = 100  # a larger commit does more than record a migration
 _STARTTIME_INDEX = 19  # among the fields of /proc/PID/stat after the program's name (proc(5))
@@ -71,7 +72,7 @@ def _rehearse(site: IsolatedSite, start_seconds: float, release: Path, domain: s
         export_seconds = time.monotonic() - began
         sizes = _sizes()
         migrate_seconds, changes = _migrate(site)
-        # This comes before the page, which may be untried without an effect on the figures.
+        # Read `untried` before the page is requested: a page that cannot be tried does not affect the figures.
         is_measured = not site.untried
         lost_columns = _lost_columns(leftovers, pending, is_migrated=site.is_migrated)
         growth = max(0, sum(_sizes().values()) - sum(sizes.values()))
@@ -146,7 +147,7 @@ def _estimate(
 
 def _age() -> float:
     """Return the seconds since this process began. On a busy machine, that is much more than its processor time."""
-    # The program's name stands in parentheses, and may contain spaces.
+    # The program's name is in parentheses, and may contain spaces.
     _, _, fields = Path("/proc/self/stat").read_bytes().rpartition(b")")
     ticks = int(fields.split()[_STARTTIME_INDEX])
     return time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")

@@ -145,7 +145,7 @@ def as_shell(variables: Mapping[str, str]) -> str:
 def from_shell(script: str) -> dict[str, str]:
     """Return the variables in a result of `as_shell`."""
     variables = {}
-    # Every other word is "export".
+    # Every second word is "export".
     for assignment in shlex.split(script)[1::2]:
         name, _, value = assignment.partition("=")
         variables[name] = value

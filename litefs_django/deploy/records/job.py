@@ -97,7 +97,7 @@ def _without_secrets(text: str, config: Config) -> str:
     parts = {part for value in values for part in (value, *re.findall(r"[^:\s]{8,}", value))}
     forms: set[str] = set()
     for part in parts:
-        # The text may have it escaped for a URL, for Python or for JSON.
+        # In the text, the secret may be escaped for a URL, for Python or for JSON.
         forms.update([part, quote(part), quote_plus(part), repr(part)[1:-1], json.dumps(part)[1:-1]])
     for form in sorted(filter(None, forms), key=len, reverse=True):
         text = text.replace(form, "***")

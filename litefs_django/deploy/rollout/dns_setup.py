@@ -30,7 +30,7 @@ def public_addresses(ssh_address: str, interfaces: Sequence[str]) -> list[str]:
     known = [ip_address(each.partition("%")[0]) for each in (ssh_address, *interfaces)]
     usable = [address for address in known if address.is_global]
     if not usable:
-        # Except for that of ssh, private addresses of IPv4 may belong to a bridge or a tunnel.
+        # A private IPv4 address may belong to a bridge or a tunnel, so trust only the one that ssh uses.
         usable = [known[0], *(address for address in known if address.version == 6)]
     by_version: dict[int, str] = {}
     for address in usable:

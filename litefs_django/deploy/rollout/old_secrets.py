@@ -20,7 +20,7 @@ IN_THE_DATA = (
 )
 
 _SETTINGS_TIMEOUT = 30.0  # seconds; settings that hang may be the reason for the rollback
-# Not a task, because 32061063 and older would lack it.
+# Sent as source code, because on_machine/tasks.py of 32061063 and older has no such function.
 _ACCEPTED_KEYS = f"""
 import hashlib, json
 from django.conf import settings

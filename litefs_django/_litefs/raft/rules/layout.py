@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 # The distance from which a node is far. Smaller differences can be the load of a machine.
 FAR = 0.01
-# As in config/settings.py. Workers of 3248435 and older import this module late, beside their own copy of that one.
+# Not imported from config/settings.py: a running worker of 3248435 or older still has its old version of that module.
 DEFAULT_PRIORITY = 1
 
 

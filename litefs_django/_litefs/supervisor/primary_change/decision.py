@@ -90,7 +90,7 @@ def rank(others: Mapping[str, Defect], tolerated: Defect = ~Defect.STOPPING) -> 
 def why_not_promote(target: Defect, own: Defect, *, migrates: bool) -> Defect:
     """Return the defects that prevent a requested switchover. A node migrates before its server starts."""
     tolerated = Defect.NOT_READY
-    # The target is no worse for one of these defects if this primary has it, too.
+    # These defects do not count against the target if this primary has them, too.
     tolerated |= own & (Defect.WRONG_CLOCK | Defect.DISK_FULL)
     if migrates or own & _NO_SERVER:
         tolerated |= _NO_SERVER | Defect.WRONG_CLOCK

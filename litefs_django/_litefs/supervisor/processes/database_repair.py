@@ -103,7 +103,7 @@ class DatabaseRepair(Watch):
         return bool(self._refused)
 
     def take_command(self) -> Command:
-        # The order matters: a start that is wanted without a command tells the thread that it may move databases.
+        # Clear this flag first: while it is set and there is no command, the thread may move databases.
         self._is_start_wanted = False
         self._opening = ""
         self._has_panicked = False

@@ -38,7 +38,7 @@ def wait_until_synced(
             if litefs.repair.is_damaged:
                 missing = "an undamaged copy of the databases"
             elapsed = format_elapsed(time.monotonic() - start)
-            # Each new status is a line of the log, so the size changes only with the time.
+            # Each new status adds a line to the log, so update the copied size only when the shown time changes.
             if elapsed != shown:
                 shown = elapsed
                 copied = progress.copied
