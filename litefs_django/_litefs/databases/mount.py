@@ -16,6 +16,7 @@ from litefs_django._litefs.system.mount_table import litefs_devices
 from litefs_django._litefs.system.node_file import ACCESS_HINT, NodeFile, is_litefs_up
 
 _MAX_SIZE = 4096  # bytes; each special file is smaller
+_UNKNOWN_LAG = 2**31 - 1  # the content of .lag before the primary's first message
 
 # With such an option, a systemd unit has mounts that other processes do not see (systemd.exec(5)).
 NAMESPACE_HINT = (
@@ -110,7 +111,7 @@ class LiteFSMount:
             milliseconds = int(self._read(".lag"))
         except FileNotFoundError:
             raise self._not_mounted() from None
-        return None if milliseconds == 2147483647 else milliseconds / 1000
+        return None if milliseconds == _UNKNOWN_LAG else milliseconds / 1000
 
     def position(self, database: str) -> Position | None:
         """Return the database's position, or None if this node does not have it."""

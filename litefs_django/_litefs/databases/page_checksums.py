@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
+from litefs_django._litefs.databases import wal
 from litefs_django._litefs.databases.transaction_files import (
     Header,
     LtxFiles,
@@ -20,13 +20,11 @@ from litefs_django._litefs.databases.transaction_files import (
     read_header,
     read_pages,
 )
-from litefs_django._litefs.databases.wal import read_salt
 from litefs_django._litefs.system.paths import exists
 
 EMPTY = 1 << 63  # the checksum of a database without pages; this bit is set in each checksum of a database
 _ALL_BITS = (1 << 64) - 1
 _READ_SIZE = 1 << 16  # bytes; other threads get the GIL at each read
-_WAL_HEADER_SIZE, _FRAME_HEADER_SIZE = 32, 24
 
 
 def lock_page(page_size: int) -> int:
@@ -44,14 +42,15 @@ def page_checksum(number: int, page: bytes) -> int:
     for bits, mask, scale, shift in _steps(len(page)):
         low = value & mask
         low ^= low << scale
-        value = value >> bits ^ (low ^ low << 3 * scale) << shift
+        value = (value >> bits) ^ ((low ^ (low << (3 * scale))) << shift)
     return ~value & _ALL_BITS & ~EMPTY
 
 
 @cache
 def _steps(page_size: int) -> list[tuple[int, int, int, int]]:
     """Return the steps of the division. If s is a power of two, x^64s = x^4s + x^3s + x^s + 1."""
-    steps, length = [], 8 * (4 + page_size) + 64
+    steps = []
+    length = 8 * (4 + page_size) + 64
     while length > 64:
         options = [(min(60 << power, length - (64 << power)), 1 << power) for power in range(length.bit_length())]
         bits, scale = max(options)
@@ -91,8 +90,10 @@ class PageChecksums:
             for number, checksum in in_wal.items():
                 self._set(number, checksum)
         files: list[Path] = []
-        while exists(file := self._file(self._header.last + len(files) + 1)):
+        file = self._file(self._header.last + 1)
+        while exists(file):
             files.append(file)
+            file = self._file(self._header.last + len(files) + 1)
         return files
 
     def advance(self, txid: int) -> None:
@@ -122,26 +123,38 @@ class PageChecksums:
             self._pages[number - 1] = checksum
 
     def _read_database(self) -> Iterator[tuple[int, bytes]]:
-        with suppress(FileNotFoundError), (self._directory / "database").open("rb", _READ_SIZE) as file:
+        try:
+            file = (self._directory / "database").open("rb", _READ_SIZE)
+        except FileNotFoundError:
+            return
+        with file:
             for number in range(1, self._header.size + 1):
-                if len(page := file.read(self._header.page_size)) < self._header.page_size:
+                page = file.read(self._header.page_size)
+                if len(page) < self._header.page_size:
                     return
                 yield number, page
 
     def _read_wal(self) -> dict[int, int]:
         """Return the checksums of the pages in the WAL up to the start; none if it has been reset since."""
-        last, found = self._header, {}
-        frame_size = _FRAME_HEADER_SIZE + last.page_size
-        with suppress(FileNotFoundError), (self._directory / "wal").open("rb", _READ_SIZE) as file:
-            if read_salt(file.fileno()) != last.wal_salts:
+        last = self._header
+        found = {}
+        frame_size = wal.FRAME_HEADER_SIZE + last.page_size
+        try:
+            file = (self._directory / "wal").open("rb", _READ_SIZE)
+        except FileNotFoundError:
+            return {}
+        with file:
+            if wal.read_salt(file.fileno()) != last.wal_salts:
                 return {}
-            file.seek(_WAL_HEADER_SIZE)
-            for _ in range(_WAL_HEADER_SIZE, last.wal_end, frame_size):
-                if len(frame := file.read(frame_size)) < frame_size:
+            file.seek(wal.HEADER_SIZE)
+            for _ in range(wal.HEADER_SIZE, last.wal_end, frame_size):
+                frame = file.read(frame_size)
+                if len(frame) < frame_size:
                     return {}
-                number = int.from_bytes(frame[:4])
-                found[number] = self._checksum_of(number, frame[_FRAME_HEADER_SIZE:])
-            if read_salt(file.fileno()) == last.wal_salts:
+                number = int.from_bytes(frame[wal.FRAME_PAGE_NUMBER])
+                found[number] = self._checksum_of(number, frame[wal.FRAME_HEADER_SIZE :])
+            # SQLite may have begun to overwrite the WAL meanwhile.
+            if wal.read_salt(file.fileno()) == last.wal_salts:
                 return found
         return {}
 
@@ -149,6 +162,10 @@ class PageChecksums:
 def read_transaction(directory: Path, txid: int) -> Header | None:
     """Return the transaction with this TXID; None if it has no file. Raise OSError, with EIO if it is damaged."""
     file = LtxFiles(directory / "ltx").ending(txid)
-    with suppress(FileNotFoundError):
-        return read_header(file) if file is not None else None
-    return None
+    if file is None:
+        return None
+    try:
+        return read_header(file)
+    except FileNotFoundError:
+        # LiteFS has just deleted the file.
+        return None

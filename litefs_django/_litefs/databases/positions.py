@@ -47,10 +47,13 @@ def format_positions(positions: Positions) -> dict[str, str]:
 
 def has_reached(positions: Positions, target: Positions) -> bool:
     """Return True if no database is behind `target`, or has another content at the same TXID."""
-    return all(
-        (found := positions.get(name)) is not None and (found == wanted or found.txid > wanted.txid)
-        for name, wanted in target.items()
-    )
+    for name, wanted in target.items():
+        found = positions.get(name)
+        if found is None:
+            return False
+        if found != wanted and found.txid <= wanted.txid:
+            return False
+    return True
 
 
 def is_behind(one: Txids, other: Txids) -> bool:

@@ -8,7 +8,6 @@ import re
 import struct
 from bisect import bisect
 from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -97,6 +96,7 @@ class LtxFiles:
         return self._directory / name if name and txids(name)[0] == txid else None
 
     def _containing(self, txid: int) -> str | None:
+        # "g" sorts after each hexadecimal digit, so this finds the last file that begins at or before the TXID.
         index = bisect(self._names, f"{txid:016x}-g")
         return self._names[index - 1] if index else None
 
@@ -163,24 +163,36 @@ def all_ltx_files(data_path: Path) -> dict[str, LtxFiles]:
 
 def last_positions(data_path: Path) -> dict[str, Position]:
     """Return the position of each database as LiteFS reads it from its files when it starts. Raise OSError."""
-    files = {name: ltx.ending(ltx.last) for name, ltx in all_ltx_files(data_path).items()}
-    return {name: Position(txids(file.name)[1], checksum(file)) for name, file in files.items() if file is not None}
+    positions = {}
+    for name, files in all_ltx_files(data_path).items():
+        file = files.ending(files.last)
+        if file is not None:
+            _, last = txids(file.name)
+            positions[name] = Position(last, checksum(file))
+    return positions
 
 
 def last_write_time(data_path: Path, positions: Positions) -> float | None:
     """Return the Unix time at which this node got the last transaction; None if there is none."""
     files = [ltx_files(data_path, name).ending(position.txid) for name, position in positions.items()]
-    with suppress(OSError):
-        return max((file.stat().st_mtime for file in files if file is not None), default=None)
-    return None
+    try:
+        times = [file.stat().st_mtime for file in files if file is not None]
+    except OSError:
+        # LiteFS can delete a file at any time.
+        return None
+    return max(times, default=None)
 
 
 def history_contains(data_path: Path, database: str, position: Position) -> bool:
     """Return True if a transaction file of the database ends at this position."""
     file = ltx_files(data_path, database).ending(position.txid)
-    with suppress(OSError):
-        return file is not None and checksum(file) == position.checksum
-    return False
+    if file is None:
+        return False
+    try:
+        return checksum(file) == position.checksum
+    except OSError:
+        # LiteFS can delete the file at any time.
+        return False
 
 
 def file_name(txid: int) -> str:
@@ -223,14 +235,18 @@ def read_header(path: Path) -> Header:
 
 def read_pages(path: Path) -> Iterator[Page]:
     """Yield the pages of a file of any size, in ascending order. Raise OSError, with EIO if the file is damaged."""
-    # Only here: a supervisor of an earlier version, which did not require it, may have started this process.
+    # Import it only here: 3248435 and older do not require lz4, and their supervisor may have started this process.
     import lz4.frame
 
     with path.open("rb") as file:
         try:
             _, flags, page_size, *_ = HEADER.unpack(file.read(HEADER.size))
             pages = lz4.frame.open(file, "rb") if flags & _IS_COMPRESSED else file
-            while (number := pages.read(4)) != bytes(4):  # page number 0 ends the list
+            while True:
+                number = pages.read(4)
+                # Page number 0 ends the list.
+                if number == bytes(4):
+                    return
                 page = pages.read(page_size)
                 if not number or len(page) < page_size:
                     raise EOFError

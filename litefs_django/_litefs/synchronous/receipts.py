@@ -111,16 +111,18 @@ class ReceiptSender:
         stream = self._stream
         if stream is None or stream.connection is not connection or not stream.is_confirmed:
             return
-        if stream.has_new or monotonic() > self._next_message:
-            has_new = stream.has_new
-            stream.has_new = False
-            self.received = Receipt(self.received.id, {**self.received.positions, **stream.received})
-            standbys = self._member.state.in_sync.receivers
-            if not has_new or not standbys or self._member.name in standbys:
-                self._send(self.received.id)
-            elif self._collecting is None:
-                delay = _COLLECT_UNAWAITED if self._is_unawaited() else _COLLECT
-                self._collecting = asyncio.get_running_loop().call_later(delay, self._send, self.received.id)
+        has_new = stream.has_new
+        if not has_new and monotonic() <= self._next_message:
+            return
+        stream.has_new = False
+        self.received = Receipt(self.received.id, {**self.received.positions, **stream.received})
+        standbys = self._member.state.in_sync.receivers
+        may_be_awaited = not standbys or self._member.name in standbys
+        if may_be_awaited or not has_new:
+            self._send(self.received.id)
+        elif self._collecting is None:
+            delay = _COLLECT_UNAWAITED if self._is_unawaited() else _COLLECT
+            self._collecting = asyncio.get_running_loop().call_later(delay, self._send, self.received.id)
 
     def on_change(self) -> None:
         """Call this after each change of the peers. The primary may need this node as a standby now."""
@@ -128,17 +130,21 @@ class ReceiptSender:
             self._send(self.received.id)
 
     def _is_unawaited(self) -> bool:
-        primary = self._member.peers.get(self._stream.primary) if self._stream is not None else None
+        if self._stream is None:
+            return False
+        primary = self._member.peers.get(self._stream.primary)
         return primary is not None and self._member.name in primary.unawaited
 
     def _send(self, id: str) -> None:
-        """Send all positions, because messages can get lost."""
+        """Send all positions, because messages can get lost. An empty `id` means that no more confirmations follow."""
         if self._collecting is not None:
             self._collecting.cancel()
             self._collecting = None
         stream = self._stream
-        primary = self._member.peers.get(stream.primary) if stream is not None and stream.is_confirmed else None
-        if stream is not None and primary is not None and primary.is_synchronous:
+        if stream is None or not stream.is_confirmed:
+            return
+        primary = self._member.peers.get(stream.primary)
+        if primary is not None and primary.is_synchronous:
             self._next_message = monotonic() + _PROGRESS_INTERVAL
             positions = format_positions(self.received.positions)
             message = {"type": MESSAGE, "id": id, "grant": stream.grant, "positions": positions}

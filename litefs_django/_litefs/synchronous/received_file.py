@@ -44,7 +44,10 @@ class State(IntEnum):
 def _find(words: memoryview, database: str) -> int | None:
     """Return the place of a database's digest, or the first free one; None if there is none."""
     digest = name_digest(database)
-    return next((at for at in range(_FIRST, len(words) - 1, 2) if words[at] in (digest, 0)), None)
+    for at in range(_FIRST, len(words) - 1, 2):
+        if words[at] in (digest, 0):
+            return at
+    return None
 
 
 class ReceivedFileWriter:
@@ -68,7 +71,8 @@ class ReceivedFileWriter:
             os.fchmod(descriptor, 0o644)
             os.ftruncate(descriptor, _SIZE)
             mapping = mmap.mmap(descriptor, _SIZE)
-            self._words, self._futexes = memoryview(mapping).cast("Q"), Futexes(mapping)
+            self._words = memoryview(mapping).cast("Q")
+            self._futexes = Futexes(mapping)
         finally:
             os.close(descriptor)
 
@@ -87,6 +91,7 @@ class ReceivedFileWriter:
         self._words[_COMPLETE] = 0
         for at in range(_FIRST, len(self._words) - 1, 2):
             self._words[at + 1] = 0
+        # Write the grant last, so that no reader sees it together with the TXIDs of the last one.
         self._words[_GRANT] = grant
 
     def set_complete(self, is_complete: bool) -> None:
@@ -98,7 +103,8 @@ class ReceivedFileWriter:
 
     def set_received(self, database: str, txid: int) -> None:
         """Publish this TXID, unless a higher one has been published in this grant."""
-        if (at := _find(self._words, database)) is not None:
+        at = _find(self._words, database)
+        if at is not None:
             self._words[at + 1] = max(self._words[at + 1], txid)
             self._words[at] = name_digest(database)
             self._futexes.wake(at + 1)
@@ -117,7 +123,8 @@ class ReceivedFile:
             with (run_path / NAME).open("rb") as file:
                 if os.fstat(file.fileno()).st_size >= _SIZE:
                     mapping = mmap.mmap(file.fileno(), _SIZE, prot=mmap.PROT_READ)
-                    self._words, self._futexes = memoryview(mapping).cast("Q"), Futexes(mapping)
+                    self._words = memoryview(mapping).cast("Q")
+                    self._futexes = Futexes(mapping)
             if self._words is None or self._words[_FORMAT] != FORMAT:
                 raise OSError(f"{run_path / NAME} has an unknown format")
 
@@ -139,9 +146,12 @@ class ReceivedFile:
     def sleep(self, database: str, txid: int, seconds: float) -> None:
         """Sleep for less than a second, or until other nodes have received more. Return at once if they have `txid`."""
         words = self._words
-        if words is None or (at := _find(words, database)) is None:
+        at = None if words is None else _find(words, database)
+        if words is None or at is None:
             time.sleep(seconds)
-        elif (seen := words[at + 1]) < txid:
+            return
+        seen = words[at + 1]
+        if seen < txid:
             self._futexes.wait(at + 1, seen, seconds)
 
     def is_complete(self, grant: int) -> bool:

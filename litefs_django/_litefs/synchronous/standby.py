@@ -58,9 +58,10 @@ def replace_worse(layout: Layout, primary: str, names: Sequence[str]) -> list[st
     while len(names) > count:
         worst = max(names[:count], key=rank)
         best = min(names[count:], key=rank)
-        lower, farther = rank(worst)
-        higher, nearer = rank(best)
-        if higher > lower or (higher == lower and not is_clearly_less(nearer, farther)):
+        if layout.priority(best) < layout.priority(worst):
+            break
+        is_nearer = is_clearly_less(layout.distance(primary, best), layout.distance(primary, worst))
+        if layout.priority(best) == layout.priority(worst) and not is_nearer:
             break
         first = names.index(worst)
         second = names.index(best)
@@ -141,7 +142,8 @@ class Standby:
             return
         known = self._reports.pop(name, None)
         if message["id"]:
-            self._reports[name] = report = Receipt(message["id"], parse_positions(message["positions"]))
+            report = Receipt(message["id"], parse_positions(message["positions"]))
+            self._reports[name] = report
             self._heard[name] = monotonic()
             self._publish(report.positions)
         if self._is_waiting or known is None or known.id != message["id"]:
@@ -160,14 +162,19 @@ class Standby:
             if report is None or report.id != id:
                 return
             reports.append(report)
-        for database in databases if reports else ():
+        if not reports:
+            return
+        for database in databases:
             txid = min(each.positions[database].txid if database in each.positions else 0 for each in reports)
             self._file.set_received(database, txid)
 
     def _publish_all(self) -> None:
-        is_alone = not self._required() and not self._is_strict
-        state = State.REFUSING if self._is_refusing else State.WAITING
-        self._file.set_state(State.ALONE if is_alone else state)
+        if not self._required() and not self._is_strict:
+            self._file.set_state(State.ALONE)
+        elif self._is_refusing:
+            self._file.set_state(State.REFUSING)
+        else:
+            self._file.set_state(State.WAITING)
         self._publish({database for report in self._reports.values() for database in report.positions})
 
     # The choice.
@@ -218,10 +225,15 @@ class Standby:
                 self._has_best_standbys = is_first_choice and self._records()[0] is record
                 return
             names = [name for name in names if name not in failed]
+        await self._handle_missing_standby(has_candidates=bool(candidates))
+
+    async def _handle_missing_standby(self, *, has_candidates: bool) -> None:
+        """Continue alone, or refuse writes. If a node may soon become the standby, first give it LEASE_TTL."""
         now = monotonic()
         records = self._records()
-        self._missing_since = self._missing_since or now
-        if (candidates or self._is_expected()) and now < self._missing_since + self._member.times.ttl:
+        if self._missing_since is None:
+            self._missing_since = now
+        if (has_candidates or self._is_expected()) and now < self._missing_since + self._member.times.ttl:
             return
         if self._is_strict:
             if not self._is_refusing:
@@ -231,9 +243,10 @@ class Standby:
             await self._replace({})
 
     def _is_expected(self) -> bool:
-        """Return True if a node is connected that may soon receive writes. Earlier versions do not confirm them."""
+        """Return True if a node is connected that may soon receive writes."""
         waiting = self._others - self._reports.keys()
         peers = self._member.peers.items()
+        # 955c9b4 sends no `in_sync`, and confirms no writes.
         return any(name in waiting and hello.in_sync is not None and hello.priority != 0 for name, hello in peers)
 
     def _candidates(self, record: InSync) -> dict[str, str]:
@@ -257,14 +270,17 @@ class Standby:
             report = self._reports[name]
             distance = layout.distance(this, name, FAR)
             is_current = record.receivers.get(name) == report.id
-            txids = sum(it.txid for it in report.positions.values())
-            return is_current, layout.priority(name), 0.0 if distance < FAR / 2 else -distance, txids, name
+            txids = sum(position.txid for position in report.positions.values())
+            # All nearby nodes count as equally near.
+            nearness = 0.0 if distance < FAR / 2 else -distance
+            return is_current, layout.priority(name), nearness, txids, name
 
         names.sort(key=rank, reverse=True)
         prompt = [name for name in names if self._lag(name) < _MAX_LAG]
         better = replace_worse(layout, this, prompt)
         self._better_since = math.inf if better == prompt else min(self._better_since, now)
         first = better if now >= self._better_since + _LASTING else prompt
+        # A name keeps its first place in the dict, so the nodes that lag come last.
         return {name: self._reports[name].id for name in (*first, *names)}
 
     async def _enter(self, standbys: dict[str, str]) -> Collection[str]:
@@ -277,7 +293,11 @@ class Standby:
         if all(set(record.nodes) == nodes and record.receivers == standbys for record in records):
             return ()
         self._member.set_unawaited(())
-        new = {name: id for name, id in standbys.items() if any(it.receivers.get(name) != id for it in records)}
+        # A standby that is in each record already need not catch up.
+        new = {}
+        for name, id in standbys.items():
+            if any(record.receivers.get(name) != id for record in records):
+                new[name] = id
         # Do not delay commits for a node that is far behind, unless they are waiting anyway.
         is_blocked = any(name not in self._reports for name, _ in self._required())
         if not is_blocked:
@@ -292,7 +312,11 @@ class Standby:
             if late:
                 return late
             settled = self._common_positions(own, standbys.keys() - new.keys())
-            return () if await self._replace(standbys, settled=format_positions(settled)) else new or standbys
+            is_valid = await self._replace(standbys, settled=format_positions(settled))
+            if is_valid:
+                return ()
+            # Name at least one node, so that `_check` does not take this for a success.
+            return new or standbys
         finally:
             self._entering = {}
             self._publish_all()
@@ -308,11 +332,13 @@ class Standby:
         self._is_waiting = True
         try:
             while True:
-                reports = {name: it for name, it in self._reports.items() if nodes.get(name) == it.id}
+                reports = {name: report for name, report in self._reports.items() if nodes.get(name) == report.id}
                 late = [name for name, report in reports.items() if not has_reached(report.positions, own)]
                 gone = nodes.keys() - reports.keys()
-                if gone or not late or monotonic() > until:
-                    return own, gone or late
+                if gone:
+                    return own, gone
+                if not late or monotonic() > until:
+                    return own, late
                 self._changed.clear()
                 with suppress(TimeoutError):
                     async with asyncio.timeout(until - monotonic()):
@@ -325,18 +351,25 @@ class Standby:
         if not self._reports.keys() >= set(names):
             return parse_positions(self._records()[0].settled)
         found = [own, *(self._reports[name].positions for name in names)]
-        return {database: min(it[database] for it in found) for database in own if all(database in it for it in found)}
+        common = {}
+        for database in own:
+            if all(database in positions for positions in found):
+                common[database] = min(positions[database] for positions in found)
+        return common
 
     async def _replace(self, standbys: dict[str, str], **fields: Any) -> bool:
         """Replace the record. Return True once the new one is valid."""
         records = self._records()
         missing = records[0].out_of_sync_since.items()
+        alone_since = 0.0
+        if not standbys:
+            alone_since = records[0].alone_since or time.time()
         new = replace(
             records[0],
             version=max(each.version for each in records) + 1,
             nodes=tuple(sorted([self._member.name, *standbys])),
             receivers=standbys,
-            alone_since=0.0 if standbys else records[0].alone_since or time.time(),
+            alone_since=alone_since,
             out_of_sync_since={name: since for name, since in missing if name not in standbys},
             stored_by=self._member.reports.find_storing(records[0]),
             **fields,
