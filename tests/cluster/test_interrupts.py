@@ -75,7 +75,7 @@ class Site:
     def check_locks(self) -> None:
         assert_free(self.connection)
         if below := self.connection.connection:
-            for lock in (below.one_at_a_time, below.reads.statement_lock, below.read_lock.mutex):
+            for lock in (below.operation_lock, below.reads.statement_lock, below.read_lock.mutex):
                 assert self._thread.submit(lambda it: it.acquire(timeout=5) and not it.release(), lock).result()
 
     @contextmanager

@@ -33,7 +33,7 @@ FAULTS = [
         "if False:",
         "commit_wait",
     ),
-    Fault("a commit needs no new TXID", "before is None or txid != before.txid or", "True or", "ignored_commits"),
+    Fault("a commit needs no new TXID", "if before is None or txid != before.txid:", "if True:", "ignored_commits"),
     Fault(
         "an interrupted cleanup is not repeated",
         "except BaseException:\n        cleanup()\n",

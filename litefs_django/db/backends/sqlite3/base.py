@@ -60,8 +60,12 @@ def validate_options(alias: str, options: dict[str, Any], *, is_on_litefs: bool)
 def _combine(classes: list[type]) -> type:
     """Return a class that extends all of these."""
     unique = dict.fromkeys(classes)
-    leaves = tuple(it for it in unique if not any(it in other.__mro__[1:] for other in unique))
-    return leaves[0] if len(leaves) == 1 else type(leaves[0].__name__, leaves, {})
+    # Leave out each class that another one extends already.
+    ancestors = {ancestor for cls in unique for ancestor in cls.__mro__[1:]}
+    leaves = tuple(cls for cls in unique if cls not in ancestors)
+    if len(leaves) == 1:
+        return leaves[0]
+    return type(leaves[0].__name__, leaves, {})
 
 
 class DatabaseWrapper(InterruptibleWrapper):
@@ -69,8 +73,10 @@ class DatabaseWrapper(InterruptibleWrapper):
 
     transaction_mode: str | None
     init_commands: list[str]
-    _checks_foreign_keys = True  # on the next connection
-    _prepares_connections = False  # True if another backend adds to get_new_connection()
+    # False if the next connection has to turn its foreign key checks off.
+    _checks_foreign_keys = True
+    # True if another backend adds to get_new_connection().
+    _prepares_connections = False
     _pool_entry: Entry | None = None
     only_reads = False  # set by forwarding/read_only.py
 
@@ -83,12 +89,12 @@ class DatabaseWrapper(InterruptibleWrapper):
     def __init_subclass__(cls, **kwargs: Any) -> None:
         """Keep the parts of a backend that follows this one in the base classes (docs/reference/backend.md)."""
         super().__init_subclass__(**kwargs)
-        backends = [it for it in cls.__bases__ if issubclass(it, base.DatabaseWrapper)]
+        backends = [parent for parent in cls.__bases__ if issubclass(parent, base.DatabaseWrapper)]
         for name in ("creation_class", "features_class", "ops_class", "SchemaEditorClass"):
             if getattr(cls, name) is getattr(DatabaseWrapper, name) and name not in vars(cls):
-                setattr(cls, name, _combine([getattr(it, name) for it in backends]))
-        added = [it for it in cls.__mro__ if it not in DatabaseWrapper.__mro__]
-        cls._prepares_connections = any("get_new_connection" in vars(it) for it in added)
+                setattr(cls, name, _combine([getattr(backend, name) for backend in backends]))
+        added = [parent for parent in cls.__mro__ if parent not in DatabaseWrapper.__mro__]
+        cls._prepares_connections = any("get_new_connection" in vars(parent) for parent in added)
 
     @property
     def is_on_litefs(self) -> bool:
@@ -150,7 +156,8 @@ class DatabaseWrapper(InterruptibleWrapper):
 
         try:
             connection = super().get_new_connection(conn_params | opening_parameters(self.database_file))
-        except StaleConnection as error:  # from Django's first statements on a connection
+        except StaleConnection as error:
+            # Django's first statements have found the new connection stale already.
             if may_repeat:
                 return self._open_guarded(conn_params, may_repeat=False)
             raise LiteFSUnavailable("LiteFS stopped or changed while the connection was being opened.") from error
@@ -171,7 +178,8 @@ class DatabaseWrapper(InterruptibleWrapper):
             try:
                 super().connect()
             finally:
-                if hasattr(self.connection, "setup"):  # on LiteFS, and in the rehearsal of a deploy
+                # A connection has `setup` on LiteFS, and in the rehearsal of a deploy.
+                if hasattr(self.connection, "setup"):
                     self.connection.setup.is_complete = True
             if not self._checks_foreign_keys:
                 self.disable_constraint_checking()
@@ -182,7 +190,8 @@ class DatabaseWrapper(InterruptibleWrapper):
             is_new = self._is_guarded and self.connection is not old
             if is_new and not is_usable and not isinstance(error, (Error, sqlite3.Error)):
                 self._pool_entry = None
-                self.close()  # it may lack the autocommit mode, and then never commit
+                # The connection may lack the autocommit mode, and would then never commit.
+                self.close()
             raise
 
     def _keep_foreign_keys_off(self, old: Any) -> None:
@@ -197,7 +206,7 @@ class DatabaseWrapper(InterruptibleWrapper):
     def ensure_connection(self) -> None:
         super().ensure_connection()
         # Callers may use any method of the connection, so it must be open.
-        if self._is_guarded and self.connection.is_abandoned and not self.in_atomic_block:
+        if self._is_guarded and self.connection.was_closed_as_stale and not self.in_atomic_block:
             self.reopen()
 
     def _close(self) -> None:
@@ -278,7 +287,8 @@ class DatabaseWrapper(InterruptibleWrapper):
             raise
         except BaseException:
             if self.connection is None or not self.connection.in_transaction:
-                self.run_on_commit = []  # after an interrupt, the next transaction would run these hooks
+                # After an interrupt, the next transaction would run these hooks.
+                self.run_on_commit = []
             raise
 
     def discard(self) -> None:
@@ -287,6 +297,7 @@ class DatabaseWrapper(InterruptibleWrapper):
         self.close()
 
     def on_commit(self, func: Callable[[], object], robust: bool = False) -> None:
+        """On a replica, defer the hook: the request may still be forwarded, and would run it again on the primary."""
         request = current_request.get()
         if request is None or self.in_atomic_block or not self.get_autocommit() or not self._is_on_replica():
             super().on_commit(func, robust)
@@ -325,6 +336,7 @@ class DatabaseWrapper(InterruptibleWrapper):
             super()._start_transaction_under_autocommit()  # type: ignore[misc]
             return
         self.ensure_connection()
+        # The watcher must not close the connection during atomic(), even if the block needs no BEGIN.
         self.connection.closer.is_reserved = True
         try:
             self._begin_block()
@@ -332,26 +344,30 @@ class DatabaseWrapper(InterruptibleWrapper):
             if self.connection is not None:
                 self.connection.closer.is_reserved = False
             raise
-        self.connection.closer.is_reserved = True  # it may be a new connection
+        # `_begin_block` may have opened a new connection.
+        self.connection.closer.is_reserved = True
 
     def _begin_block(self) -> None:
+        """Begin the transaction of an outermost atomic() block, on a new connection if this one is stale."""
         mode = self.transaction_mode
-        is_view = self._begins_read_only_view()
+        is_read_only_view = self._begins_read_only_view()
         try:
             with self.wrap_database_errors:
-                if is_view or not self.connection.is_writable:  # BEGIN IMMEDIATE checks the role itself
+                # In the remaining case, BEGIN IMMEDIATE checks the role itself.
+                if is_read_only_view or not self.connection.is_writable:
                     self.connection.role.check()
-                if is_view:
+                if is_read_only_view:
                     self.connection.raise_if_replaced()
         except OperationalError as error:
             if not was_not_run(error):
                 raise
             self.reopen()
-        if is_view and not self.connection.is_writable:
+        if is_read_only_view and not self.connection.is_writable:
             # Nothing is written, and LiteFS cannot apply replicated transactions during a read transaction.
             return
-        if is_view:
-            self.cursor().execute("BEGIN")  # other modes wait for other writers
+        if is_read_only_view:
+            # Other modes would wait for other writers.
+            self.cursor().execute("BEGIN")
         elif self.connection.is_writable:
             # Without the lock, a transaction that reads before it writes would often fail with 'database is locked'.
             self.cursor().execute(f"BEGIN {mode or 'IMMEDIATE'}")
@@ -359,8 +375,10 @@ class DatabaseWrapper(InterruptibleWrapper):
             self.cursor().execute(f"BEGIN {mode}" if mode else "BEGIN")
 
     def _begins_read_only_view(self) -> bool:
-        is_possible = self.settings_dict["ATOMIC_REQUESTS"] and self.connection.setup.is_complete
-        return is_possible and current_request.begin_read_only_view(self.alias)
+        """Return True if ATOMIC_REQUESTS begins this block for a request that should only read, and record that."""
+        if not self.settings_dict["ATOMIC_REQUESTS"] or not self.connection.setup.is_complete:
+            return False
+        return current_request.begin_read_only_view(self.alias)
 
     def _rollback(self) -> None:
         connection = self.connection

@@ -89,7 +89,8 @@ class ChangeDetector:
         if index is None or not is_writable:
             self._position = os.open(f"{self._path}-pos", os.O_RDONLY)
         if is_writable:
-            self._seen = _State(b"", 0, 0, b"")  # no real state, because the role may have changed already
+            # Start with an impossible state, because the role may have changed already.
+            self._seen = _State(b"", 0, 0, b"")
         else:
             self._compare_caches()
 
@@ -106,7 +107,8 @@ class ChangeDetector:
         seen = self._seen
         if seen is None:
             return False
-        self._seen = state = self._read_state()
+        state = self._read_state()
+        self._seen = state
         if seen.frames and state.frames:
             return state.salt != seen.salt
         return state != seen
@@ -136,7 +138,10 @@ class ChangeDetector:
         """True if a replica has received a snapshot, or SQLite has kept old pages. May raise sqlite3.Error."""
         if self._seen is None or self._read_state() == self._seen:
             return False
-        return self.has_jumped() or not self._compare_caches()
+        if self.has_jumped():
+            return True
+        have_caches_followed = self._compare_caches()
+        return not have_caches_followed
 
     def _read_state(self) -> _State:
         position = self._position
@@ -153,7 +158,8 @@ class ChangeDetector:
         except sqlite3.DatabaseError as error:
             if getattr(error, "sqlite_errorcode", 0) not in _NOT_AUTHORIZED:
                 raise
-            state = self._read_state()  # the site's authorizer forbids these queries
+            # The site's authorizer forbids these queries.
+            state = self._read_state()
             caches = None
         if self._seen and self._caches and caches:
             # With frames in the WAL, this node is the primary, whose position also changes during a read.
@@ -167,7 +173,8 @@ class ChangeDetector:
         return True
 
     def _read_caches(self, lock: sqlite3.Cursor) -> tuple[_State, _Caches | None]:
-        lock.execute("PRAGMA main.data_version")  # keeps the read lock until its row is fetched
+        # This cursor keeps the read lock until its row is fetched, so all values belong to one state.
+        lock.execute("PRAGMA main.data_version")
         state = self._read_state()
         schema = self._read_schema(state)
         schema_version = sqlite3.Cursor(self._connection).execute("PRAGMA main.schema_version").fetchone()

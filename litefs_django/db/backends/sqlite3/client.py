@@ -14,7 +14,7 @@ from litefs_django.exceptions import CommitOutcomeUnknown
 
 # The shell does not take the writer lock. Before version 3.51.3, SQLite could damage the database by a checkpoint while
 # another program writes (https://sqlite.org/wal.html#walresetbug).
-_NO_CHECKPOINTS = [".output /dev/null", "PRAGMA wal_autocheckpoint = 0", ".output stdout"]
+_NO_CHECKPOINTS = ["-cmd", ".output /dev/null", "-cmd", "PRAGMA wal_autocheckpoint = 0", "-cmd", ".output stdout"]
 
 _WARNING = (
     "Warning: a commit in this shell returns before the standby has received it, and is lost if this node fails at "
@@ -46,8 +46,9 @@ class DatabaseClient(client.DatabaseClient):
         if reads.must_wait and len(file.settings.cluster.data_nodes) > 1:
             sys.stderr.write(_WARNING)
         try:
-            self._run(file.uri("rw"), [*(word for line in _NO_CHECKPOINTS for word in ("-cmd", line)), *parameters])
-        finally:  # the shell fails if any statement has failed, also after others were committed
+            self._run(file.uri("rw"), [*_NO_CHECKPOINTS, *parameters])
+        finally:
+            # The shell fails if any statement has failed, also after others were committed.
             try:
                 standby_wait.wait(file, reads.are_received)
             except standby_wait.NotOnStandby as error:

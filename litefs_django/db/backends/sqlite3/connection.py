@@ -1,7 +1,33 @@
-"""sqlite3's connection class, guarded: each method that can write or commit goes through its `Transaction`.
+"""The sqlite3 connection to a database on LiteFS, which Django keeps as `connection.connection`.
 
-Django's ORM and code that uses `connection.connection` get the same guards. Errors are sqlite3's, NotPrimaryError and
-CommitOutcomeUnknown.
+LiteFS is a file system that copies each SQLite commit from one node, the *primary*, to the others, the *replicas*.
+SQLite does not know that. It can report a commit that LiteFS has lost, and can keep cached pages of a database that
+LiteFS has replaced. So this subclass overrides sqlite3's methods, and each override follows two rules:
+
+1. Whatever can write or commit goes through `run`. It takes the locks, and confirms the commit. sqlite3's own methods
+   commit in C, without calling any override, so each of them has to be replaced or refused.
+2. Whatever reads calls `raise_if_replaced` after SQLite has begun the read, and before it returns data.
+
+Terms:
+
+- The *role* of a node is primary or replica. It can change at any time.
+- The *site* is the Django project that uses this backend.
+- To *confirm* a commit is to check that LiteFS has recorded it, and that this node is still the primary.
+- The *standby* is a replica that must have received a commit before the commit returns.
+- The *supervisor* is the process of `manage.py litefs_run`, which starts and stops LiteFS.
+- The *watcher* is a thread of this process. It closes idle connections, and cancels reads that block replication.
+- A *group* is one commit for the autocommit statements of several threads. It runs on a connection of its own.
+- The *pool* keeps a connection that Django has closed, for the next request.
+- The *WAL index* is SQLite's -shm file. It tells readers which commits the write-ahead log (WAL) contains.
+
+A signal handler's exception, such as a task's timeout, can arrive at any line, and must leave no lock behind. `with`
+and `finally` do not guarantee that. Two functions replace them, which is why many methods have a private twin:
+
+- `run_locked(lock, work, *args)` means `with lock: return work(*args)`.
+- `run_with_cleanup(cleanup, work, *args)` means `try: return work(*args)`, `finally: cleanup()`. It calls `cleanup`
+  again after an exception.
+
+DESIGN.md lists all failures. The tests are in tests/mount/backend/ and tests/cluster/test_interrupts.py.
 """
 
 from __future__ import annotations
@@ -37,13 +63,20 @@ from litefs_django.db.backends.sqlite3.writing.transaction import Transaction
 
 T = TypeVar("T")
 
+# sqlite3's own versions of what GuardedConnection overrides.
 _create_cursor: Any = sqlite3.Connection.cursor
 _IN_TRANSACTION: Any = sqlite3.Connection.in_transaction
 _ISOLATION_LEVEL: Any = sqlite3.Connection.isolation_level
 
-_WRITES = (StatementKind.DML, StatementKind.WRITE)
+# The value of sqlite3.LEGACY_TRANSACTION_CONTROL, which Python 3.11 lacks.
+_LEGACY_TRANSACTION_CONTROL = -1
 
-# Methods that change the connection itself.
+# DML is INSERT, UPDATE, DELETE or REPLACE. WRITE is any other write, such as CREATE TABLE.
+_WRITES = (StatementKind.DML, StatementKind.WRITE)
+# These begin a transaction without locking the database, unlike BEGIN IMMEDIATE.
+_DEFERRED_BEGINS = (StatementKind.BEGIN, StatementKind.SAVEPOINT)
+
+# Methods that change the connection itself. The end of this module wraps each of them with `_customizing`.
 _CUSTOMIZING = (
     "create_aggregate",
     "create_collation",
@@ -60,12 +93,36 @@ _CUSTOMIZING = (
 
 
 class GuardedConnection(sqlite3.Connection):
-    """A connection to a database on LiteFS. DESIGN.md describes its parts."""
+    """A connection that confirms each commit, and never reads a mix of two databases. `opening.py` creates it.
 
-    find_queue: Callable[[], GroupQueue] | None = None  # None if its statements join no group
+    It is writable if it was opened on the primary, and otherwise read-only. That never changes. Its states are:
+
+    - Current: LiteFS, the role and the database are those that it was opened with.
+    - Stale: one of them has changed (`role` decides). The next statement raises StaleConnection before it has any
+      effect, and Django's cursor repeats it on a new connection. That is impossible inside a transaction. There, reads
+      continue if only the role has changed; otherwise statements raise LiteFSUnavailable.
+    - Closed as stale (`was_closed_as_stale`): another thread has closed it while it was stale and idle. Its owner does
+      not know that, so it must still raise StaleConnection, and not sqlite3's error for a closed connection.
+    - Closed (`is_closed`): SQLite has released its files, for that reason or after `close`.
+
+    An execute() that writes takes these locks, in this order:
+
+    - `operation_lock` keeps other threads from writing through this connection, and from closing it as idle. Threads
+      that share a connection also share the next two locks, so those would not separate them.
+    - The *writer lock* (in `transaction.locks`) keeps other writers on this machine out until the transaction ends.
+    - The *commit lock* (also there) keeps the supervisor from changing the role during a commit.
+    - `reads.statement_lock` keeps other threads from closing the connection, or rolling it back, while SQLite runs a
+      statement. A plain read takes only this one of the four.
+
+    `sqlite3.Cursor(self)` is a cursor without any checks, for the backend's own queries.
+    """
+
+    # Returns the queue in which statements wait for a group. base.py sets it, unless they must run on this connection.
+    find_queue: Callable[[], GroupQueue] | None = None
     is_closed = False
-    is_abandoned = False  # True if it was closed because it is stale. It then behaves like any stale connection.
-    _checked_period: object = None  # of the process's read lock, or of a replica's transaction
+    was_closed_as_stale = False
+    # The period in which `raise_if_replaced` last found no change. See that method.
+    _checked_period: object = None
 
     def __init__(
         self,
@@ -77,80 +134,144 @@ class GuardedConnection(sqlite3.Connection):
         role_changes: int,
         **kwargs: Any,
     ) -> None:
-        references = sys.getrefcount(self)
+        """Open the database. `args` and `kwargs` are sqlite3's.
+
+        `role` compares three values with later ones, to notice a restart of LiteFS or a new role: `device` is the
+        mount's st_dev, `generation` the supervisor's number for the mount (None without a supervisor), and
+        `role_changes` its count of changes of the role.
+        """
+        references_before = sys.getrefcount(self)
         self.database_file = database_file
-        self.is_writable = is_writable  # True if it was opened on the primary; never changes
-        self.one_at_a_time = threading.RLock()  # threads that share a connection share its locks, too
-        self._process = os.getpid()
+        self.is_writable = is_writable
+        self.operation_lock = threading.RLock()
+        self._opening_pid = os.getpid()
+
+        # Lets another thread close this connection while it is stale and idle.
         self.closer = IdleCloser(self)
+        # Decides if this connection is stale. It must look at the file before SQLite opens it.
         self.role = RoleTracker(self, database_file, is_writable, device, generation, role_changes)
+        # Keeps SQLite's read lock between queries, because locking is slow on LiteFS. The whole process shares it, and
+        # it has a connection of its own.
         self.read_lock = shared_read_lock(database_file.path, device, database_file.node_file)
+        # Tracks the open cursors and the transaction, so that the watcher can cancel them.
         self.reads = OpenReads(self, database_file)
+        # Locks, commits and confirms.
         self.transaction = Transaction(self, self.role, kwargs["timeout"])
+        # Records the site's PRAGMAs and other changes, which decide if the pool and groups may be used.
         self.setup = Setup(self)
+        # Corrects last_insert_rowid(), changes() and total_changes() after a group, and after reuse from the pool.
         self.counters = Counters(self)
         super().__init__(*args, **kwargs)
-        self.own_references = sys.getrefcount(self) - references  # from the parts above; see pool.keep()
-        # Python does not collect a cycle that goes through an SQL function.
+
+        # The pool counts references to find out if the site still holds this connection, and has to ignore those of the
+        # parts above. So create each new part that refers to `self` before this line.
+        self.own_references = sys.getrefcount(self) - references_before
+
+        # SQL must see the corrected total, too. The reference is weak, because Python does not collect a cycle that
+        # goes through an SQL function.
         counters = proxy(self.counters)
         super().create_function("total_changes", 0, lambda: counters.total_changes())
 
     @property
     def is_inherited(self) -> bool:
         """True if a parent process opened the connection: SQLite's locks belong to that process."""
-        return self._process != os.getpid()
+        return self._opening_pid != os.getpid()
 
     @property
     def in_transaction(self) -> bool:
-        return not self.is_abandoned and _IN_TRANSACTION.__get__(self)
+        # sqlite3 raises an error here if the connection is closed.
+        return not self.was_closed_as_stale and _IN_TRANSACTION.__get__(self)
 
     @property
     def total_changes(self) -> int:
         return self.counters.total_changes()
 
+    # Writing.
+
     def run(self, kind: StatementKind, statement: Callable[[], T]) -> T:
-        """Run anything but a plain read."""
-        note = self.reads.note_transaction
-        result: T = run_locked(self.one_at_a_time, run_with_cleanup, note, self._run, kind, statement)
+        """Return `statement()`, which writes, or begins or ends a transaction. The cursors call this.
+
+        Besides sqlite3's errors, raise NotPrimaryError if this node may not write, and CommitOutcomeUnknown if a commit
+        may or may not be saved.
+        """
+        # The watcher cannot read `in_transaction` without blocking, so update its copy after each statement.
+        cleanup = self.reads.note_transaction
+        result: T = run_locked(self.operation_lock, run_with_cleanup, cleanup, self._run, kind, statement)
         return result
 
     def _run(self, kind: StatementKind, statement: Callable[[], T]) -> T:
-        if self.is_abandoned:
+        if self.was_closed_as_stale:
             self.role.raise_if_stale()
+        # A WRITE never leaves a new transaction open. DML does, if autocommit is off.
         if kind is not StatementKind.WRITE and not self.in_transaction:
-            if not self.is_writable:
-                self.read_lock.pause()
-                wait_until_applied(self.database_file)
-            if not self.is_writable or kind in (StatementKind.BEGIN, StatementKind.SAVEPOINT):  # no writer lock
-                self.raise_if_replaced()  # in the transaction, Django could not open a new connection
-            self.reads.begin_transaction()
-        request = current_request.get() if self.setup.is_complete else None  # no request causes setup writes
+            self._prepare_transaction(kind)
+
+        # OPTIONS["init_command"] and the receivers of connection_created run for each new connection. Their writes do
+        # not belong to the request that happens to open it.
+        request = current_request.get() if self.setup.is_complete else None
+        # A former primary has got this request, and has not responded. Writing now could save the same thing twice.
         if request is not None and request.may_have_run and kind in _WRITES and self.is_writable:
             raise self.database_file.as_not_primary_error("The former primary may have run this request.")
+
+        # The statement may change SQLite's counters, so the pool will have to reset them.
         self.counters.are_zero = False
         try:
+            # It may also read them, so SQLite first needs the values that a group or the pool has left pending.
             if self.counters.pending:
                 run_locked(self.reads.statement_lock, self.counters.apply)
             return self.transaction.run(kind, statement, [request])
         except sqlite3.OperationalError as error:
+            # If the watcher has canceled the statement, raise ReadCanceled instead of SQLite's "interrupted".
             self.reads.raise_if_interrupted(error)
             raise
 
-    def prepare_read(self) -> None:
-        """Call this before a read outside of a transaction."""
-        if self.role.generation is not None and self.read_lock.prepare_read() and self.is_writable:
-            self.transaction.wal_index.try_to_repair()  # otherwise only the replicas would show a dead writer's commit
-        elif not self.is_writable:
+    def _prepare_transaction(self, kind: StatementKind) -> None:
+        """Prepare for a statement that may begin a transaction."""
+        if not self.is_writable:
+            # LiteFS cannot apply the primary's commits while anybody reads. Let those that are waiting go first.
+            self.read_lock.pause()
             wait_until_applied(self.database_file)
+        # Check now, while Django can still open a new connection. In the other cases, a transaction begins with the
+        # writer lock, and `transaction` checks after taking it.
+        if not self.is_writable or kind in _DEFERRED_BEGINS:
+            self.raise_if_replaced()
+        self.reads.begin_transaction()
+
+    # Reading. The cursors run a plain read themselves, and call these methods around it.
+
+    def prepare_read(self) -> None:
+        """Take the process's read lock, and let waiting commits appear. Call this before a read in autocommit mode."""
+        has_renewed_lock = False
+        # Only a supervisor reports when LiteFS is waiting for readers. Without one, the process keeps no lock.
+        if self.role.generation is not None:
+            has_renewed_lock = self.read_lock.prepare_read()
+
+        if not self.is_writable:
+            wait_until_applied(self.database_file)
+        elif has_renewed_lock:
+            # A writer that died in its commit may have left that commit out of the WAL index. Until a repair, only the
+            # replicas show it. The renewal serves as a timer, so that few reads pay for this check.
+            self.transaction.wal_index.try_to_repair()
 
     def raise_if_replaced(self) -> None:
-        """Do the same as `RoleTracker.raise_if_replaced`, unless a lock has kept LiteFS out since the last call."""
-        is_read_transaction = not self.is_writable and self.in_transaction
-        period = self.reads.last_transaction if is_read_transaction else self.read_lock.period
+        """Raise the error of a stale connection if LiteFS may have replaced or deleted what SQLite has cached.
+
+        Call this after a read has begun: LiteFS may replace the database while SQLite waits for its read lock.
+
+        LiteFS changes no page while that lock is held, so one check serves for a whole *period* with the lock. That is
+        a transaction on a replica, or the time until `read_lock` is renewed. Each period is represented by a new
+        object, and None means that no lock is held.
+        """
+        is_replica_transaction = not self.is_writable and self.in_transaction
+        period = self.reads.last_transaction if is_replica_transaction else self.read_lock.period
         if period is not None and period is self._checked_period:
             return
-        if is_read_transaction and not run_locked(self.reads.statement_lock, self._take_read_lock):
-            period = None
+
+        if is_replica_transaction:
+            # BEGIN takes no read lock, and neither does a query without tables.
+            has_lock = run_locked(self.reads.statement_lock, self._lock_until_transaction_ends)
+            if not has_lock:
+                period = None
         try:
             run_locked(self.reads.statement_lock, self.role.raise_if_replaced)
         except sqlite3.DatabaseError as error:
@@ -158,21 +279,35 @@ class GuardedConnection(sqlite3.Connection):
             raise
         self._checked_period = period
 
-    def _take_read_lock(self) -> bool:
-        """Return True if the transaction has the lock until its end. A query without tables takes none."""
+    def _lock_until_transaction_ends(self) -> bool:
+        """Make SQLite take its read lock, by reading the database's header. Return True if that has worked."""
         try:
-            return bool(sqlite3.Cursor(self).execute("PRAGMA main.schema_version").fetchall())
-        except sqlite3.DatabaseError:  # an authorizer refuses the PRAGMA, or the check will find the cause
+            rows = sqlite3.Cursor(self).execute("PRAGMA main.schema_version").fetchall()
+        except sqlite3.DatabaseError:
+            # Either the site's authorizer refuses the PRAGMA, or the caller's check will find the cause.
             return False
+        # There is no row if the site's authorizer ignores the PRAGMA.
+        return bool(rows)
 
     def raise_if_index_is_outdated(self, error: sqlite3.Error) -> None:
-        """Raise as `RoleTracker.raise_if_stale` if an old header of the WAL index has caused this error of a read."""
-        if is_storage_error(error) and self.transaction.wal_index.discard_if_outdated():
+        """Raise the error of a stale connection if an outdated WAL index has caused this error of a read.
+
+        Linux can write a cached copy of the index over LiteFS's update. The database then looks damaged to SQLite, but
+        a new connection with a rebuilt index can read it.
+        """
+        if not is_storage_error(error):
+            return
+        was_outdated = self.transaction.wal_index.discard_if_outdated()
+        if was_outdated:
             self.role.mark_unusable(Change.UNSEEN_TRANSACTION)
             self.role.raise_if_stale()
 
     def record_read(self) -> None:
-        """Let the response to the current request wait until the standby has what the request reads."""
+        """Make the response to the current request wait until the standby has what the request reads.
+
+        If a visitor submits a form twice, the second request can find the row of the first one, and answer "saved"
+        without a commit. A failover could still lose that row. The middleware waits for `request.reads`.
+        """
         request = current_request.get()
         file = self.database_file
         if request is None or file.alias in request.reads:
@@ -182,17 +317,21 @@ class GuardedConnection(sqlite3.Connection):
         if may_answer_saved:
             request.reads[file.alias] = UnconfirmedReads(file, self.role.received_file, self.transaction.wal_index)
 
+    # Cursors and transactions. sqlite3's own methods would use a plain cursor, or none.
+
     def django_cursor(self) -> DjangoCursor:
+        """Return a cursor that accepts Django's placeholders, and whose statements may join a group."""
         try:
             cursor: DjangoCursor = _create_cursor(self, DjangoCursor)
         except sqlite3.ProgrammingError:
-            if not self.is_abandoned:
+            if not self.was_closed_as_stale:
                 raise
-            cursor = DjangoCursor(self)  # its first statement makes Django open a new connection
+            # Django retries only statements. The first one on this cursor makes it open a new connection.
+            cursor = DjangoCursor(self)
         return cursor
 
     def cursor(self, factory: Any = None) -> Any:
-        if self.is_abandoned:
+        if self.was_closed_as_stale:
             self.role.raise_if_stale()
         cursor = super().cursor(factory or GuardedCursor)
         if not isinstance(cursor, GuardedCursor):
@@ -209,17 +348,19 @@ class GuardedConnection(sqlite3.Connection):
         return self.cursor().executescript(script)
 
     def commit(self) -> None:
-        run_locked(self.one_at_a_time, self._end_transaction, "COMMIT")
+        run_locked(self.operation_lock, self._end_transaction, "COMMIT")
 
     def rollback(self) -> None:
-        release = self.transaction.locks.release_writer_lock
-        run_locked(self.one_at_a_time, run_with_cleanup, release, self._end_transaction, "ROLLBACK")
+        # Other writers must get the lock even if ROLLBACK fails, or SQLite has already ended the transaction.
+        cleanup = self.transaction.locks.release_writer_lock
+        run_locked(self.operation_lock, run_with_cleanup, cleanup, self._end_transaction, "ROLLBACK")
 
     def _end_transaction(self, sql: str) -> None:
         if self.in_transaction:
             self.execute(sql)
 
     def __exit__(self, exc_type: Any, *exc_info: Any) -> Any:
+        """End `with connection:` as sqlite3 does, but through the `commit` and `rollback` above."""
         if exc_type is not None:
             self.rollback()
             return False
@@ -230,55 +371,76 @@ class GuardedConnection(sqlite3.Connection):
             raise
         return False
 
+    # Closing.
+
     def close(self) -> None:
-        queue = None if self.find_queue is None else self.find_queue()
-        if queue is not None and not queue.writers:
-            queue.close_connection()  # the site may remove the file next
-        # Python crashes if another thread runs a statement now.
-        run_locked(self.reads.statement_lock, run_with_cleanup, self.close_with_cursors, lambda: None)
-
-    def checks_foreign_keys(self) -> bool:
-        def read() -> bool:
-            return sqlite3.Cursor(self).execute("PRAGMA foreign_keys").fetchall() != [(0,)]
-
-        try:
-            return run_locked(self.reads.statement_lock, read)
-        except sqlite3.Error:  # it is closed, or an authorizer refuses the PRAGMA
-            return self.closer.checked_foreign_keys
+        if self.find_queue is not None:
+            queue = self.find_queue()
+            if not queue.writers:
+                # The site may remove the file next, so the idle connection of the groups must not keep it open.
+                queue.close_connection()
+        # Python crashes if a connection is closed while another thread runs a statement on it.
+        run_locked(self.reads.statement_lock, self.close_with_cursors)
 
     def close_with_cursors(self) -> None:
+        """Close the cursors and the connection. Call this with `reads.statement_lock`."""
+        # All of the work is cleanup, so that it is repeated if a signal's exception interrupts it.
+        run_with_cleanup(cleanup=self._close_with_cursors, work=lambda: None)
+
+    def _close_with_cursors(self) -> None:
         # SQLite keeps its transaction and its locks until the last cursor is gone, and a traceback can keep one.
-        for each in self.reads.cursors.copy():
-            cursor = each()
+        for reference in self.reads.cursors.copy():
+            cursor = reference()
             if cursor is not None:
                 cursor.close()
         self._close()
 
     def _close(self) -> None:
+        """Release SQLite's files and those of the parts. Each step must be safe to repeat."""
         self.reads.was_in_transaction = False
+        # A migration may have redirected its writes to a temporary copy of the WAL.
         self.transaction.spill_guard.close_buffer()
         try:
-            # The last connection on the machine deletes the WAL, with any commit that is not in the WAL index.
+            # The last connection on the machine deletes the WAL, with any commit that is not in the WAL index. This one
+            # is not the last while the connection of `read_lock` is open.
             if self.is_writable and not self.read_lock.is_open and not self.is_inherited:
                 self.transaction.wal_index.try_to_repair()
         finally:
+            # These two use SQLite's file descriptor of the WAL index, so they must stop before SQLite closes it.
             self.transaction.wal_index.close()
             self.role.changes.stop()
+            # Closing rolls back. The next writer gets the locks only after that.
             with closing(self.transaction.locks):
                 super().close()
-            # Only now may another thread open a new database of this name.
+            # LiteFS reuses the inode number of a deleted database, so SQLite would confuse it with a new one of the
+            # same name. While this handle refers to a deleted file, other threads wait before they open the name.
             self.role.changes.file.close()
             self.is_closed = True
 
     def __del__(self) -> None:
-        # Without `statement_lock`: after a fork, a thread that does not exist may hold it.
-        with suppress(sqlite3.ProgrammingError, AttributeError):  # it was never open
+        # Do not take `statement_lock`: after a fork, a thread that does not exist may hold it. The errors mean that
+        # __init__ has failed, and the connection was never open.
+        with suppress(sqlite3.ProgrammingError, AttributeError):
             self._close()
+
+    # Settings. Django also uses them on a connection that was closed as stale, so `closer` keeps their values.
+
+    def checks_foreign_keys(self) -> bool:
+        """Return False if foreign key checks are off, as in a migration. A replacement must then turn them off, too."""
+
+        def read() -> bool:
+            return sqlite3.Cursor(self).execute("PRAGMA foreign_keys").fetchall() != [(0,)]
+
+        try:
+            return run_locked(self.reads.statement_lock, read)
+        except sqlite3.Error:
+            # The connection is closed, or the site's authorizer refuses the PRAGMA.
+            return self.closer.checked_foreign_keys
 
     @property
     def autocommit(self) -> int:
-        """sqlite3.LEGACY_TRANSACTION_CONTROL: the other modes of Python 3.12 commit without the guards."""
-        return -1
+        """Always the mode in which `isolation_level` decides. The other modes of Python 3.12 commit without `run`."""
+        return _LEGACY_TRANSACTION_CONTROL
 
     @autocommit.setter
     def autocommit(self, value: object) -> None:
@@ -287,24 +449,29 @@ class GuardedConnection(sqlite3.Connection):
     @property
     def isolation_level(self) -> Any:
         """As sqlite3's: None is autocommit; "" begins a transaction before DML."""
-        return self.closer.isolation_level if self.is_abandoned else super().isolation_level
+        return self.closer.isolation_level if self.was_closed_as_stale else super().isolation_level
 
     @isolation_level.setter
     def isolation_level(self, level: Any) -> None:
         if level is None:
-            # sqlite3 would commit here, without the guards.
+            # sqlite3 would commit here, without `run`.
             self.commit()
         run_locked(self.reads.statement_lock, self._set_isolation_level, level)
+        # Django sets the level after opening, and at the end of atomic(). Until then, the connection is reserved: the
+        # watcher must not close it, even if it looks idle.
         self.closer.is_reserved = False
 
     def _set_isolation_level(self, level: Any) -> None:
-        if self.is_abandoned:
+        if self.was_closed_as_stale:
             self.closer.isolation_level = level
         else:
             _ISOLATION_LEVEL.__set__(self, level)
 
+    # Copies and blobs, which read and write without a cursor.
+
     def backup(self, target: sqlite3.Connection, **kwargs: Any) -> None:
-        run_locked(self.one_at_a_time, partial(self._backup, target, **kwargs))
+        """Copy this database to `target`. If that is on LiteFS, the copy is a write like any other."""
+        run_locked(self.operation_lock, partial(self._backup, target, **kwargs))
 
     def _backup(self, target: sqlite3.Connection, **kwargs: Any) -> None:
         self.raise_if_replaced()
@@ -313,26 +480,28 @@ class GuardedConnection(sqlite3.Connection):
             if target.is_writable and target.in_transaction:
                 # After a plain BEGIN, SQLite would copy and commit here, without the commit lock and the confirmation.
                 raise sqlite3.OperationalError("destination database is in use")
-            target.run(StatementKind.WRITE, lambda: self._copy_extended(target, **kwargs))
+            # No second check of this database follows: by then, the target has committed the copy.
+            target.run(StatementKind.WRITE, lambda: self._copy_without_shrinking(target, **kwargs))
         else:
             super().backup(target, **kwargs)
             self.raise_if_replaced()
 
-    def _copy_extended(self, target: sqlite3.Connection, **kwargs: Any) -> None:
+    def _copy_without_shrinking(self, target: sqlite3.Connection, **kwargs: Any) -> None:
         """Copy this database without making the target smaller: LiteFS stops replicating a database that shrinks."""
         copy = super().backup
         pages = page_count(target)
         if page_count(self, kwargs.get("name", "main")) >= pages:
             copy(target, **kwargs)
             return
-        # A temporary file. SQLite cannot copy into the proxies that monitoring tools let sqlite3.connect() return.
+        # Add free pages in a temporary database, which the name "" creates. Avoid sqlite3.connect(): monitoring tools
+        # make it return a proxy, and SQLite cannot copy into that.
         with closing(sqlite3.Connection("", isolation_level=None)) as extended:
             copy(extended, **kwargs)
             extend(extended, pages)
             extended.backup(target)
 
     def serialize(self, **kwargs: Any) -> bytes:
-        return run_locked(self.one_at_a_time, partial(self._serialize, **kwargs))
+        return run_locked(self.operation_lock, partial(self._serialize, **kwargs))
 
     def _serialize(self, **kwargs: Any) -> bytes:
         self.raise_if_replaced()
@@ -343,19 +512,23 @@ class GuardedConnection(sqlite3.Connection):
     def blobopen(self, *args: Any, **kwargs: Any) -> sqlite3.Blob:
         def open_and_remember() -> sqlite3.Blob:
             blob = self._open_blob(*args, **kwargs)
+            # The connection is not idle while the blob is open.
             self.closer.add_blob(blob)
             return blob
 
-        return run_locked(self.one_at_a_time, open_and_remember)
+        return run_locked(self.operation_lock, open_and_remember)
 
     def _open_blob(self, *args: Any, readonly: bool = False, **kwargs: Any) -> sqlite3.Blob:
-        self.setup.is_custom = True  # an open blob keeps a read transaction open
+        # An open blob keeps a read transaction open. That rules out the pool, and would hide the commits of groups.
+        self.setup.is_custom = True
         self.raise_if_replaced()
         self.counters.apply()
         open_blob = super().blobopen
+        # sqlite3 opens blobs for writing by default. On a replica, such a caller can at least read.
         if readonly or not self.is_writable:
             return self._open_blob_for_reading(*args, **kwargs)
         if not self.in_transaction:
+            # SQLite would commit when the blob is closed, without `run`.
             raise sqlite3.NotSupportedError("Open a blob for writing inside transaction.atomic().")
         return self.run(StatementKind.WRITE, lambda: open_blob(*args, readonly=False, **kwargs))
 
@@ -370,11 +543,20 @@ class GuardedConnection(sqlite3.Connection):
 
 
 def _customizing(method: Any) -> Any:
+    """Wrap a method of sqlite3.Connection, so that a call marks the connection as custom.
+
+    The pool does not keep a custom connection, because the next request would inherit the change. Its statements join
+    no group, because the group's connection lacks the change.
+    """
+
     def customize(connection: GuardedConnection, *args: Any, **kwargs: Any) -> Any:
-        # Django's own functions are the same on each connection, so they prevent neither reuse nor groups. Only the
-        # caller identifies them: patched code can add others during the same call of Django, under the same names.
+        # Django's own SQL functions are the same on each connection, so they do not count. Only the calling module
+        # identifies them. A list of names, or a flag around Django's get_new_connection(), would not: code can patch
+        # that method, and replace functions under the same names.
         is_from_django = sys._getframe(1).f_globals is vars(_functions)
-        connection.setup.is_custom |= not is_from_django
+        if not is_from_django:
+            connection.setup.is_custom = True
+        # Setting the counters runs SQL, which a new authorizer or trace callback must not see.
         connection.counters.apply()
         return run_locked(connection.reads.statement_lock, partial(method, connection, *args, **kwargs))
 
@@ -382,5 +564,6 @@ def _customizing(method: Any) -> Any:
 
 
 for _name in _CUSTOMIZING:
-    if hasattr(sqlite3.Connection, _name):  # some depend on the version and the build of Python
+    # Some of the methods depend on the version and the build of Python.
+    if hasattr(sqlite3.Connection, _name):
         setattr(GuardedConnection, _name, _customizing(getattr(sqlite3.Connection, _name)))

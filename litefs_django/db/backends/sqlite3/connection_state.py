@@ -12,9 +12,21 @@ from litefs_django.db.backends.sqlite3.sql_parser import UNSAFE_PRAGMAS, Stateme
 _STATELESS = {"optimize", "wal_checkpoint", "encoding", *UNSAFE_PRAGMAS}
 # PRAGMAs that apply to all statements alike. The value of the reversible ones can be read, and set again.
 _REVERSIBLE = {
-    *("analysis_limit", "automatic_index", "busy_timeout", "cache_size", "cell_size_check", "foreign_keys"),
-    *("journal_size_limit", "legacy_alter_table", "mmap_size", "recursive_triggers", "synchronous", "temp_store"),
-    *("threads", "trusted_schema", "wal_autocheckpoint"),
+    "analysis_limit",
+    "automatic_index",
+    "busy_timeout",
+    "cache_size",
+    "cell_size_check",
+    "foreign_keys",
+    "journal_size_limit",
+    "legacy_alter_table",
+    "mmap_size",
+    "recursive_triggers",
+    "synchronous",
+    "temp_store",
+    "threads",
+    "trusted_schema",
+    "wal_autocheckpoint",
 }
 _REPEATABLE = {"cache_spill", "case_sensitive_like", "secure_delete", *_REVERSIBLE}
 # Other kinds that can change the connection itself. WRITE includes CREATE TEMPORARY TABLE.
@@ -54,7 +66,8 @@ class Setup:
         self.is_custom = False
         self.pragmas: list[str] = []
         self._connection = connection
-        self._reversals: list[str] | None = None  # of the receivers' PRAGMAs; None before `end_options`
+        # The statements that undo the receivers' PRAGMAs. None before `end_options`.
+        self._reversals: list[str] | None = None
 
     def end_options(self) -> None:
         """Record that Django has added its functions, and has run OPTIONS["init_command"]."""
@@ -62,9 +75,11 @@ class Setup:
         self.is_complete = True
 
     def note_statement(self, kind: StatementKind | None, sql: str) -> None:
-        """Call this before a statement."""
+        """Record how a statement will change the connection. Call this before it runs."""
         if kind is not StatementKind.PRAGMA:
-            self.is_custom |= kind in _CUSTOMIZING or (self._reversals is None and kind is not StatementKind.READ)
+            is_init_command = self._reversals is None
+            if kind in _CUSTOMIZING or (is_init_command and kind is not StatementKind.READ):
+                self.is_custom = True
             return
         pragma = parse_pragma(sql)
         if self.is_custom or pragma is None or pragma.value is None or pragma.name in _STATELESS:
@@ -81,6 +96,7 @@ class Setup:
             self.is_custom = True
 
     def undo_receivers(self) -> None:
+        """Undo the PRAGMAs of the receivers of connection_created, which run again when the connection is reused."""
         while self._reversals:
             sqlite3.Cursor(self._connection).execute(self._reversals.pop()).close()
             self.pragmas.pop()
@@ -104,28 +120,33 @@ class Counters:
     def add(self, rowid: int | None, changes: int, total_changes: int) -> int:
         """Count a statement that has run on another connection. Return last_insert_rowid()."""
         if rowid is None:
-            rowid = int((self.pending or self._read())[0])
+            current = self._read() if self.pending is None else self.pending
+            rowid = int(current[0])
         self.pending = (rowid, changes)
         self.offset += total_changes
         self.are_zero = False
         return rowid
 
     def reset(self) -> None:
+        """Let all three counters appear as on a new connection."""
         if not self.are_zero:
             self.pending = (0, 0)
             self.offset -= self.total_changes()
             self.are_zero = True
 
     def apply(self) -> None:
+        """Set SQLite's own counters to the pending values."""
         if self.pending is not None and self.pending != self._read():
             total = self.total_changes()
             try:
                 sqlite3.Cursor(self._connection).executescript(_script_for_counters(*self.pending))
-            except sqlite3.Error:  # the next call must be able to attach it again
+            except sqlite3.Error:
+                # The next call must be able to attach the database again. DETACH fails if ATTACH has failed.
                 with suppress(sqlite3.Error):
                     sqlite3.Cursor(self._connection).execute("DETACH litefs_counters")
                 raise
             finally:
+                # The script's own changes do not count.
                 self.offset += total - self.total_changes()
         self.pending = None
 

@@ -16,8 +16,10 @@ from django.db.backends.sqlite3.base import SQLiteCursorWrapper
 
 from litefs_django import current_request
 from litefs_django._litefs.system.interrupts import run_locked, run_with_cleanup
+from litefs_django.db.backends.sqlite3.error_handling import basic_error_code
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind, classify_sql, parse_pragma, split_script
 from litefs_django.db.backends.sqlite3.statement_checks import check_statement
+from litefs_django.db.backends.sqlite3.writing.group_connection import Result
 from litefs_django.db.backends.sqlite3.writing.group_queue import Statement, is_portable
 from litefs_django.db.backends.sqlite3.writing.transaction import State
 from litefs_django.exceptions import NotPrimaryError
@@ -38,18 +40,21 @@ _DESCRIPTION: Any = sqlite3.Cursor.description
 class GuardedCursor(sqlite3.Cursor):
     """The cursor that `connection.connection.cursor()` returns.
 
-    A write outside of a transaction has ended when execute() returns, maybe on another connection. `_rows` and `_shown`
-    then have the rows and the attributes that sqlite3's cursor would have.
+    A write outside of a transaction has ended when execute() returns, maybe on another connection. `_rows` then has the
+    rows that sqlite3's cursor would have, and `_overrides` its description, lastrowid and rowcount.
     """
 
     connection: GuardedConnection
-    is_canceled = _is_closed = False
+    # True if the watcher has discarded the remaining rows (reading/long_reads.py).
+    is_canceled = False
+    _is_closed = False
     _rows: deque[Any] | None = None
-    _shown: Mapping[str, Any] = {}
+    _overrides: Mapping[str, Any] = {}
 
     def execute(self, sql: str, parameters: Any = (), /) -> GuardedCursor:
         connection = self.connection
-        role, reads = connection.role, connection.reads
+        role = connection.role
+        reads = connection.reads
         # Faster than `raise_if_stale` alone, and each read runs this check.
         node = role.node_file
         if role.has_changed or role.generation != node.generation():
@@ -57,11 +62,14 @@ class GuardedCursor(sqlite3.Cursor):
         if role.role_changes < node.role_changes() and connection.setup.is_complete:
             role.raise_if_stale()
         if reads.is_canceling:
-            reads.wait_for_cancellation()  # otherwise the watcher could also cancel the retry of a read
-        if self._shown or self._rows or self.is_canceled:
+            # Otherwise the watcher could also cancel the retry of a read.
+            reads.wait_for_cancellation()
+        if self._overrides or self._rows or self.is_canceled:
             self._forget_result()
         reads.cursors[ref(self, reads.forget_cursor)] = time.monotonic()
-        connection.record_read()  # also for a write: an IntegrityError shows that a row exists
+        # A write counts as a read, too: an IntegrityError shows that a row exists.
+        connection.record_read()
+        # The ORM's queries need no parsing.
         if not sql.startswith("SELECT "):
             kind, sql = check_statement(connection, sql, parameters)
             if kind is not StatementKind.READ:
@@ -77,12 +85,13 @@ class GuardedCursor(sqlite3.Cursor):
             role.raise_if_unavailable(error)
             raise
         except BaseException:
-            run_locked(reads.statement_lock, self._end_statement)  # a traceback would keep its read lock
+            # A traceback would keep the cursor alive, and with it SQLite's read lock.
+            run_locked(reads.statement_lock, self._end_statement)
             raise
 
     def _read(self, sql: str, parameters: Any) -> None:
         connection = self.connection
-        if connection.is_abandoned:
+        if connection.was_closed_as_stale:
             connection.role.raise_if_stale()
         if connection.reads.canceled_transaction is not None:
             connection.reads.raise_if_canceled()
@@ -91,11 +100,11 @@ class GuardedCursor(sqlite3.Cursor):
         try:
             super().execute(sql, parameters)
         except sqlite3.DatabaseError as error:
-            if getattr(error, "sqlite_errorcode", 0) & 0xFF not in _NOT_READ:
+            if basic_error_code(error) not in _NOT_READ:
                 connection.raise_if_index_is_outdated(error)
                 connection.raise_if_replaced()
             raise
-        self._shown = {}
+        self._overrides = {}
         try:
             connection.raise_if_replaced()
         except sqlite3.Error:
@@ -104,13 +113,17 @@ class GuardedCursor(sqlite3.Cursor):
 
     def _end_statement(self) -> bool:
         """End a statement that has rows to fetch, which commits it outside of a transaction. False if there is none."""
-        if is_open := not self._is_closed and _DESCRIPTION.__get__(self) is not None:
-            with suppress(sqlite3.ProgrammingError):  # the connection is closed
-                super().execute("")
-        return is_open
+        if self._is_closed or _DESCRIPTION.__get__(self) is None:
+            return False
+        # sqlite3 ends a cursor's last statement before the next one. This fails if the connection is closed.
+        with suppress(sqlite3.ProgrammingError):
+            super().execute("")
+        return True
 
     def _execute_guarded(self, kind: StatementKind, sql: str, parameters: Any) -> None:
-        connection, execute, fetchall = self.connection, super().execute, super().fetchall
+        connection = self.connection
+        execute = super().execute
+        fetchall = super().fetchall
         errors: list[BaseException] = []
 
         def run() -> None:
@@ -118,15 +131,20 @@ class GuardedCursor(sqlite3.Cursor):
                 connection.reads.raise_if_canceled()
             try:
                 execute(sql, parameters)
-                self._shown = {}
+                self._overrides = {}
                 # A statement with RETURNING commits when its last row is fetched, which must happen under the commit
                 # lock.
                 if not connection.in_transaction and self.description is not None:
                     self._rows = deque(fetchall())
             except BaseException as error:
-                if hasattr(error, "sqlite_errorcode") or not self._end_statement() or connection.in_transaction:
+                if hasattr(error, "sqlite_errorcode"):
                     raise
-                errors.append(error)  # a row cannot be converted, or a signal has arrived: first confirm the commit
+                # The error is Python's: a row cannot be converted, or a signal has arrived.
+                was_running = self._end_statement()
+                if not was_running or connection.in_transaction:
+                    raise
+                # Ending the statement has committed it. Raise the error only after the commit is confirmed.
+                errors.append(error)
 
         self._run(kind, sql, partial(run_locked, connection.reads.statement_lock, run))
         if errors:
@@ -135,7 +153,9 @@ class GuardedCursor(sqlite3.Cursor):
     def _run(self, kind: StatementKind, sql: str, statement: Callable[[], object]) -> None:
         if self.connection.setup.is_complete:
             self.connection.run(kind, statement)
-        elif not _run_preparation(self.connection, kind, sql, statement):
+            return
+        has_run = _run_preparation(self.connection, kind, sql, statement)
+        if not has_run:
             self.reset_rowcount()
 
     def executemany(self, sql: str, parameters: Iterable[Any], /) -> GuardedCursor:
@@ -146,24 +166,26 @@ class GuardedCursor(sqlite3.Cursor):
             # sqlite3 would run BEGIN, COMMIT and some PRAGMAs.
             raise sqlite3.ProgrammingError("executemany() can only execute DML statements.")
         self._forget_result()
-        begins = kind is StatementKind.DML and connection.isolation_level is not None
-        if not connection.is_writable or connection.in_transaction or begins:
+        begins_transaction = kind is StatementKind.DML and connection.isolation_level is not None
+        if not connection.is_writable or connection.in_transaction or begins_transaction:
             execute = super().executemany
 
             def statement() -> None:
-                connection.role.writes_file.end_statement()  # the iterator may block, which is not a LiteFS hang
+                # The site's iterator may block. The supervisor must not take that for a LiteFS that hangs.
+                connection.role.writes_file.end_statement()
                 execute(sql, parameters)
 
             connection.record_read()
             self._run(kind, sql, statement)
         else:
             changed = connection.transaction.confirmation.run_waiting_once(lambda: self._execute_each(sql, parameters))
-            self._shown = {**self._shown, "rowcount": changed if kind is StatementKind.DML else -1}
+            self._overrides = {**self._overrides, "rowcount": changed if kind is StatementKind.DML else -1}
         return self
 
     def _execute_each(self, sql: str, parameters: Iterable[Any]) -> int:
         """Run executemany() in autocommit mode: one transaction per row, and no lock while the iterator works."""
-        self._fetch(sqlite3.Cursor.executemany, sql, ())  # ends the last statement, and compiles this one
+        # Without rows, this only ends the last statement and compiles the new one.
+        self._fetch(sqlite3.Cursor.executemany, sql, ())
         changed = 0
         with closing(GuardedCursor(self.connection)) as cursor:
             for done, row in enumerate(parameters):
@@ -172,16 +194,18 @@ class GuardedCursor(sqlite3.Cursor):
                 except (sqlite3.OperationalError, NotPrimaryError) as error:
                     if not done:
                         raise
+                    # A plain error, so that nobody runs all rows again.
                     raise sqlite3.OperationalError(f"The first {done} rows are committed, then: {error}") from error
                 changed += cursor.rowcount
-        self._shown = {**self._shown, "description": cursor.description}
+        self._overrides = {**self._overrides, "description": cursor.description}
         return changed
 
     def executescript(self, script: str, /) -> GuardedCursor:
         connection = self.connection
         connection.commit()
         connection.role.raise_if_stale()
-        super().executescript("")  # fails if the cursor is closed
+        # Raise sqlite3's error if the cursor is closed.
+        super().executescript("")
         isolation_level = connection.isolation_level
 
         def run() -> None:
@@ -193,7 +217,8 @@ class GuardedCursor(sqlite3.Cursor):
                         pass
 
         def restore() -> None:
-            if isolation_level is not None:  # setting None would commit a transaction that the script has left open
+            # Setting None would commit a transaction that the script has left open.
+            if isolation_level is not None:
                 connection.isolation_level = isolation_level
 
         run_with_cleanup(restore, run)
@@ -204,12 +229,16 @@ class GuardedCursor(sqlite3.Cursor):
         try:
             run_locked(self.connection.reads.statement_lock, self._close)
         except BaseException:
+            # A signal's exception must not leave the cursor open, with its read lock.
             run_locked(self.connection.reads.statement_lock, self._close)
             raise
 
     def _close(self) -> None:
         if self._rows or self.is_canceled:
-            self._shown, self._rows, self.is_canceled = {**self._shown, "rowcount": self.rowcount}, None, False
+            # `rowcount` depends on `_rows`, so save it first.
+            self._overrides = {**self._overrides, "rowcount": self.rowcount}
+            self._rows = None
+            self.is_canceled = False
         with suppress(sqlite3.ProgrammingError):
             super().close()
             self._is_closed = True
@@ -219,25 +248,30 @@ class GuardedCursor(sqlite3.Cursor):
 
     @property
     def description(self) -> Any:
-        return self._shown.get("description", super().description)
+        return self._overrides.get("description", super().description)
 
     @property
     def lastrowid(self) -> Any:
-        return self._shown.get("lastrowid", super().lastrowid)
+        return self._overrides.get("lastrowid", super().lastrowid)
 
     @property
     def rowcount(self) -> int:
-        count: int = self._shown.get("rowcount", super().rowcount)
-        return min(count, 0) if self._rows else count  # sqlite3 counts after the last row
+        count: int = self._overrides.get("rowcount", super().rowcount)
+        # sqlite3 counts the changed rows only after the last returned row is fetched.
+        return min(count, 0) if self._rows else count
 
     def reset_rowcount(self) -> None:
         """Set `rowcount` to 0, as after a statement that matched no row."""
-        self._shown = {**self._shown, "rowcount": 0}
+        self._overrides = {**self._overrides, "rowcount": 0}
 
     def _forget_result(self) -> None:
         """Keep only the attributes that sqlite3 keeps until an execute() succeeds."""
-        kept = {"description": self.description} if self._is_closed else {}
-        self._shown, self._rows, self.is_canceled = {"lastrowid": self.lastrowid, **kept}, None, False
+        kept = {"lastrowid": self.lastrowid}
+        if self._is_closed:
+            kept["description"] = self.description
+        self._overrides = kept
+        self._rows = None
+        self.is_canceled = False
 
     def __next__(self) -> Any:
         return self._rows.popleft() if self._rows else self._fetch(sqlite3.Cursor.__next__)
@@ -250,10 +284,14 @@ class GuardedCursor(sqlite3.Cursor):
 
     def fetchmany(self, size: int | None = None) -> Any:
         """Return the next rows. Like sqlite3, return all of them if the size is not positive."""
-        size = self.arraysize if size is None else size
-        if rows := self._rows:
-            return [rows.popleft() for _ in range(size if 0 < size < len(rows) else len(rows))]
-        return self._fetch(sqlite3.Cursor.fetchmany, size)
+        if size is None:
+            size = self.arraysize
+        rows = self._rows
+        if not rows:
+            return self._fetch(sqlite3.Cursor.fetchmany, size)
+        if not 0 < size < len(rows):
+            size = len(rows)
+        return [rows.popleft() for _ in range(size)]
 
     def _fetch(self, fetch: Any, *args: Any) -> Any:
         """Call a method of sqlite3.Cursor that reads, so that another thread can cancel the read."""
@@ -275,34 +313,48 @@ class DjangoCursor(SQLiteCursorWrapper, GuardedCursor):  # type: ignore[misc]
 
     def _execute_guarded(self, kind: StatementKind, sql: str, parameters: Any) -> None:
         """Run a single statement in a group if other threads write, too. If it is not saved, run it alone."""
-        connection, locks, run_alone = self.connection, self.connection.transaction.locks, super()._execute_guarded
+        connection = self.connection
+        locks = connection.transaction.locks
+        run_alone = super()._execute_guarded
         if kind is not StatementKind.DML or connection.find_queue is None or not self._may_join_group():
             run_alone(kind, sql, parameters)
             return
-        queue, began = connection.find_queue(), time.monotonic()
+        queue = connection.find_queue()
+        began = time.monotonic()
 
-        def write(has_company: bool) -> None:
-            if has_company and is_portable(parameters) and not current_request.may_have_run():
+        def write(has_other_writers: bool) -> None:
+            if has_other_writers and is_portable(parameters) and not current_request.may_have_run():
                 current_request.raise_if_forwarding()
-                if result := queue.run(Statement(sql, parameters), locks.timeout):
-                    rowid = connection.counters.add(result.rowid, result.rowcount, result.total_changes)
-                    self._shown = {"description": result.description, "rowcount": result.rowcount, "lastrowid": rowid}
-                    self._rows = deque(result.rows)
+                result = queue.run(Statement(sql, parameters), locks.timeout)
+                if result is not None:
+                    self._adopt_result(result)
                     return
             locks.run_having_waited(time.monotonic() - began, run_alone, kind, sql, parameters)
 
         queue.run_as_writer(write)
 
+    def _adopt_result(self, result: Result) -> None:
+        """Make this cursor and its connection look as if they had run the statement, and not the group."""
+        rowid = self.connection.counters.add(result.rowid, result.rowcount, result.total_changes)
+        self._overrides = {"description": result.description, "rowcount": result.rowcount, "lastrowid": rowid}
+        self._rows = deque(result.rows)
+
     def _may_join_group(self) -> bool:
         """Return True if a write commits by itself, and has the same effect on another connection."""
-        connection, setup = self.connection, self.connection.setup
+        connection = self.connection
+        setup = connection.setup
         if self._is_closed or connection.in_transaction or connection.isolation_level is not None:
             return False
         if setup.is_custom or not setup.is_complete or self.row_factory or connection.text_factory is not str:
             return False
+        if connection.transaction.state is not State.WRITABLE:
+            return False
         # Until its last row is fetched, a query keeps the connection from seeing the commits of another one.
-        cursors = filter(None, [each() for each in connection.reads.cursors.copy()])
-        return connection.transaction.state is State.WRITABLE and not any(map(_DESCRIPTION.__get__, cursors))
+        for reference in connection.reads.cursors.copy():
+            cursor = reference()
+            if cursor is not None and _DESCRIPTION.__get__(cursor):
+                return False
+        return True
 
 
 def _run_preparation(
@@ -316,15 +368,18 @@ def _run_preparation(
     pragma = parse_pragma(sql) if classify_sql(sql) is StatementKind.PRAGMA else None
     if pragma is not None and pragma.name in _OPTIONAL:
         locks = connection.transaction.locks
+        # With its whole timeout used up, the PRAGMA fails at once if another writer has the lock.
         with suppress(sqlite3.OperationalError, NotPrimaryError):
             locks.run_having_waited(locks.timeout, connection.run, kind, statement)
         return True
     try:
         connection.run(kind, statement)
     except NotPrimaryError:
-        if connection.in_transaction and connection.is_writable:  # the node has just lost the primary role
+        if connection.in_transaction and connection.is_writable:
+            # The node has just lost the primary role.
             raise
-        if "RETURNING" in sql.upper():  # the caller, such as Model.save(), needs the rows
+        if "RETURNING" in sql.upper():
+            # The caller, such as Model.save(), needs the rows.
             raise
         _warn_once(
             f"Skipped on a replica of database {connection.database_file.alias!r}: {sql[:200]!r}. OPTIONS"

@@ -126,6 +126,7 @@ class DatabaseFile:
     def received_file(self, generation: int | None) -> ReceivedFile:
         """Return what the standby has received, in this generation of the mount. Raise LiteFSUnavailable."""
         run_path = self.settings.run_path
+        # A supervisor of 955c9b4 has no SYNCHRONOUS_MODE, and creates no such file.
         if not self.settings.supports_standby or self.node_file.is_of_first_release():
             return ReceivedFile(None)
         try:
@@ -168,10 +169,12 @@ class DatabaseFile:
             where = f"The primary is {name!r}." if name else "No primary is known."
         else:
             url = f" ({primary.url})" if primary.url else ""
-            where = f"The primary is {primary.name!r}{url}{', which does not answer' if is_away else ''}."
+            state = ", which does not answer" if is_away else ""
+            where = f"The primary is {primary.name!r}{url}{state}."
         metrics.increment(metrics.refused_writes, self.alias)
         what = f"Database {self.alias!r} cannot be written on node {cluster.this_name!r}."
-        return NotPrimaryError(" ".join(filter(None, (what, why, where))), self.alias, cluster.this_node, primary)
+        message = f"{what} {why} {where}" if why else f"{what} {where}"
+        return NotPrimaryError(message, self.alias, cluster.this_node, primary)
 
     def as_disk_full_error(self) -> DiskFull:
         return DiskFull(f"The disk is full: LiteFS cannot write to {self.settings.data_path}. Nothing was written.")
@@ -181,7 +184,8 @@ class DatabaseFile:
         return is_disk_full(self.settings.data_path)
 
 
-_located: dict[tuple[str, str | Path], DatabaseFile] = {}  # each request asks for its database
+# A cache, because each request asks for its database.
+_located: dict[tuple[str, str | Path], DatabaseFile] = {}
 
 
 def locate_database(alias: str, name: str | Path, settings: LiteFSSettings) -> DatabaseFile:

@@ -14,7 +14,7 @@ from django.dispatch import receiver
 from django.utils.module_loading import import_string
 
 from litefs_django import current_request
-from litefs_django.current_request import StopReason
+from litefs_django.current_request import RequestState, StopReason
 from litefs_django.exceptions import NotPrimaryError, ReadCanceled
 
 _WRITE = re.compile(r'(INSERT INTO|UPDATE|DELETE FROM) "?([^"\s(]+)"?')
@@ -71,10 +71,15 @@ class GuardedErrorWrapper(DatabaseErrorWrapper):
 _FROM_NODE = (StaleConnection, LiteFSUnavailable, DiskFull, StandbyMissing)
 
 
+def basic_error_code(error: BaseException) -> int:
+    """Return SQLite's result code without its details: SQLITE_IOERR for SQLITE_IOERR_WRITE. 0 for other errors."""
+    return getattr(error, "sqlite_errorcode", 0) & 0xFF
+
+
 def is_storage_error(error: BaseException) -> bool:
     """True for SQLite's errors that LiteFS, the disk or a damaged file cause, and not the statement or its process."""
     code = getattr(error, "sqlite_errorcode", 0)
-    if code & 0xFF == sqlite3.SQLITE_IOERR:
+    if basic_error_code(error) == sqlite3.SQLITE_IOERR:
         return code not in (sqlite3.SQLITE_IOERR_GETTEMPPATH, sqlite3.SQLITE_IOERR_NOMEM)
     return code in (sqlite3.SQLITE_PROTOCOL, sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 
@@ -91,26 +96,43 @@ def raise_for_request(error: OperationalError, alias: str, sql: str = "") -> Non
     statement can be skipped.
     """
     cause = error.__cause__
-    request, reason = current_request.get_forwardable(), StopReason.NODE
-    if isinstance(error, NotPrimaryError):
-        if _is_cache_write(sql):  # a replica skips it if it cannot forward the request
-            reason = StopReason.CACHE
-            if request is not None and (request.skips_cache_writes or request.has_written):
-                request = None
-            # The cache ignores errors of INSERT and UPDATE, but not of DELETE, which removes expired entries.
-            if request is None and sql.startswith("DELETE"):
-                return
-    elif isinstance(error, ReadCanceled):
-        reason = StopReason.LONG_READ
-        if request is not None and request.has_written:  # it cannot run again, and may handle the error
+    is_cache_write = isinstance(error, NotPrimaryError) and _is_cache_write(sql)
+    request, reason = _find_request_to_stop(error, alias, is_cache_write=is_cache_write)
+    if request is not None:
+        raise request.stop(error, reason) from cause
+    # A replica skips a write of the cache if it cannot forward the request. The cache itself ignores errors of INSERT
+    # and UPDATE, but not of DELETE, which removes expired entries.
+    if is_cache_write and sql.startswith("DELETE"):
+        return
+    raise error from cause
+
+
+def _find_request_to_stop(
+    error: OperationalError, alias: str, *, is_cache_write: bool
+) -> tuple[RequestState | None, StopReason]:
+    """Return the current request, or None if its view has to get the error; and the reason for stopping it."""
+    request = current_request.get_forwardable()
+    if is_cache_write:
+        if request is not None and (request.skips_cache_writes or request.has_written):
             request = None
-    elif getattr(cause, "sqlite_errorname", None) == "SQLITE_BUSY_SNAPSHOT":
-        request, reason = current_request.get(), StopReason.STALE_SNAPSHOT
+        return request, StopReason.CACHE
+    if isinstance(error, NotPrimaryError):
+        return request, StopReason.NODE
+    if isinstance(error, ReadCanceled):
+        # A request that has written cannot run again, and its view may handle the error.
+        if request is not None and request.has_written:
+            request = None
+        return request, StopReason.LONG_READ
+    if getattr(error.__cause__, "sqlite_errorname", None) == "SQLITE_BUSY_SNAPSHOT":
+        # Another writer has committed since this transaction's first read. The request runs again only if it was this
+        # backend that began the transaction without the writer lock.
+        request = current_request.get()
         if request is not None and alias not in request.begun_without_lock:
             request = None
-    elif not isinstance(cause, _FROM_NODE):
+        return request, StopReason.STALE_SNAPSHOT
+    if not isinstance(error.__cause__, _FROM_NODE):
         request = None
-    raise (error if request is None else request.stop(error, reason)) from cause
+    return request, StopReason.NODE
 
 
 def _is_cache_write(sql: str) -> bool:

@@ -6,7 +6,7 @@ import sqlite3
 from typing import TYPE_CHECKING, Any
 from weakref import ref
 
-from litefs_django._litefs.system.interrupts import run_if_free, run_with_cleanup
+from litefs_django._litefs.system.interrupts import run_if_free
 from litefs_django.db.backends.sqlite3.role_tracking import Change
 
 if TYPE_CHECKING:
@@ -16,7 +16,8 @@ if TYPE_CHECKING:
 class IdleCloser:
     """Tracks the uses of a connection that its locks do not show, and keeps its settings for the next connection."""
 
-    is_reserved = True  # until Django sets the autocommit mode: after opening, and at the end of atomic()
+    # True until Django sets the autocommit mode: after opening, and at the end of atomic().
+    is_reserved = True
 
     # True if some code uses the connection without its locks.
     is_disabled = False
@@ -33,21 +34,23 @@ class IdleCloser:
         self._blobs = [*filter(_is_open, self._blobs), ref(blob)]
 
     def close_if_idle(self) -> None:
+        """Close the connection, unless any thread holds one of its locks or uses it in another way. Never wait."""
         connection = self._connection
-        run_if_free(connection.one_at_a_time, lambda: run_if_free(connection.reads.statement_lock, self._close))
+        run_if_free(connection.operation_lock, lambda: run_if_free(connection.reads.statement_lock, self._close))
 
     def _close(self) -> None:
         connection = self._connection
         if connection.is_closed or self._is_in_use():
             return
         is_deleted = connection.role.changes.file.is_deleted()
-        if connection.reads.cursors and not is_deleted:  # they may have rows to fetch
+        # Open cursors may have rows to fetch. But a connection to a deleted database would stop the whole replica.
+        if connection.reads.cursors and not is_deleted:
             return
         self.checked_foreign_keys = connection.checks_foreign_keys()
         self.isolation_level = connection.isolation_level
         connection.role.mark_unusable(Change.DELETION if is_deleted else Change.ROLE_OR_SNAPSHOT)
-        connection.is_abandoned = True
-        run_with_cleanup(connection.close_with_cursors, lambda: None)
+        connection.was_closed_as_stale = True
+        connection.close_with_cursors()
 
     def _is_in_use(self) -> bool:
         if self.is_disabled or self.is_reserved or not self._connection.setup.is_complete:
@@ -57,7 +60,11 @@ class IdleCloser:
 
 def _is_open(reference: ref[sqlite3.Blob]) -> bool:
     blob = reference()
+    if blob is None:
+        return False
+    # A blob has no attribute for this, but its methods fail once it is closed.
     try:
-        return blob is not None and blob.tell() >= 0
+        blob.tell()
     except sqlite3.ProgrammingError:
         return False
+    return True

@@ -13,7 +13,8 @@ from django.db.utils import Error
 
 class InterruptibleWrapper(base.DatabaseWrapper):
     _thread_sharing_count: int
-    _is_guarded = False  # True if the connection was opened on LiteFS: Django's test runner changes NAME later
+    # True if the connection was opened on LiteFS. The settings cannot tell: Django's test runner changes NAME later.
+    _is_guarded = False
 
     @property
     def allow_thread_sharing(self) -> bool:
@@ -25,7 +26,8 @@ class InterruptibleWrapper(base.DatabaseWrapper):
         begins = force_begin_transaction_with_broken_autocommit and not self._is_in_transaction()
         try:
             if autocommit and sys.exception() is not None and self._is_beside_atomic():
-                self._undo_atomic()  # sqlite3 would commit, even if the block's ROLLBACK was interrupted
+                # sqlite3 would commit, even if the block's ROLLBACK was interrupted.
+                self._undo_atomic()
             super().set_autocommit(autocommit, force_begin_transaction_with_broken_autocommit)
         except BaseException:
             if self._is_beside_atomic() or (begins and self.autocommit and self._is_in_transaction()):
@@ -34,7 +36,8 @@ class InterruptibleWrapper(base.DatabaseWrapper):
 
     def get_autocommit(self) -> bool:
         if self._is_beside_atomic() and not self._is_in_transaction():
-            self.autocommit = True  # the last step of atomic() has not run
+            # The last step of atomic() has not run.
+            self.autocommit = True
         return super().get_autocommit()
 
     def savepoint_rollback(self, sid: str) -> None:
@@ -42,16 +45,19 @@ class InterruptibleWrapper(base.DatabaseWrapper):
             super().savepoint_rollback(sid)
         except BaseException as error:
             if self._is_guarded and self.in_atomic_block and not isinstance(error, Error):
-                self.needs_rollback = True  # the outer block must not commit a part of the inner one
+                # The outer block must not commit a part of the inner one.
+                self.needs_rollback = True
             raise
 
     def close(self) -> None:
-        busy = self.connection if self._is_in_transaction() else None  # a variable would keep it out of the pool
+        # Keep no reference to an idle connection: that would keep it out of the pool.
+        busy = self.connection if self._is_in_transaction() else None
         try:
             super().close()
         except BaseException:
             if busy is not None and (self.connection is None or self.closed_in_transaction):
-                busy.close()  # Django takes it for closed
+                # Django takes the connection for closed, and would never end its transaction.
+                busy.close()
             raise
 
     def _is_in_transaction(self) -> bool:

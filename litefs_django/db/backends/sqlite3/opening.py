@@ -28,6 +28,9 @@ from litefs_django.db.backends.sqlite3.writing.group_connection import GroupConn
 
 # Bytes of the first block of SQLite's WAL index, the only one mapped at opening (sqlite.org/walformat.html).
 _SHM_SIZE = 32768
+# Further attempts after an _UnusableIndex, and the seconds in which other threads can close their new connections, too.
+_RETRIES = 3
+_RETRY_PAUSE = 0.05
 
 
 class _UnusableIndex(LiteFSUnavailable):
@@ -90,6 +93,7 @@ def _open_for_groups(database_file: DatabaseFile, options: dict[str, Any], *prag
         register_functions(connection)
         for pragma in pragmas:
             connection.execute(pragma).close()
+        # GroupConnection uses sqlite3's own cursors, so the watcher cannot tell when the connection is idle.
         connection.closer.is_disabled = True
         connection.setup.end_options()
         return GroupConnection(connection.transaction, connection.counters)
@@ -101,15 +105,16 @@ def _open_for_groups(database_file: DatabaseFile, options: dict[str, Any], *prag
 def _connect(is_empty: bool, *args: Any, **kwargs: Any) -> GuardedConnection:
     database_file: DatabaseFile = kwargs["database_file"]
     try:
-        for _ in range(3):
+        for _ in range(_RETRIES):
             with suppress(_UnusableIndex):
                 return _prepare(GuardedConnection(*args, **kwargs), is_empty=is_empty)
-            time.sleep(0.05)  # for other threads to close their new connections, too
+            time.sleep(_RETRY_PAUSE)
         return _prepare(GuardedConnection(*args, **kwargs), is_empty=is_empty)
     except (sqlite3.DatabaseError, OSError) as error:
         if database_file.role(kwargs["device"]) is Role.GONE:
             raise LiteFSUnavailable(f"LiteFS stopped while {database_file.path} was being opened.") from error
-        if database_file.is_disk_full():  # opening writes the -shm file
+        # Opening needs disk space, because it writes the -shm file.
+        if database_file.is_disk_full():
             raise database_file.as_disk_full_error() from error
         # SQLite cannot build the WAL index while LiteFS exports the database for a backup. That is no failure.
         is_exporting = getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_PROTOCOL
@@ -123,13 +128,16 @@ def _prepare(connection: GuardedConnection, *, is_empty: bool) -> GuardedConnect
     try:
         watcher = get_watcher(database_file.settings)
         watcher.add(connection)
-        if watcher.has_deleted(database_file, connection.role.device):  # since `opening_parameters`
+        # The database may have been deleted since `opening_parameters` checked that.
+        if watcher.has_deleted(database_file, connection.role.device):
             raise as_deleted_error(database_file.path)
         run_locked(connection.reads.statement_lock, _run_first_statements, connection, is_empty)
     except BaseException as error:
         try:
-            if is_storage_error(error) and connection.transaction.wal_index.discard_if_outdated():
-                raise _UnusableIndex(f"{database_file.path}-shm was outdated. Try again.") from error
+            if is_storage_error(error):
+                was_outdated = connection.transaction.wal_index.discard_if_outdated()
+                if was_outdated:
+                    raise _UnusableIndex(f"{database_file.path}-shm was outdated. Try again.") from error
         finally:
             connection.close()
         raise
@@ -140,6 +148,7 @@ def _run_first_statements(connection: GuardedConnection, is_empty: bool) -> None
     database_file = connection.database_file
     wal_index = connection.transaction.wal_index
     if connection.read_lock.is_open:
+        # The process has the -shm file open already, and all of its connections share it.
         _read_header(connection)
     else:
         _open_shm(connection, database_file)
@@ -173,7 +182,9 @@ def _open_shm(connection: GuardedConnection, database_file: DatabaseFile) -> Non
     if database_file.role(connection.role.device) is Role.GONE:
         if database_file.mount.device() is None:
             Path(f"{database_file.path}-shm").unlink(missing_ok=True)
-            _remove_plain_wal(database_file.path, connection.role.device)
+            # SQLite may not have created a WAL, or another process may have removed it.
+            with suppress(OSError):
+                _remove_plain_wal(database_file.path, connection.role.device)
         raise LiteFSUnavailable(f"LiteFS stopped while {database_file.path} was being opened.")
     # SQLite cannot create the file while LiteFS does (v0.5.14, db.go: CreateSHM). It then opens the file read-only, for
     # all connections of the process, until the last one closes.
@@ -188,14 +199,13 @@ def _remove_plain_wal(path: Path, device: int) -> None:
 
     The descriptor refers to the plain directory even if LiteFS is mounted again, so the real WAL is never removed.
     """
-    with suppress(OSError):
-        directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            status = os.stat(f"{path.name}-wal", dir_fd=directory)
-            if not status.st_size and status.st_dev not in {device, *litefs_devices()}:
-                os.unlink(f"{path.name}-wal", dir_fd=directory)
-        finally:
-            os.close(directory)
+    directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        status = os.stat(f"{path.name}-wal", dir_fd=directory)
+        if not status.st_size and status.st_dev not in {device, *litefs_devices()}:
+            os.unlink(f"{path.name}-wal", dir_fd=directory)
+    finally:
+        os.close(directory)
 
 
 def _complete_shm(path: str) -> None:
@@ -205,6 +215,7 @@ def _complete_shm(path: str) -> None:
     replicated transaction (v0.5.14, db.go: WriteSHMAt, updateSHM). If it dropped the write that extends the file,
     access to the missing part would end the process with SIGBUS. LiteFS never cuts the file below this size.
     """
+    # A database without WAL mode has no such file.
     with suppress(FileNotFoundError):
         if os.stat(path).st_size < _SHM_SIZE:
             os.truncate(path, _SHM_SIZE)
@@ -250,10 +261,10 @@ def _as_no_answer_error(database_file: DatabaseFile, error: OSError) -> LiteFSUn
 
 def _as_not_replicated_error(database_file: DatabaseFile) -> LiteFSUnavailable:
     primary = database_file.mount.primary_name()
+    where = f"The primary is {primary!r}." if primary else "No primary is known."
     return LiteFSUnavailable(
         f"Database {database_file.alias!r} ({database_file.path.name}) has not been replicated to node "
-        f"{database_file.settings.cluster.this_name!r} yet. "
-        + (f"The primary is {primary!r}." if primary else "No primary is known.")
+        f"{database_file.settings.cluster.this_name!r} yet. {where}"
     )
 
 

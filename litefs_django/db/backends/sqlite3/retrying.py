@@ -19,7 +19,8 @@ class RetryingCursor(utils.CursorWrapper):
         try:
             return super()._execute(*args)  # type: ignore[misc]
         except OperationalError as error:
-            if not self._replace_cursor(error):
+            can_retry = self._replace_cursor(error)
+            if not can_retry:
                 return self._fail(error, args[0])
         try:
             return super()._execute(*args)  # type: ignore[misc]
@@ -28,12 +29,16 @@ class RetryingCursor(utils.CursorWrapper):
 
     def _executemany(self, sql: str, param_list: Iterable[Any], *args: Any) -> Any:
         taken: list[Any] = []
-        rows = _keeping_first_two(iter(param_list), taken)  # an error in iter() must not cause a retry
+        # Call iter() outside of the `try`: an error in it must not cause a retry.
+        rows = _keeping_first_two(iter(param_list), taken)
         try:
             return super()._executemany(sql, rows, *args)  # type: ignore[misc]
         except OperationalError as error:
             # All rows before the last one taken are committed.
-            if len(taken) > 1 or not self._replace_cursor(error):
+            if len(taken) > 1:
+                return self._fail(error, sql)
+            can_retry = self._replace_cursor(error)
+            if not can_retry:
                 return self._fail(error, sql)
         try:
             return super()._executemany(sql, chain(taken, rows), *args)  # type: ignore[misc]
@@ -63,6 +68,7 @@ class RetryingDebugCursor(utils.CursorDebugWrapper, RetryingCursor):
 
 
 def _keeping_first_two(rows: Iterable[Any], taken: list[Any]) -> Iterator[Any]:
+    """Yield the rows. A retry needs the first one again, and a second one shows that it is too late for a retry."""
     for row in rows:
         if len(taken) < 2:
             taken.append(row)

@@ -56,8 +56,10 @@ class RoleTracker:
         self.writes_file = self.database_file.writes_file(self.generation)
         self._history = self.node_file.history()
         self.changes = ChangeDetector(self.connection, self.database_file)
-        if self.role_changes % 2 != self.is_writable:
-            self.role_changes += 1  # the supervisor has not counted the last change yet
+        # The count is odd on the primary. If it disagrees, the supervisor has not counted the last change yet.
+        is_counted_as_primary = self.role_changes % 2 == 1
+        if is_counted_as_primary != self.is_writable:
+            self.role_changes += 1
 
     @property
     def received_file(self) -> ReceivedFile:
@@ -74,6 +76,7 @@ class RoleTracker:
         return role
 
     def was_just_primary(self) -> bool:
+        """Return True if this process has just found the primary role, and the mount and the lease are still valid."""
         return (
             boottime_ns() < _confirmed_at.get(self.database_file.path, 0) + _CONFIRMED_NS
             and self.generation is not None
@@ -98,11 +101,14 @@ class RoleTracker:
         if self.generation == _STOPPED:
             return True
         current = self.node_file.generation()
-        if current is None:  # no supervisor
+        if current is None:
+            # Without a supervisor, only the mount itself can tell.
             return self.refresh() is Role.GONE
-        if self.generation is None and is_litefs_up(current) and self.refresh() is not Role.GONE:
-            # The supervisor appeared after this connection was opened, and the mount is the same.
-            self.generation = current
+        if self.generation is None and is_litefs_up(current):
+            # The supervisor appeared after this connection was opened. Adopt its number if the mount is the same.
+            role = self.refresh()
+            if role is not Role.GONE:
+                self.generation = current
         return current != self.generation
 
     def is_stale(self) -> bool:
@@ -112,7 +118,8 @@ class RoleTracker:
         if self.generation not in (_STOPPED, self.node_file.generation()):
             return False
         if self.is_writable and self.database_file.settings.leader_election == "consul":
-            self.refresh()  # `_has_left_role` has no history to compare
+            # With Consul, `_has_left_role` has no history to compare, so ask LiteFS regularly.
+            self.refresh()
         if self.has_changed or self.node_file.role_changes() > self.role_changes:
             return True
         try:
@@ -130,6 +137,7 @@ class RoleTracker:
         if role_changes > 0:
             self.has_changed = True
         if role_changes > 1 and self.is_writable:
+            # This node has been a replica in between, and may have received another primary's transactions.
             self.mark_unusable(Change.ROLE)
         if self.is_unusable():
             if self.connection.in_transaction:
@@ -149,8 +157,10 @@ class RoleTracker:
             elif not self.is_writable:
                 if self.changes.is_replaced():
                     self.mark_unusable(Change.SNAPSHOT)
-            elif self.changes.has_new_log() and self._has_left_role():
-                self.mark_unusable(Change.ROLE)
+            else:
+                has_new_log = self.changes.has_new_log()
+                if has_new_log and self._has_left_role():
+                    self.mark_unusable(Change.ROLE)
         except OSError:
             self.mark_unusable(Change.STOP)
         if self.generation == _STOPPED:
@@ -171,7 +181,10 @@ class RoleTracker:
 
     def raise_if_unavailable(self, error: sqlite3.Error) -> None:
         """Raise LiteFSUnavailable if `error`, from anything but a COMMIT, came because LiteFS has stopped."""
-        if not isinstance(error, (StaleConnection, LiteFSUnavailable)) and self.refresh() is Role.GONE:
+        if isinstance(error, (StaleConnection, LiteFSUnavailable)):
+            return
+        role = self.refresh()
+        if role is Role.GONE:
             raise self.as_unavailable(f"has stopped (SQLite: {error})") from error
 
     def as_unavailable(self, what: str) -> LiteFSUnavailable:

@@ -153,6 +153,7 @@ def classify_sql(sql: str) -> StatementKind | None:
     if kind is StatementKind.BEGIN and (match[2] or "").upper() in ("IMMEDIATE", "EXCLUSIVE"):
         return StatementKind.BEGIN_WRITE
     if kind is StatementKind.DML and not _BLANKS.fullmatch(sql, 0, match.start(1)):
+        # Python's sqlite3 does not find the first word here, and so does not treat the statement as DML.
         return StatementKind.WRITE
     if keyword == "VACUUM" and _VACUUM_INTO.match(sql, match.start(1)):
         return StatementKind.VACUUM_INTO
@@ -193,7 +194,10 @@ def parse_pragma(sql: str) -> Pragma | None:
             # A PRAGMA of an attached database. The error quotes its name as the statement does.
             scratch.execute(f"ATTACH ':memory:' AS {str(error).removeprefix('unknown database ')}")
             scratch.execute(sql)
-    return next((Pragma(name.lower(), value, schema) for name, value, schema, _ in found), None)
+    if not found:
+        return None
+    name, value, schema, _ = found[0]
+    return Pragma(name.lower(), value, schema)
 
 
 def attached_file(sql: str, parameters: Any) -> str | None:
@@ -201,19 +205,28 @@ def attached_file(sql: str, parameters: Any) -> str | None:
     found: list[tuple[Any, ...]] = []
     with _refusing(sqlite3.SQLITE_ATTACH, found) as scratch:
         scratch.execute(sql, parameters)
-    if found and found[0][0] is None and _ATTACH_PARAMETER.search(sql):
+    if not found:
+        return None
+    # The authorizer gets the file's name only if it is a literal.
+    file: str | None = found[0][0]
+    if file is None and _ATTACH_PARAMETER.search(sql):
         values = list(parameters.values() if isinstance(parameters, Mapping) else parameters)
         return str(values[0]) if len(values) == 1 else None
-    return found[0][0] if found else None
+    return file
 
 
 def vacuum_target(sql: str, parameters: Any) -> str | None:
     """Return the file that this VACUUM INTO writes, as SQLite computes it; None if that fails."""
     match = _VACUUM_INTO.search(sql)
-    with closing(sqlite3.connect(":memory:")) as scratch, suppress(sqlite3.Error):
-        (target,) = scratch.execute(f"SELECT {sql[match.end() :] if match else ''}", parameters).fetchone()
-        return str(target)
-    return None
+    if match is None:
+        return None
+    expression = sql[match.end() :]
+    with closing(sqlite3.connect(":memory:")) as scratch:
+        try:
+            (target,) = scratch.execute(f"SELECT {expression}", parameters).fetchone()
+        except sqlite3.Error:
+            return None
+    return str(target)
 
 
 def explains_write(rows: Iterable[tuple[Any, ...]], *, ignores_temporary: bool = False) -> bool:
@@ -221,7 +234,11 @@ def explains_write(rows: Iterable[tuple[Any, ...]], *, ignores_temporary: bool =
 
     P1 is the number of the database. Temporary tables are in database 1, which `ignores_temporary` leaves out.
     """
-    return any(row[1] == "Transaction" and row[3] != 0 and not (ignores_temporary and row[2] == 1) for row in rows)
+    for _address, opcode, p1, p2, *_ in rows:
+        is_ignored = ignores_temporary and p1 == 1
+        if opcode == "Transaction" and p2 != 0 and not is_ignored:
+            return True
+    return False
 
 
 def split_script(script: str) -> Iterator[str]:
@@ -239,8 +256,10 @@ def split_script(script: str) -> Iterator[str]:
         is_end = not is_trigger or (previous > begin and _END.fullmatch(script, previous, token.start()))
         previous = token.end()
         if is_end:
-            if not is_empty(statement := script[begin : token.start() + 1]):
+            statement = script[begin : token.start() + 1]
+            if not is_empty(statement):
                 yield statement
-            begin, is_trigger = previous, None
+            begin = previous
+            is_trigger = None
     if not is_empty(script[begin:]):
         yield script[begin:]

@@ -29,7 +29,9 @@ def check_statement(connection: GuardedConnection, sql: str, parameters: Any) ->
     mount_path = connection.database_file.settings.mount_path
     if kind is StatementKind.PRAGMA:
         pragma = sql_parser.parse_pragma(sql)
-        return (StatementKind.READ, sql) if pragma is None else _check_pragma(connection, pragma, sql)
+        if pragma is None:
+            return StatementKind.READ, sql
+        return _check_pragma(connection, pragma, sql)
     if kind is StatementKind.ATTACH:
         _check_attached(sql_parser.attached_file(sql, parameters), mount_path)
         return StatementKind.READ, sql
@@ -39,11 +41,12 @@ def check_statement(connection: GuardedConnection, sql: str, parameters: Any) ->
         _check_vacuum_target(sql_parser.vacuum_target(sql, parameters), mount_path)
         return StatementKind.READ, sql
     if kind is None:
-        return (StatementKind.WRITE if _is_known_to_write(connection, sql, parameters) else StatementKind.READ), sql
-    if kind is StatementKind.WRITE and not connection.setup.is_complete:
+        kind = StatementKind.WRITE if _may_write(connection, sql, parameters) else StatementKind.READ
+    elif kind is StatementKind.WRITE and not connection.setup.is_complete:
         # CREATE TEMP TABLE, or CREATE TABLE IF NOT EXISTS for one that exists, must not wait for other writers.
         writes = _explains_write(connection, sql, parameters, ignores_temporary=True)
-        return (StatementKind.READ if writes is False else kind), sql
+        if writes is False:
+            kind = StatementKind.READ
     return kind, sql
 
 
@@ -54,11 +57,13 @@ def _check_pragma(connection: GuardedConnection, pragma: Pragma, sql: str) -> tu
             raise _as_shrinking_error("PRAGMA incremental_vacuum")
         return StatementKind.READ, _NOTHING
     if pragma.name == "optimize" and not connection.is_writable:
-        return StatementKind.READ, _NOTHING  # the primary's statistics are replicated
+        # A replica gets the primary's statistics.
+        return StatementKind.READ, _NOTHING
     schema = f'"{pragma.schema}".' if pragma.schema else ""
     query = f"PRAGMA {schema}{pragma.name}"
     if pragma.disables_checkpoints:
-        return StatementKind.READ, query  # the WAL would grow until the disk is full
+        # The WAL would grow until the disk is full.
+        return StatementKind.READ, query
     if pragma.is_unsafe:
         ((current,),) = _fetch(connection, query)
         if not pragma.has_value(current):
@@ -68,7 +73,8 @@ def _check_pragma(connection: GuardedConnection, pragma: Pragma, sql: str) -> tu
                     "change on LiteFS."
                 )
             return StatementKind.READ, query
-    return (StatementKind.WRITE if pragma.writes else StatementKind.READ), sql
+    kind = StatementKind.WRITE if pragma.writes else StatementKind.READ
+    return kind, sql
 
 
 def _fetch(connection: GuardedConnection, sql: str, parameters: Any = ()) -> list[Any]:
@@ -79,21 +85,25 @@ def _fetch(connection: GuardedConnection, sql: str, parameters: Any = ()) -> lis
         return sqlite3.Cursor(connection).execute(sql, parameters).fetchall()
 
     def fetch_and_restore() -> list[Any]:
-        return run_with_cleanup(partial(setattr, connection, "text_factory", connection.text_factory), fetch)
+        restore = partial(setattr, connection, "text_factory", connection.text_factory)
+        return run_with_cleanup(restore, fetch)
 
     return run_locked(connection.reads.statement_lock, fetch_and_restore)
 
 
+# The results of EXPLAIN, by SQL.
 _known_to_write: dict[str, bool] = {}
+_MAX_KNOWN = 1000
 
 
-def _is_known_to_write(connection: GuardedConnection, sql: str, parameters: Any) -> bool:
+def _may_write(connection: GuardedConnection, sql: str, parameters: Any) -> bool:
+    """Return False if EXPLAIN shows that the statement only reads."""
     known = _known_to_write.get(sql)
     if known is None:
         known = _explains_write(connection, sql, parameters)
         if known is None:
             return True
-        if len(_known_to_write) >= 1000:
+        if len(_known_to_write) >= _MAX_KNOWN:
             _known_to_write.clear()
         _known_to_write[sql] = known
     return known
@@ -122,8 +132,7 @@ def _check_attached(file: str | None, mount_path: Path) -> None:
 
     SQLite would write to it without the guards, and create a plain file where LiteFS is not mounted.
     """
-    may_be_on_mount = file is None or _is_inside(mount_path, file)
-    if may_be_on_mount and parse_qs(urlsplit(file or "").query).get("mode", [""])[-1] != "ro":
+    if file is None or (_is_inside(mount_path, file) and not _is_read_only_uri(file)):
         raise sqlite3.NotSupportedError(
             f"ATTACH of {file or 'an expression'!r} is not supported: attach a database on {mount_path} read-only, "
             f"as 'file:{mount_path}/NAME?mode=ro'. To write to it, add it to DATABASES."
@@ -135,6 +144,11 @@ def _check_vacuum_target(file: str | None, mount_path: Path) -> None:
         raise sqlite3.NotSupportedError(
             f"VACUUM INTO {file or 'an expression'!r} is not supported: choose a file outside of {mount_path}."
         )
+
+
+def _is_read_only_uri(file: str) -> bool:
+    modes = parse_qs(urlsplit(file).query).get("mode", [""])
+    return modes[-1] == "ro"
 
 
 def _is_inside(directory: Path, file: str) -> bool:

@@ -24,6 +24,7 @@ from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.backends.sqlite3.error_handling import LiteFSUnavailable
 from litefs_django.db.backends.sqlite3.reading import read_lock
 from litefs_django.db.backends.sqlite3.reading.long_reads import LongReads
+from litefs_django.db.backends.sqlite3.role_tracking import RoleTracker
 from litefs_django.db.backends.sqlite3.writing import stray_locks
 from litefs_django.db.backends.sqlite3.writing.write_locks import open_lock
 
@@ -66,11 +67,22 @@ class Watcher:
 
     def _open_connections(self, path: Path | None = None) -> list[GuardedConnection]:
         """Return all of them, or those to one database. The pool does not keep a connection that is in such a list."""
-        connections = [reference() for reference in self._connections.copy()]
-        return [each for each in connections if each and not each.is_closed and path in (None, each.database_file.path)]
+        connections = []
+        for reference in self._connections.copy():
+            connection = reference()
+            if connection is None or connection.is_closed:
+                continue
+            if path is None or connection.database_file.path == path:
+                connections.append(connection)
+        return connections
+
+    def _find_stale_roles(self) -> set[RoleTracker]:
+        # `is_stale` can wait for LiteFS. Hold no reference to a connection meanwhile, so that the pool can keep it.
+        roles = [each.role for each in self._open_connections()]
+        return {role for role in roles if role.is_stale()}
 
     def check(self) -> None:
-        stale = {role for role in [each.role for each in self._open_connections()] if role.is_stale()}
+        stale = self._find_stale_roles()
         for connection in [each for each in self._open_connections() if each.role in stale]:
             run_locked(self.mutex, connection.closer.close_if_idle)
         for lock in read_lock.open_locks():
@@ -130,7 +142,10 @@ _watchers: dict[tuple[int, Path], Watcher] = {}
 
 def get_watcher(settings: LiteFSSettings) -> Watcher:
     key = (os.getpid(), settings.run_path)
-    return _watchers.get(key) or _watchers.setdefault(key, Watcher(settings))
+    if key not in _watchers:
+        # If two threads get here, setdefault() gives both the same watcher.
+        _watchers.setdefault(key, Watcher(settings))
+    return _watchers[key]
 
 
 _forking = threading.local()

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import time
-from typing import Any
 
 from asgiref.sync import SyncToAsync
 from django.db import connections
@@ -20,20 +19,26 @@ from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 
 _PAUSE = 0.002  # seconds
 _POSITION_INTERVAL = 0.1
+_MAX_WAIT = 60.0  # seconds; MAX_REPLICATION_WAIT can be infinite
 _CANCELLATION = 3.0  # seconds after MAX_REPLICATION_WAIT in which long_reads.py ends a read
 
 
 def wait_until_applied(file: DatabaseFile) -> None:
-    """Call this outside of a transaction, before a read."""
+    """Make a consumer wait until LiteFS has applied what it has received. Call this outside of a transaction."""
     if file.node_file.waiting_since() <= NOT_WAITING or not _is_consumer() or _is_reading():
         return
-    deadline = time.monotonic() + min(file.settings.max_replication_wait, 60.0) + _CANCELLATION
-    first, next_check = _position(file), time.monotonic() + _POSITION_INTERVAL
-    while file.node_file.waiting_since() > NOT_WAITING and (now := time.monotonic()) < deadline:
+    deadline = time.monotonic() + min(file.settings.max_replication_wait, _MAX_WAIT) + _CANCELLATION
+    first = _position(file)
+    next_check = time.monotonic() + _POSITION_INTERVAL
+    while file.node_file.waiting_since() > NOT_WAITING:
+        now = time.monotonic()
+        if now >= deadline:
+            return
         time.sleep(_PAUSE)
         if now >= next_check:
             next_check = now + _POSITION_INTERVAL
-            if _position(file) != first:  # nothing blocks LiteFS, but new transactions may never end
+            if _position(file) != first:
+                # Nothing blocks LiteFS, but the stream of new transactions may never end.
                 deadline = min(deadline, now + file.settings.read_your_writes_timeout)
 
 
@@ -45,11 +50,18 @@ def _is_consumer() -> bool:
 
 def _is_reading() -> bool:
     """True if the caller would wait for a read of its own."""
-    opened: list[Any] = [each.connection for each in connections.all(initialized_only=True)]
-    opened = [each for each in opened if hasattr(each, "reads")]
-    # A cursor has a description from its first result until it is closed.
-    cursors = [cursor() for each in opened for cursor in each.reads.cursors.copy()]
-    return any(each.reads.was_in_transaction for each in opened) or any(it and it.description for it in cursors)
+    for database in connections.all(initialized_only=True):
+        reads = getattr(database.connection, "reads", None)
+        if reads is None:
+            continue
+        if reads.was_in_transaction:
+            return True
+        for reference in reads.cursors.copy():
+            cursor = reference()
+            # A cursor has a description from its first result until it is closed.
+            if cursor is not None and cursor.description:
+                return True
+    return False
 
 
 def _position(file: DatabaseFile) -> object:

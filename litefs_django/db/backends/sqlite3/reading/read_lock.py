@@ -60,9 +60,11 @@ class ReadLock:
         self._connection: sqlite3.Connection | None = None
         self._file: FileHandle | None = None
         self.period: object = None
-        self._asleep = threading.Lock()  # released to wake the thread; a signal's exception can break Event.set()
+        # Releasing this lock wakes the thread. A signal's exception can break a threading.Event.
+        self._asleep = threading.Lock()
         self._asleep.acquire()
-        self.mutex = threading.RLock()  # held while the connection is used: after LiteFS was killed, that can take 10 s
+        # Held while the connection is used. After LiteFS was killed, that can take 10 s.
+        self.mutex = threading.RLock()
 
     @property
     def is_open(self) -> bool:
@@ -83,48 +85,65 @@ class ReadLock:
     def pause(self) -> None:
         """Release the lock, and wait until no replicated transaction is waiting, for at most _MAX_PAUSE_NS."""
         self._release()
-        while (since := self._node_file.waiting_since()) > NOT_WAITING and boottime_ns() < since + _MAX_PAUSE_NS:
+        since = self._node_file.waiting_since()
+        while since > NOT_WAITING and boottime_ns() < since + _MAX_PAUSE_NS:
             time.sleep(_PAUSE)
+            since = self._node_file.waiting_since()
 
     def _take(self) -> None:
+        """Begin the next period. It ends early if a gap begins or ends, in which no process keeps the lock."""
         now = boottime_ns()
         since_gap = now % _GAP_INTERVAL_NS
         is_gap = since_gap < _GAP_NS
-        self._expires_at = now + min(_MAX_AGE_NS, (_GAP_NS if is_gap else _GAP_INTERVAL_NS) - since_gap)
-        with suppress(sqlite3.Error, OSError):  # LiteFS has stopped or is applying a transaction
-            if self._connection is None:
-                run_if_free(_opening, self._open)  # unless another thread forks, or opens one
-            if self._connection is None:
-                return
-            self.period = None
-            if self._connection.in_transaction:
-                self._connection.execute("COMMIT")
-            # A connection of a former primary can still read, so only the file shows the role.
-            if not is_gap and (self._node_file.waiting_since() or os.stat(self._path).st_mode & WRITABLE):
-                self._connection.execute("BEGIN")
-            self._connection.execute("SELECT 1 FROM sqlite_master LIMIT 1").fetchone()
-            if self._connection.in_transaction:
-                self.period = object()
+        next_change = _GAP_NS if is_gap else _GAP_INTERVAL_NS
+        self._expires_at = now + min(_MAX_AGE_NS, next_change - since_gap)
+        # This fails if LiteFS has stopped or is applying a transaction. Each query then takes its own lock.
+        with suppress(sqlite3.Error, OSError):
+            self._renew_transaction(is_gap=is_gap)
+
+    def _renew_transaction(self, *, is_gap: bool) -> None:
+        if self._connection is None:
+            # Do not wait for another thread that forks, or opens a connection.
+            run_if_free(_opening, self._open)
+        if self._connection is None:
+            return
+        self.period = None
+        if self._connection.in_transaction:
+            self._connection.execute("COMMIT")
+        # A replica may keep the lock only if the node file can report waiting transactions (0 means unknown). A
+        # connection of a former primary can still read, so only the file shows the role.
+        if not is_gap and (self._node_file.waiting_since() != 0 or os.stat(self._path).st_mode & WRITABLE):
+            self._connection.execute("BEGIN")
+        self._connection.execute("SELECT 1 FROM sqlite_master LIMIT 1").fetchone()
+        if self._connection.in_transaction:
+            self.period = object()
 
     def _open(self) -> None:
         """Open the connection and start its thread. Without that thread, an idle process would keep the lock."""
-        self.close()  # an earlier attempt may have left its handle
+        # An earlier attempt may have left its handle.
+        self.close()
         self._file = FileHandle(self._path)
         uri = f"file:{quote(str(self._path))}?mode=ro"
         connection = sqlite3.connect(uri, uri=True, timeout=0, isolation_level=None, check_same_thread=False)
-        with suppress(RuntimeError):  # too many threads or processes
+        try:
             start_thread(threading.Thread(target=self._watch, args=[connection], name="litefs-read-lock", daemon=True))
-            self._connection = connection
-        if self._connection is None:
+        except RuntimeError:
+            # There are too many threads or processes.
             connection.close()
+        else:
+            self._connection = connection
 
     def _wake(self) -> None:
         with suppress(RuntimeError):  # it is released already
             self._asleep.release()
 
     def _release(self) -> None:
+        connection = self._connection
+        if connection is None:
+            return
+        # Another thread may have closed the connection, or LiteFS may have stopped. Both release the lock.
         with suppress(sqlite3.Error):
-            if (connection := self._connection) is not None and connection.in_transaction:
+            if connection.in_transaction:
                 run_locked(self.mutex, self._commit, connection)
 
     def _commit(self, connection: sqlite3.Connection) -> None:
@@ -136,10 +155,13 @@ class ReadLock:
     def close(self) -> None:
         """Close the additional connection. Call this with `mutex`."""
         self.period = None
-        connection, self._connection, self._expires_at = self._connection, None, 0
+        connection = self._connection
+        self._connection = None
+        self._expires_at = 0
         if connection is not None:
             connection.close()
-            self._wake()  # ends the thread
+            # The thread finds its connection gone, and ends.
+            self._wake()
         if self._file is not None:
             self._file.close()
 
@@ -157,7 +179,8 @@ class ReadLock:
     def _watch(self, connection: sqlite3.Connection) -> None:
         """Run `_release_in_time`. After an error close the connection: the next read opens another one."""
         try:
-            with self.mutex:  # `_open` has ended, or was interrupted
+            # Wait for `_open`. If it was interrupted, nobody else has this connection.
+            with self.mutex:
                 if self._connection is not connection:
                     connection.close()
             self._release_in_time(connection)
@@ -208,7 +231,10 @@ _locks: dict[tuple[int, Path, int], ReadLock] = {}
 
 def shared_read_lock(path: Path, device: int, node_file: NodeFile) -> ReadLock:
     key = (os.getpid(), path, device)
-    return _locks.get(key) or _locks.setdefault(key, ReadLock(path, node_file))
+    if key not in _locks:
+        # If two threads get here, setdefault() gives both the same lock.
+        _locks.setdefault(key, ReadLock(path, node_file))
+    return _locks[key]
 
 
 def open_locks() -> list[ReadLock]:

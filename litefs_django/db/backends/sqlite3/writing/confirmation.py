@@ -1,4 +1,8 @@
-"""The evidence that a commit is saved: first in LiteFS, then on the standby."""
+"""The evidence that a commit is saved: first in LiteFS, then on the standby.
+
+A *TXID* is LiteFS's number for a transaction. A *grant* is the number of one node's time as the primary. In another
+grant, the same TXID can belong to another transaction.
+"""
 
 from __future__ import annotations
 
@@ -49,14 +53,16 @@ class Commit(NamedTuple):
             except LiteFSUnavailable:
                 raise as_unknown_outcome(file.alias, "the state of the standby is unreadable") from None
             if request := current_request.get():
-                request.reads.pop(file.alias, None)  # the standby has all that was read before this commit
+                # The standby now also has all that the request has read before this commit.
+                request.reads.pop(file.alias, None)
                 request.commits[file.alias] = self
         metrics.observe_duration(metrics.commit_duration, self.began, file.alias)
 
     def find_newest_txid(self) -> int | None:
         """Return this TXID, or that of the commits since; None if LiteFS has to be asked. This proves no commit."""
         file = self.role.database_file
-        if not has_file(file.settings.data_path, file.path.name, self.txid):  # this user may have no access
+        # This user may have no access to LiteFS's files.
+        if not has_file(file.settings.data_path, file.path.name, self.txid):
             return None
         return follow_files(file.settings.data_path, file.path.name, self.txid)
 
@@ -69,25 +75,35 @@ class _Counts(NamedTuple):
 
 
 class Confirmation:
-    """Confirms the commits of a connection. `pending` is the last one until the standby has it."""
+    """Confirms the commits of a connection. `pending` is the last one until the standby has it.
+
+    With the commit lock, call `prepare`, let SQLite commit, call `confirm` or `cancel`, and then `record_in_requests`.
+    Call `wait_for_standby` after releasing the lock.
+    """
 
     def __init__(self, role: RoleTracker, wal_index: WalIndex) -> None:
         self.pending: Commit | None = None
         self._role = role
         self._wal_index = wal_index
         self._alias = role.database_file.alias
-        self._grant = 0  # in which the current commit began
-        self._before: _Counts | None = None  # before the current commit; None without WAL mode
-        self._requests: Requests = ()  # whose writes SQLite may have committed, until they have recorded that
+        # The grant in which the current commit began.
+        self._grant = 0
+        # The counts before the current commit. None without WAL mode.
+        self._before: _Counts | None = None
+        # The requests whose writes SQLite may have committed, until they have recorded that.
+        self._requests: Requests = ()
+        # True during `run_waiting_once`.
         self._waits_later = False
 
     def prepare(self, requests: Requests) -> None:
-        """Call this with the commit lock, before SQLite commits."""
+        """Note the state that `confirm` compares with. Raise an error if the commit could not be confirmed."""
         self._grant = self._role.received_file.grant()
+        # The wait for this commit covers the pending one only if both are in the same grant.
         if self._waits_later and self.pending and self.pending.txid and self.pending.grant != self._grant:
             raise as_unknown_outcome(self._alias, standby_wait.ROLE_LOST)
         if self._role.writes_file.has_ignored_commit(self._role.generation):
-            self._role.writes_file.record_failure(self._role.generation)  # older workers reset the failures
+            # Count the failure again: workers of 482b8005 and older do not know the mark, and reset the count.
+            self._role.writes_file.record_failure(self._role.generation)
             raise self._role.as_unavailable("has not recorded an earlier commit, and has to restart")
         try:
             self._before = self._count()
@@ -114,8 +130,10 @@ class Confirmation:
         acknowledged while LiteFS was killed 4 were lost; of those that this check confirmed, none.
         """
         role = self._role
+        # While the role is being confirmed, another node may already be the primary.
         role.node_file.wait_until_confirmed()
-        generation = role.generation  # `refresh` can change it
+        # Read the generation first: `refresh` overwrites it if LiteFS has stopped.
+        generation = role.generation
         current = role.refresh()
         if current is Role.GONE:
             role.writes_file.record_failure(generation)
@@ -137,22 +155,28 @@ class Confirmation:
         role = self._role
         before = self._before
         txid = txids.find_last(role.database_file, self._wal_index.read_state())
-        if before is None or txid != before.txid or (self._wal_index.count_commits() or 0) <= before.commits:
+        if before is None or txid != before.txid:
+            return txid
+        commits = self._wal_index.count_commits()
+        if commits is None or commits <= before.commits:
+            # The transaction has changed no page, so it needs no TXID.
             return txid
         # Mark the database first: other requests can read the rows during the wait, and a signal can end the wait.
         role.writes_file.record_ignored_commit(role.generation)
         deadline = time.monotonic() + _TXID_TIMEOUT
-        while (txid := role.database_file.last_txid()) == before.txid:
+        txid = role.database_file.last_txid()
+        while txid == before.txid:
             if time.monotonic() > deadline:
                 return None
             time.sleep(_TXID_PAUSE)
+            txid = role.database_file.last_txid()
         role.writes_file.forget_ignored_commit()
         return txid
 
     def record_in_requests(self) -> None:
-        """Call this with the commit lock, so that a change of the primary finds the requests unfinished.
+        """Mark the requests as having written, so that they do not run again. An interrupted commit counts, too.
 
-        An interrupted commit counts, too: its request must not run again.
+        Call this with the commit lock, so that a change of the primary finds the requests unfinished.
         """
         for request in self._requests:
             if request is not None and request.is_open:

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import sqlite3
-from contextlib import suppress
 
 from litefs_django import current_request, metrics
 from litefs_django._litefs.synchronous.received_file import State
 from litefs_django.db.backends.sqlite3.database_file import Role
-from litefs_django.db.backends.sqlite3.error_handling import StandbyMissing, WriteRejected, is_storage_error
+from litefs_django.db.backends.sqlite3.error_handling import (
+    StandbyMissing,
+    WriteRejected,
+    basic_error_code,
+    is_storage_error,
+)
 from litefs_django.db.backends.sqlite3.role_tracking import RoleTracker
 from litefs_django.db.backends.sqlite3.writing.wal_index import WalIndex
 from litefs_django.exceptions import CommitOutcomeUnknown
@@ -41,9 +45,12 @@ def check_first_write(role: RoleTracker) -> None:
 def translate_error(error: sqlite3.Error, role: RoleTracker, wal_index: WalIndex, *, is_commit: bool) -> Exception:
     """Return the error to raise for one of SQLite's, which depends on the state of LiteFS."""
     code = getattr(error, "sqlite_errorcode", 0)
-    if code & 0xFF not in _FROM_LITEFS and not is_storage_error(error):
+    if basic_error_code(error) not in _FROM_LITEFS and not is_storage_error(error):
         return error
-    file, generation, current = role.database_file, role.generation, role.refresh()
+    file = role.database_file
+    # Read the generation first: `refresh` overwrites it if LiteFS has stopped.
+    generation = role.generation
+    current = role.refresh()
     if current is Role.REPLICA:
         return file.as_not_primary_error("The node has just lost the primary role.")
     if current is Role.GONE:
@@ -53,15 +60,22 @@ def translate_error(error: sqlite3.Error, role: RoleTracker, wal_index: WalIndex
         return role.as_unavailable(f"has stopped (SQLite: {error})")
     if file.is_disk_full():
         # After a failed write LiteFS has not committed. After another I/O error it may have.
-        if is_commit and code & 0xFF == sqlite3.SQLITE_IOERR and code != sqlite3.SQLITE_IOERR_WRITE:
+        if is_commit and basic_error_code(error) == sqlite3.SQLITE_IOERR and code != sqlite3.SQLITE_IOERR_WRITE:
             return as_unknown_outcome(file.alias, f"SQLite reported {str(error)!r}, and the disk is full")
         return file.as_disk_full_error()
-    with suppress(OSError):
-        if code == sqlite3.SQLITE_IOERR_WRITE and wal_index.lacks_commit():
-            return WriteRejected("Another program died in its commit. Nothing was written: try again.")
+    if code == sqlite3.SQLITE_IOERR_WRITE and _has_dead_writers_commit(wal_index):
+        return WriteRejected("Another program died in its commit. Nothing was written: try again.")
     if is_storage_error(error):
         role.writes_file.record_failure(generation)
     return error
+
+
+def _has_dead_writers_commit(wal_index: WalIndex) -> bool:
+    try:
+        return wal_index.lacks_commit()
+    except OSError:
+        # Without the WAL there is no evidence, so the caller gets SQLite's own error.
+        return False
 
 
 def as_unknown_outcome(alias: str, why: str) -> CommitOutcomeUnknown:

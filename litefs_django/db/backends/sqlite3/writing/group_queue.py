@@ -35,20 +35,27 @@ _DJANGO = "django.db.backends.sqlite3.base"
 
 def is_portable(parameters: Any) -> bool:
     """Return True if sqlite3 calls none of the site's code for these parameters, or for returned rows."""
-    if type(parameters) not in (tuple, list) or not all(map(_is_plain, set(map(type, parameters)))):
+    if type(parameters) not in (tuple, list):
         return False
-    return all(map(_is_django_converter, [*sqlite3.converters.values()]))
+    kinds = set(map(type, parameters))
+    if not all(map(_is_plain, kinds)):
+        return False
+    converters = list(sqlite3.converters.values())
+    return all(map(_is_django_converter, converters))
 
 
 def _is_django_converter(converter: object) -> bool:
-    """Django converts booleans with b"1".__eq__."""
-    return getattr(converter, "__module__", "") == _DJANGO or type(getattr(converter, "__self__", None)) is bytes
+    if getattr(converter, "__module__", "") == _DJANGO:
+        return True
+    # Django converts booleans with b"1".__eq__.
+    return type(getattr(converter, "__self__", None)) is bytes
 
 
 def _is_plain(kind: type) -> bool:
-    """Subclasses count, such as Django's TextChoices and SafeString."""
+    """Return True if sqlite3 binds this type by itself. Subclasses count, such as TextChoices and SafeString."""
     if adapter := sqlite3.adapters.get((kind, sqlite3.PrepareProtocol)):
-        return (kind, adapter) == (Decimal, str)  # Django's own
+        # Django registers this adapter.
+        return (kind, adapter) == (Decimal, str)
     return issubclass(kind, _PLAIN_TYPES) and not hasattr(kind, "__conform__")
 
 
@@ -62,7 +69,9 @@ class Statement:
         self.began = time.monotonic()
         self.result: Result | None = None
         self.outcome: Commit | CommitOutcomeUnknown | None = None
-        self.is_taken = False  # by the queue's thread, until it releases `done`
+        # True from the moment the queue's thread takes the statement until it releases `done`.
+        self.is_taken = False
+        # This lock serves as an event. A signal's exception can break a threading.Event.
         self.done = threading.Lock()
         self.done.acquire()
 
@@ -71,7 +80,8 @@ class GroupQueue:
     """The statements that wait for one database, and the thread that runs them."""
 
     def __init__(self, alias: str, connect: Callable[[], GroupConnection]) -> None:
-        self.writers: set[object] = set()  # the threads that run a single statement now, in a group or alone
+        # The threads that run a single statement now, in a group or alone.
+        self.writers: set[object] = set()
         self._alias = alias
         self._connect = connect
         self._lock = threading.RLock()
@@ -88,7 +98,8 @@ class GroupQueue:
             write(len(self.writers) > 1)
 
         if thread in self.writers or (self._thread and thread == self._thread.ident):
-            write(False)  # a signal handler or a __del__ method would wait for its own thread
+            # A signal handler or a __del__ method is writing. In a group, it would wait for its own thread.
+            write(False)
         else:
             run_with_cleanup(partial(self.writers.discard, thread), run)
 
@@ -103,10 +114,18 @@ class GroupQueue:
         return statement.result
 
     def _wait(self, statement: Statement, timeout: float) -> None:
-        is_waiting = run_locked(self._lock, self._add, statement)
-        # Wait in steps: a task's timeout exception does not wake a thread.
-        while is_waiting and (left := statement.began + timeout - time.monotonic()) > 0:
-            is_waiting = not statement.done.acquire(timeout=min(left, GIVE_UP_INTERVAL))
+        """Add the statement to the queue, and wait until it is done or the timeout has passed."""
+        is_added = run_locked(self._lock, self._add, statement)
+        if not is_added:
+            return
+        deadline = statement.began + timeout
+        is_done = False
+        while not is_done:
+            remaining = deadline - time.monotonic()
+            if remaining <= 0:
+                return
+            # Wait in steps: a task's timeout exception does not wake a thread.
+            is_done = statement.done.acquire(timeout=min(remaining, GIVE_UP_INTERVAL))
 
     def _leave(self, statement: Statement) -> None:
         """Return once the outcome is decided, also after an interrupt: the caller may check what is saved."""
@@ -116,6 +135,7 @@ class GroupQueue:
                 statement.done.acquire()
         finally:
             if statement.is_taken:
+                # Another exception is already on its way. This call only records the unknown outcome in the request.
                 as_unknown_outcome(self._alias, "its thread was interrupted")
             elif isinstance(statement.outcome, CommitOutcomeUnknown):
                 current_request.record_unknown_commit(statement.outcome)
@@ -125,11 +145,14 @@ class GroupQueue:
         run_locked(_closing, self._close_connection)
 
     def _close_connection(self) -> None:
-        if connection := _unused.pop(self, None):
+        connection = _unused.pop(self, None)
+        if connection is not None:
             connection.close()
 
     def _add(self, statement: Statement) -> bool:
+        """Add the statement, and start the queue's thread if necessary. Return False if that is impossible."""
         if self._thread is None:
+            # An empty context keeps the thread from inheriting the current request.
             thread = threading.Thread(target=Context().run, args=[self._run], name="litefs-groups", daemon=True)
             try:
                 start_thread(thread)
@@ -149,7 +172,9 @@ class GroupQueue:
     def _run(self) -> None:
         try:
             self._serve()
-        finally:  # not Thread.is_alive(): after an exception in that method, Python 3.11 takes the thread for dead
+        finally:
+            # `_add` cannot use Thread.is_alive(): after an exception in that method, Python 3.11 takes the thread for
+            # dead.
             with self._lock:
                 if self._thread is threading.current_thread():
                     self._thread = None
@@ -159,19 +184,19 @@ class GroupQueue:
             taken: list[Statement] = []
             try:
                 self._run_group(taken)
-            except Exception:  # each statement runs alone, and gets its own error
+            except Exception:
                 logger.debug("A group of statements failed.", exc_info=True)
-                while self._take(taken):
+                # Without an outcome, each statement runs alone and gets its own error. Include those that still wait.
+                while self._take(taken) is not None:
                     pass
             finally:
-                while taken:
-                    taken[0].is_taken = False
-                    taken.pop(0).done.release()
+                _wake_callers(taken)
 
     def _wait_for_statement(self) -> bool:
         """Return False if the thread has to end."""
         with self._lock:
-            if self._thread is not threading.current_thread():  # its start was interrupted
+            # If a signal has interrupted `_add`, this thread runs without being the queue's thread.
+            if self._thread is not threading.current_thread():
                 return False
             if self._changed.wait_for(lambda: self._waiting, _IDLE):
                 return True
@@ -179,28 +204,40 @@ class GroupQueue:
         self.close_connection()
         return False
 
-    def _take(self, taken: list[Statement]) -> bool:
+    def _take(self, taken: list[Statement]) -> Statement | None:
+        """Move the next waiting statement to `taken`, and return it. Its caller can no longer withdraw it."""
         with self._lock:
-            if is_waiting := bool(self._waiting):
-                taken.append(self._waiting.popleft())
-                taken[-1].is_taken = True
-            return is_waiting
+            if not self._waiting:
+                return None
+            statement = self._waiting.popleft()
+            taken.append(statement)
+            statement.is_taken = True
+            return statement
 
     def _run_group(self, taken: list[Statement]) -> None:
-        connection, is_usable = _unused.pop(self, None) or self._connect(), False
+        """Run and commit the waiting statements. Add each to `taken`, so that it is known after an exception, too."""
+        connection = _unused.pop(self, None)
+        if connection is None:
+            connection = self._connect()
+        is_usable = False
         try:
             connection.begin()
             end = time.monotonic() + _MAX_AGE
-            while time.monotonic() < end and self._take(taken):
-                if len(taken) > 1:  # BEGIN has counted for the first one
-                    metrics.observe_duration(metrics.writer_lock_wait, taken[-1].began, self._alias)
-                taken[-1].result = connection.run(taken[-1].sql, taken[-1].parameters)
+            while time.monotonic() < end:
+                statement = self._take(taken)
+                if statement is None:
+                    break
+                # BEGIN has already recorded the wait of the first statement.
+                if len(taken) > 1:
+                    metrics.observe_duration(metrics.writer_lock_wait, statement.began, self._alias)
+                statement.result = connection.run(statement.sql, statement.parameters)
             is_usable = self._commit(connection, [each for each in taken if each.result is not None])
         finally:
             if is_usable and time.monotonic() < connection.opened_at + _LIFETIME:
                 _unused[self] = connection
             else:
-                connection.close()  # this rolls back, also after LiteFS has stopped
+                # Closing rolls back, even after LiteFS has stopped.
+                connection.close()
 
     def _commit(self, connection: GroupConnection, members: list[Statement]) -> bool:
         """Set the outcome of the members. Return False if the connection has to be closed."""
@@ -215,8 +252,16 @@ class GroupQueue:
         except BaseException as error:
             outcome = as_unknown_outcome(self._alias, f"it failed with {error!r}")
         for member in members:
+            # Each thread raises an exception of its own, because raising changes its traceback.
             member.outcome = copy.copy(outcome) if isinstance(outcome, Exception) else outcome
         return isinstance(outcome, Commit)
+
+
+def _wake_callers(taken: list[Statement]) -> None:
+    while taken:
+        statement = taken.pop(0)
+        statement.is_taken = False
+        statement.done.release()
 
 
 _queues: dict[tuple[int, str, Hashable], GroupQueue] = {}
@@ -227,7 +272,11 @@ _closing = threading.RLock()  # held while such a connection is closed, and duri
 def find_queue(alias: str, key: Hashable, connect: Callable[[], GroupConnection]) -> GroupQueue:
     """Return the queue of this process for the connections with this key."""
     index = os.getpid(), alias, key
-    return _queues.get(index) or _queues.setdefault(index, GroupQueue(alias, connect))
+    queue = _queues.get(index)
+    if queue is None:
+        # If two threads get here, setdefault() gives both the same queue.
+        queue = _queues.setdefault(index, GroupQueue(alias, connect))
+    return queue
 
 
 def _begin_fork() -> None:

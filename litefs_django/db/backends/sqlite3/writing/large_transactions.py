@@ -44,8 +44,7 @@ _MIN_CPU_SECONDS = 0.05  # to spill a page twice, a statement has to spill all o
 _BLOCK_SIZE = 32768
 _BLOCK_FRAMES = 4096
 _HEADER_FRAMES = 34
-_WAL_HEADER_SIZE = 32
-_FRAME_HEADER_SIZE = 24
+_NUMBER_SIZE = 4  # bytes of a page number
 
 _MAX_ROW_SIZE = 1 << 20  # bytes
 
@@ -65,8 +64,11 @@ class SpillGuard:
         self._connection = connection
         self._role = role
         self._wal_index = wal_index
+        # True if the transaction may no longer spill.
         self._is_forbidden = False
+        # True if side effect 1 of the module's docstring is possible.
         self._has_rolled_back = False
+        # True if side effect 2 is possible.
         self._is_damaged = False
         self._buffer: Buffer | None = None
 
@@ -99,10 +101,15 @@ class SpillGuard:
         try:
             return statement()
         except sqlite3.Error:
-            # Damaged until that is ruled out, and before any call: a signal may have arrived during the statement.
-            was_damaged, self._is_damaged, self._has_rolled_back = self._is_damaged, _HAS_WRONG_CHECKSUMS, True
+            # Assume damage until it is ruled out. A signal may have arrived during the statement, and Python runs its
+            # handler at the next call. So no call may precede these three assignments.
+            was_damaged = self._is_damaged
+            self._is_damaged = _HAS_WRONG_CHECKSUMS
+            self._has_rolled_back = True
+
             may_have_spilled = not self._is_forbidden and thread_time() - began >= _MIN_CPU_SECONDS
-            if is_at_risk := _HAS_WRONG_CHECKSUMS and may_have_spilled and self._connection.in_transaction:
+            is_at_risk = _HAS_WRONG_CHECKSUMS and may_have_spilled and self._connection.in_transaction
+            if is_at_risk:
                 self._flush()
             self._is_damaged = was_damaged or (is_at_risk and self._has_spilled())
             raise
@@ -112,7 +119,8 @@ class SpillGuard:
         self._flush()
         if not self._has_rolled_back:
             return
-        self._role.check()  # the files of a LiteFS that has stopped cannot be read
+        # The files of a LiteFS that has stopped cannot be read.
+        self._role.check()
         if self._is_damaged:
             raise sqlite3.OperationalError(
                 f"Cannot commit: a statement failed after it had changed more than {_LIMIT // 1024} MB, which SQLite "
@@ -120,18 +128,23 @@ class SpillGuard:
                 "and catch the error outside of that block, or use SQLite 3.50.2 or later."
             )
         try:
-            while (highest := self._highest_spilled_page()) > page_count(self._connection):
+            highest = self._highest_spilled_page()
+            while highest > page_count(self._connection):
+                # Extending is a write, too, and can spill further pages.
                 extend(self._connection, highest)
+                highest = self._highest_spilled_page()
             # FTS5 writes its index in the COMMIT, and SQLite could spill other pages then.
             self._forbid()
-        except OSError as error:  # Django would not roll back
+        except OSError as error:
+            # Django rolls back only after a database error.
             raise sqlite3.OperationalError(f"Cannot commit: {error}") from error
 
     def end_transaction(self) -> None:
         must_reset = self._is_forbidden or self._buffer is not None
         self.close_buffer()
         if must_reset:
-            with suppress(sqlite3.Error):  # an authorizer can refuse the PRAGMA; the transaction has ended anyway
+            # The site's authorizer can refuse the PRAGMA. The transaction has ended anyway.
+            with suppress(sqlite3.Error):
                 self.limit()
         self._is_forbidden = self._has_rolled_back = self._is_damaged = False
 
@@ -154,7 +167,9 @@ class SpillGuard:
         frame = committed_frames(shm) + _HEADER_FRAMES
         while True:
             block, index = divmod(frame, _BLOCK_FRAMES)
-            pages = array("I", os.pread(shm, 4 * (_BLOCK_FRAMES - index), _BLOCK_SIZE * block + 4 * index))
+            offset = _BLOCK_SIZE * block + _NUMBER_SIZE * index
+            pages = array("I", os.pread(shm, _NUMBER_SIZE * (_BLOCK_FRAMES - index), offset))
+            # The number 0 ends the list. After a full block, the list continues in the next one.
             used = pages.index(0) if 0 in pages else len(pages)
             spilled += pages[:used]
             frame += used
@@ -164,7 +179,9 @@ class SpillGuard:
     def _highest_spilled_page(self) -> int:
         shm = self._wal_index.find_index()
         # SQLite initialises a block of page numbers with its first frame. Before that, its content can be anything.
-        return 0 if shm is None or not self._has_spilled() else max(self._spilled_pages(shm), default=0)
+        if shm is None or not self._has_spilled():
+            return 0
+        return max(self._spilled_pages(shm), default=0)
 
     def _has_spilled(self) -> bool:
         """True if the WAL has frames after the last commit, even if they have been rolled back."""
@@ -175,9 +192,9 @@ class SpillGuard:
         with open(f"{self._role.database_file.path}-wal", "rb", buffering=0) as log:
             # SQLite writes the salt of some frames, and that of a new WAL into the -shm file, only at COMMIT.
             salts = read_salt(shm), wal.read_salt(log.fileno()), bytes(8)
-            log.seek(_WAL_HEADER_SIZE + committed_frames(shm) * (_FRAME_HEADER_SIZE + page_size))
-            frame = log.read(_FRAME_HEADER_SIZE)
-        return len(frame) == _FRAME_HEADER_SIZE and frame[8:16] in salts
+            log.seek(wal.frame_offset(committed_frames(shm), page_size))
+            frame = log.read(wal.FRAME_HEADER_SIZE)
+        return len(frame) == wal.FRAME_HEADER_SIZE and frame[wal.FRAME_SALT] in salts
 
 
 def extend(connection: sqlite3.Connection, pages: int) -> None:
@@ -187,12 +204,16 @@ def extend(connection: sqlite3.Connection, pages: int) -> None:
     execute = sqlite3.Cursor(connection).execute
     execute("CREATE TABLE IF NOT EXISTS main.litefs_padding (x)")
     (page_size,) = execute("PRAGMA main.page_size").fetchone()
-    while (missing := pages - page_count(connection)) > 0:
-        (free,) = execute("PRAGMA main.freelist_count").fetchone()  # SQLite uses them first
+    missing = pages - page_count(connection)
+    while missing > 0:
+        # SQLite fills the free pages before it adds new ones.
+        (free,) = execute("PRAGMA main.freelist_count").fetchone()
         size = min((missing + free) * page_size, _MAX_ROW_SIZE)
         execute("INSERT INTO main.litefs_padding VALUES (zeroblob(?))", [size])
+        missing = pages - page_count(connection)
     execute("DELETE FROM main.litefs_padding")
-    with suppress(sqlite3.OperationalError):  # a cursor still has rows to fetch; the next call drops the empty table
+    # DROP fails while a cursor has rows to fetch. The next call then drops the empty table.
+    with suppress(sqlite3.OperationalError):
         execute("DROP TABLE main.litefs_padding")
 
 

@@ -55,8 +55,11 @@ def wait(database_file: DatabaseFile, is_received: Callable[[], bool]) -> None:
 
 
 def wait_for_commit(database_file: DatabaseFile, received: ReceivedFile, grant: int, txid: int) -> None:
-    """Return once `is_received` returns True. The lease process wakes this thread, except that of 3248435."""
-    for pause in pauses(database_file, first=_SHORTEST_PAUSE if has_green_threads() else _LONGEST_PAUSE):
+    """Return once `is_received` returns True."""
+    # The lease process wakes this thread, so the pauses can be long. Green threads have to poll. So do all threads
+    # under a lease process of 3248435, which wakes nobody.
+    first_pause = _SHORTEST_PAUSE if has_green_threads() else _LONGEST_PAUSE
+    for pause in pauses(database_file, first=first_pause):
         if is_received(database_file, received, grant, txid):
             return
         received.sleep(database_file.path.name, txid, pause)
@@ -112,6 +115,7 @@ class UnconfirmedReads:
                 self._txid = self._find_txid()
             return self._txid is not None and is_received(self.database_file, self._received, self._grant, self._txid)
         except NotOnStandby:
+            # A switchover also ends the role, but only after it has passed all transactions on.
             if self.must_wait:
                 raise
             return True
@@ -155,7 +159,7 @@ class UnconfirmedReads:
         """Return the guessed TXID once its file proves it. Search for the right one if that does not happen."""
         file = self.database_file
         name = file.path.name
-        # Before the proof: the file of a transaction exists before the standby receives it.
+        # Decide this before the proof. The file of a transaction exists before the standby receives it.
         must_exist = self._received.state() is not State.ALONE and self._received.has_received(name, guess.txid)
         is_overdue = must_exist or time.monotonic() > guess.deadline
         if txids.has_led_to(file, guess.txid, guess.state):
@@ -167,13 +171,20 @@ class UnconfirmedReads:
         return self._search_txid()
 
     def _search_txid(self) -> int | None:
+        """Do the same as `_find_txid`, without a guess."""
         file = self.database_file
         txid = file.last_txid()
         if self._first_txid is None:
             self._first_txid = txid
+        # Commits run one at a time, so the reads can have seen at most one that had no TXID at the first check.
         if txid > self._first_txid or is_end_of_wal(file.settings.data_path, file.path.name, txid):
             return txid
-        return None if self._is_committing() else file.last_txid()
+        if self._is_committing():
+            return None
+        # A commit may have ended since the first line, so ask again.
+        return file.last_txid()
 
     def _is_committing(self) -> bool:
-        return not open_lock(self.database_file, commit_lock_path).run_if_free(lambda: None)
+        """Return True if anybody holds the commit lock."""
+        was_free = open_lock(self.database_file, commit_lock_path).run_if_free(lambda: None)
+        return not was_free

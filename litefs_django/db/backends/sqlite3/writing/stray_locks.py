@@ -34,10 +34,17 @@ def find(mount_path: Path) -> list[tuple[DatabaseFile, int]]:
             continue
         file = _written.pop((path, device))
         index = file.find_descriptor("-shm", device)
-        with suppress(OSError):  # LiteFS has stopped, or the last connection has closed, which releases all locks
-            if index is not None and _is_exclusive(index, _READ_LOCKS.start, len(_READ_LOCKS)):
-                note_write(file, device)  # check it again, until it has none
-                found.append((file, device))
+        if index is None:
+            continue
+        try:
+            is_locked = _is_exclusive(index, _READ_LOCKS.start, len(_READ_LOCKS))
+        except OSError:
+            # LiteFS has stopped, or the last connection has closed. Both release all locks.
+            continue
+        if is_locked:
+            # Check this database again next time, until it has no such lock.
+            note_write(file, device)
+            found.append((file, device))
     return found
 
 
@@ -49,7 +56,8 @@ def release(file: DatabaseFile, device: int) -> None:
     for byte in _READ_LOCKS:
         with suppress(OSError):  # LiteFS has stopped
             if _is_exclusive(index, byte, 1):
-                fcntl.lockf(index, fcntl.LOCK_UN, 1, byte)  # this has no effect on the lock of another process
+                # This has no effect on the lock of another process.
+                fcntl.lockf(index, fcntl.LOCK_UN, 1, byte)
 
 
 def _is_exclusive(index: int, start: int, length: int) -> bool:

@@ -66,7 +66,9 @@ class Transaction:
         self.spill_guard = SpillGuard(connection, role, self.wal_index)
         self.confirmation = Confirmation(role, self.wal_index)
         self._role = role
-        self._changes_before: int | None = None  # `total_changes` at the first write; None if nothing is written
+        # The connection's `total_changes` before the transaction's first write. None if it has not written.
+        self._changes_before: int | None = None
+        # A SAVEPOINT outside of a transaction begins one, and its RELEASE commits.
         self._began_with_savepoint = False
 
     @property
@@ -83,7 +85,10 @@ class Transaction:
         return State.WRITABLE if self._role.is_writable else State.READ_ONLY
 
     def run(self, kind: StatementKind, statement: Callable[[], T], requests: Requests = ()) -> T:
-        """Run anything but a plain read, with the locks and checks that its kind needs. `requests` record a commit."""
+        """Run anything but a plain read, with the locks and checks that its kind needs.
+
+        If the statement commits, record that in `requests`, which then must not run again.
+        """
         if not self._role.is_writable:
             return self._run_on_replica(kind, statement)
         statement = partial(self._run_watched, statement)
@@ -92,19 +97,28 @@ class Transaction:
             return statement()
         earlier = self.confirmation.pending
         result: T = run_with_cleanup(self._end_statement, self._run_on_primary, kind, statement, requests)
+        # Wait only if this statement has committed. The locks are free by now, so other writers continue meanwhile.
         if self.confirmation.pending is not earlier:
             self.confirmation.wait_for_standby()
         return result
 
     def _commits_itself(self, kind: StatementKind) -> bool:
+        """Return True for a write in autocommit mode. Even with autocommit off, sqlite3 adds BEGIN only before DML."""
         if self.connection.in_transaction:
             return False
         return kind is StatementKind.WRITE or (kind is StatementKind.DML and self.connection.isolation_level is None)
 
     def _is_nested(self) -> bool:
-        """True if another `run` has called this one. A lock is no proof: repeated signals can leave it behind."""
-        callers = (frame for frame, _ in walk_stack(sys._getframe(2)))
-        return any(each.f_code is Transaction.run.__code__ and each.f_locals["self"] is self for each in callers)
+        """Return True if this thread is inside another `run` of this transaction.
+
+        A nested write skips its confirmation, so a wrong True could report a lost commit as saved. Two signals in a row
+        can interrupt any cleanup, and leave a flag, a counter or a lock behind. The stack needs no cleanup.
+        """
+        # Frame 0 is this method, and frame 1 is the `run` that asks.
+        for frame, _ in walk_stack(sys._getframe(2)):
+            if frame.f_code is Transaction.run.__code__ and frame.f_locals["self"] is self:
+                return True
+        return False
 
     def _run_watched(self, statement: Callable[[], T]) -> T:
         """Let the supervisor see if the statement hangs (_litefs/supervisor/watches/failing_writes.py)."""
@@ -119,8 +133,10 @@ class Transaction:
 
     def _run_on_primary(self, kind: StatementKind, statement: Callable[[], T], requests: Requests) -> T:
         if not self.connection.in_transaction:
-            self.spill_guard.close_buffer()  # SQLite may have ended the transaction after an error in a read
-            self._changes_before, self._began_with_savepoint = None, kind is StatementKind.SAVEPOINT
+            # Forget the last transaction here, too: SQLite may have ended it by itself, after an error in a read.
+            self.spill_guard.close_buffer()
+            self._changes_before = None
+            self._began_with_savepoint = kind is StatementKind.SAVEPOINT
         if kind is StatementKind.COMMIT or (kind is StatementKind.RELEASE and self._began_with_savepoint):
             return self._commit(statement, requests)
         if kind is StatementKind.SAVEPOINT:
@@ -136,8 +152,10 @@ class Transaction:
         return self._begin(kind, statement)
 
     def _run_on_replica(self, kind: StatementKind, statement: Callable[[], T]) -> T:
+        """Run the statement on the read-only connection. If SQLite refuses a write, raise an error that says why."""
         was_in_transaction = self.connection.in_transaction
         if kind is StatementKind.BEGIN_WRITE and not was_in_transaction:
+            # If this node has become the primary, Django can still open a writable connection now.
             self._role.check()
         try:
             return statement()
@@ -162,7 +180,8 @@ class Transaction:
         try:
             waited = self._take_writer_lock(may_skip_check=True)
             if kind is StatementKind.DML:
-                check_first_write(self._role)  # a refused write must leave no transaction open
+                # Check before BEGIN: a refused write must leave no transaction open.
+                check_first_write(self._role)
                 self._lock_database(lambda: sqlite3.Cursor(self.connection).execute("BEGIN IMMEDIATE"), waited)
                 self._changes_before = self.connection.total_changes
                 return self._write(statement)
@@ -183,7 +202,8 @@ class Transaction:
         try:
             self._role.raise_if_replaced()
         except LiteFSUnavailable:
-            if self._role.refresh() is not Role.GONE:  # otherwise ROLLBACK would hang
+            # ROLLBACK would hang if LiteFS has stopped.
+            if self._role.refresh() is not Role.GONE:
                 sqlite3.Connection.rollback(self.connection)
             raise
         self._role.writes_file.record_transaction()
@@ -191,47 +211,63 @@ class Transaction:
 
     def _write(self, statement: Callable[[], T]) -> T:
         """Run a write inside a transaction, which may have begun without the writer lock."""
-        waited = 0.0 if self.locks.has_writer_lock else self._take_writer_lock()
+        waited = 0.0
+        if not self.locks.has_writer_lock:
+            waited = self._take_writer_lock()
         if self._changes_before is None:
             check_first_write(self._role)
             self._changes_before = self.connection.total_changes
         return self._execute(lambda: self.spill_guard.run(statement), waited=waited)
 
     def _commit(self, statement: Callable[[], T], requests: Requests) -> T:
-        role, changes = self._role, self._changes_before
-        if changes is None:
+        """Run COMMIT, or a RELEASE that may commit, and confirm the result."""
+        role = self._role
+        changes_before = self._changes_before
+        if changes_before is None:
+            # The transaction has not written, so there is nothing to lose.
             return statement()
         self._execute(self.spill_guard.prepare_commit)
         began = time.monotonic()
         has_waited = self._explain_timeout(lambda: self.locks.take_commit_lock(role.is_unusable))
+        # COMMIT on a LiteFS that has stopped has an unknown outcome, so ask LiteFS first if there is any doubt. After a
+        # wait, the supervisor may have had the lock. Without a supervisor, nobody reports a stop.
         if has_waited or role.node_file.generation() is None or not role.database_file.has_valid_lease():
-            # The supervisor may have had the lock. COMMIT on a LiteFS that it has stopped has an unknown outcome.
             role.require_primary()
         role.raise_if_stale()
         result = self._execute(statement, commits_for=requests)
-        if not self.connection.in_transaction:  # otherwise it was the RELEASE of an inner savepoint
+        # After the RELEASE of an inner savepoint, the transaction is still open.
+        if not self.connection.in_transaction:
             # The next writer may begin. It cannot commit before this commit is confirmed.
             self.locks.release_writer_lock()
-            self.confirmation.confirm(began, has_changed_rows=self.connection.total_changes != changes)
+            self.confirmation.confirm(began, has_changed_rows=self.connection.total_changes != changes_before)
         return result
 
     def _write_and_commit(self, statement: Callable[[], T], requests: Requests) -> T:
+        """Run a write in autocommit mode. SQLite commits within the statement, so it needs both locks at once."""
         waited = self._take_writer_lock(with_commit_lock=True)
-        began, changes = time.monotonic(), self.connection.total_changes
+        began = time.monotonic()
+        changes_before = self.connection.total_changes
         check_first_write(self._role)
         try:
             result = self._execute(statement, commits_for=requests, waited=waited)
         except WriteRejected:
-            result = self._execute(statement, commits_for=requests, waited=self._repair_wal_index(waited))
-        self.confirmation.confirm(began, has_changed_rows=self.connection.total_changes != changes)
+            # Another program died in its commit while SQLite waited for it. Nothing was written, so try once more.
+            waited = self._repair_wal_index(waited)
+            result = self._execute(statement, commits_for=requests, waited=waited)
+        self.confirmation.confirm(began, has_changed_rows=self.connection.total_changes != changes_before)
         return result
 
     def _execute(self, statement: Callable[[], T], *, commits_for: Requests | None = None, waited: float = 0.0) -> T:
+        """Run the statement, and translate the errors that LiteFS has caused.
+
+        Pass the requests as `commits_for` if it may commit. `waited` is the part of the timeout that is used up.
+        """
         if commits_for is not None:
             self.confirmation.prepare(commits_for)
         try:
             return run_with_remaining_timeout(waited, self.connection, statement)
-        except (OverflowError, UnicodeEncodeError):  # a parameter cannot be bound
+        except (OverflowError, UnicodeEncodeError):
+            # sqlite3 could not bind a parameter, so the statement has not run.
             self.confirmation.cancel()
             raise
         except sqlite3.Error as error:
@@ -260,19 +296,21 @@ class Transaction:
             close_with_thread(self)
             return self._repair_wal_index(waited)
         except BaseException:
-            self.locks.release_writer_lock()  # also in a transaction, whose next write must repeat these checks
+            # Release the lock even inside a transaction, so that its next write repeats these checks.
+            self.locks.release_writer_lock()
             raise
 
     def _repair_wal_index(self, waited: float) -> float:
-        """Return the seconds waited in all, as `_take_writer_lock` does."""
-        began, timeout = time.monotonic(), self.locks.timeout
+        """Add a dead writer's commit to the WAL index. Return the seconds waited in all, as `take_writer_lock` does."""
+        began = time.monotonic()
+        timeout = self.locks.timeout
         try:
             self._execute(lambda: self.wal_index.repair(max(0.0, timeout - waited)))
         except OSError as error:
             self._role.require_primary()
             raise self._role.as_unavailable(f"cannot read the WAL ({error})") from error
         waited += time.monotonic() - began
-        return waited if waited > timeout / 10 else 0.0
+        return self.locks.ignore_if_short(waited)
 
     def _explain_timeout(self, take_lock: Callable[[], T]) -> T:
         """Take a lock. If that fails because LiteFS has stopped, and the lock's holder hangs, raise that error."""
@@ -283,7 +321,11 @@ class Transaction:
             raise
 
     def _end_statement(self) -> None:
-        """Release the locks that SQLite's transaction does not need."""
+        """Release the locks that SQLite's transaction does not need.
+
+        This is the cleanup of `run`. It can follow an exception at any line, also one of its own, so it looks only at
+        the current state.
+        """
         if self.locks.has_writer_lock:
             self._role.writes_file.end_statement()
         if self.connection.in_transaction:

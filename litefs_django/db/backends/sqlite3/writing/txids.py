@@ -65,5 +65,6 @@ def find_last(file: DatabaseFile, state: IndexState | None) -> int:
         file.remember_txid(txid)
         return txid
     txid = file.last_txid()
-    has_led_to(file, txid, state)  # the next guess starts from here
+    # This call remembers the match, so that the next guess starts from here.
+    has_led_to(file, txid, state)
     return txid

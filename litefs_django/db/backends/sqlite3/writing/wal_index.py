@@ -1,4 +1,11 @@
-"""Corrects SQLite's WAL index, the -shm file (https://sqlite.org/walformat.html). DESIGN.md has the reasons."""
+"""Corrects SQLite's WAL index, the -shm file (https://sqlite.org/walformat.html).
+
+The WAL, or *log*, is a list of *frames*, each with one changed page. The index tells SQLite how many of them are
+committed. LiteFS reads the log itself, so the two disagree if a writer dies before it has updated the index. LiteFS
+also rewrites both files without SQLite. ../DESIGN.md describes each case.
+
+`index` and `log` are file descriptors.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +31,7 @@ from litefs_django.db.backends.sqlite3.writing.write_locks import open_lock
 logger = logging.getLogger("litefs_django.db")
 
 _HEADER = struct.Struct("=12I")  # the file has two copies; the last two words are a checksum
+# Positions of words in the header.
 _VERSION = 0
 _COMMITS = 2
 _PAGES = 5
@@ -62,8 +70,10 @@ class WalIndex:
         self._index: int | None = None  # SQLite's own descriptor
         self._wal: int | None = None
         self._is_closed = False
-        self._checked = (0, 0)  # the state in which `try_to_repair` has last run
-        self._prepared_at: int | None = None  # the number of commits at which it has prepared an empty log
+        # The committed frames and the log's modification time at the last repair by `try_to_repair`.
+        self._checked = (0, 0)
+        # The number of commits at the last call of `_prepare_empty_log`.
+        self._prepared_at: int | None = None
 
     def close(self) -> None:
         """Call this before SQLite closes the connection."""
@@ -87,9 +97,13 @@ class WalIndex:
         content = _read(index, _READ_MARK.stop)
         frames, copied = _FRAMES.unpack_from(content)
         beginning = wal.read_beginning(log)
-        if frames and not beginning and self.discard_if_outdated():
-            self._run_in_transaction(timeout, lambda connection: None)  # SQLite rebuilds the index
-            frames = copied = 0
+        if frames and not beginning:
+            # The index counts frames, but the log is empty.
+            was_outdated = self.discard_if_outdated()
+            if was_outdated:
+                # Any transaction makes SQLite rebuild the index.
+                self._run_in_transaction(timeout, lambda connection: None)
+                frames = copied = 0
         if frames:
             self._prepare_log(index, beginning)
         else:
@@ -97,29 +111,34 @@ class WalIndex:
         if content[_READ_MARK] == _UNUSED_MARK:
             # A writer needs a mark, but SQLite cannot set one while LiteFS sends a copy. 0 is right for any reader.
             os.pwrite(index, bytes(4), _READ_MARK.start)
+        # The usual case: the next write appends to the log, and nothing follows the last commit there.
         if frames > copied and not wal.has_frame_after(log, frames, beginning):
             return
-        # If such a program died while this connection waits for it, LiteFS would not reject the write in a new log.
+        # Once all frames are copied, the next write begins a new log. If a program without the writer lock died while
+        # this connection waits for it, LiteFS would not reject that write. So wait for such a program here.
         is_at_risk = frames == copied and _is_locked(index, _WRITE_LOCK)
         if not is_at_risk and not wal.has_commit_after(log, committed_frames(index)):
             return
         deadline = time.monotonic() + timeout
 
-        def rebuild(connection: sqlite3.Connection) -> None:
-            if self.lacks_commit():
-                frames = committed_frames(index)
-                is_same_log = read_salt(index) == wal.read_salt(log)
-                _invalidate(index, deadline)
-                connection.execute("ROLLBACK")
-                connection.execute("PRAGMA schema_version")  # SQLite rebuilds the index from the WAL
-                # Otherwise the commit lacks its last page, or the writer died before it had begun to overwrite the log.
-                if is_same_log and committed_frames(index) > frames:
-                    logger.warning(
-                        "A process ended in the middle of a commit to database %r. Its transaction is committed now.",
-                        self._database_file.alias,
-                    )
+        self._run_in_transaction(timeout, partial(self._add_missing_commit, index, log, deadline))
 
-        self._run_in_transaction(timeout, rebuild)
+    def _add_missing_commit(self, index: int, log: int, deadline: float, connection: sqlite3.Connection) -> None:
+        """Make SQLite rebuild the index if it lacks a commit. `connection` must hold SQLite's write lock."""
+        if not self.lacks_commit():
+            return
+        frames = committed_frames(index)
+        is_same_log = read_salt(index) == wal.read_salt(log)
+        _invalidate(index, deadline)
+        connection.execute("ROLLBACK")
+        # SQLite finds the index invalid at this read, and rebuilds it from the WAL.
+        connection.execute("PRAGMA schema_version")
+        # Nothing new is committed if the last page is missing, or the writer died before it began to overwrite the log.
+        if is_same_log and committed_frames(index) > frames:
+            logger.warning(
+                "A process ended in the middle of a commit to database %r. Its transaction is committed now.",
+                self._database_file.alias,
+            )
 
     def _prepare_log(self, index: int, beginning: bytes) -> None:
         """Make a new log safe to write. At each change of the role, LiteFS empties the WAL and cuts the index."""
@@ -130,7 +149,7 @@ class WalIndex:
         self._prepared_at = None
 
     def _prepare_empty_log(self, index: int) -> None:
-        # If Linux learned the new size during a write, it could zero the written bytes.
+        # Make Linux learn the log's new size now. If it did so during a write, it could zero the written bytes.
         os.stat(f"{self._database_file.path}-wal")
         commits = self.count_commits()
         if commits != self._prepared_at:
@@ -160,7 +179,13 @@ class WalIndex:
         page_size, frames, pages = _SIZES.unpack_from(header)
         if frames:
             return os.stat(f"{path}-wal").st_size > 0
-        return not pages or os.stat(path).st_size <= pages * (65536 if page_size == 1 else page_size)
+        if not pages:
+            # A new index does not have the database's size yet.
+            return True
+        if page_size == 1:
+            # The largest page size does not fit into the field's 16 bits.
+            page_size = 65536
+        return bool(os.stat(path).st_size <= pages * page_size)
 
     def count_commits(self) -> int | None:
         """Return the index's counter of commits and of LiteFS's changes; None without WAL mode. Raise OSError."""
@@ -176,7 +201,9 @@ class WalIndex:
             content = _read(index, 2 * _HEADER.size)
         except OSError:  # LiteFS has stopped
             return None
-        if self._is_closed:  # the descriptor may belong to another file now
+        # Check this after the read: if another thread has closed the connection, the descriptor may belong to another
+        # file.
+        if self._is_closed:
             return None
         header = content[: _HEADER.size]
         if header != content[_HEADER.size :] or _HEADER.unpack(header)[_VERSION] != _KNOWN_VERSION:
@@ -187,18 +214,30 @@ class WalIndex:
     def try_to_repair(self) -> None:
         """Do the same as `repair`, unless that has to wait or fails. The next writer repeats it."""
         with suppress(sqlite3.Error, OSError):
-            files = self._open()
-            if files is None or not wal.has_frame_after(files[1], committed_frames(files[0])):
-                return
-            # The frames of a transaction that has not committed remain until the next write.
-            state = committed_frames(files[0]), os.fstat(files[1]).st_mtime_ns
-            if state != self._checked and self._run_with_writer_lock(lambda: self.repair(0)):
-                self._checked = state
+            self._repair_without_waiting()
+
+    def _repair_without_waiting(self) -> None:
+        files = self._open()
+        if files is None:
+            return
+        index, log = files
+        if not wal.has_frame_after(log, committed_frames(index)):
+            return
+        # The frames of a transaction that has not committed remain until the next write. Examine them only once.
+        state = (committed_frames(index), os.fstat(log).st_mtime_ns)
+        if state == self._checked:
+            return
+        has_run = self._run_if_writer_lock_is_free(lambda: self.repair(0))
+        if has_run:
+            self._checked = state
 
     def lacks_commit(self) -> bool:
         """Return True if the WAL has a commit that is not in the index. Raise OSError."""
         files = self._open()
-        return files is not None and wal.has_commit_after(files[1], committed_frames(files[0]))
+        if files is None:
+            return False
+        index, log = files
+        return wal.has_commit_after(log, committed_frames(index))
 
     def store_size(self) -> None:
         """Store the database's size if it is missing, unless another connection writes, whose commit stores it."""
@@ -211,12 +250,14 @@ class WalIndex:
                 # SQLite reads the first copy first, so it must be the last to change.
                 _write_header(index, header, copies=(1, 0))
 
-        with suppress(sqlite3.Error, OSError):  # LiteFS has stopped, or the file is too short or too new
+        # The size only makes reads faster. Each step can fail if LiteFS has stopped, or the file is too short or too
+        # new.
+        with suppress(sqlite3.Error, OSError):
             index = self.find_index()
             if index is not None and not _read_header(index)[_PAGES]:
-                self._run_with_writer_lock(lambda: self._run_in_transaction(0, partial(store, index)))
+                self._run_if_writer_lock_is_free(lambda: self._run_in_transaction(0, partial(store, index)))
 
-    def _run_with_writer_lock(self, work: Callable[[], None]) -> bool:
+    def _run_if_writer_lock_is_free(self, work: Callable[[], None]) -> bool:
         return open_lock(self._database_file, writer_lock_path).run_if_free(work)
 
     def _run_in_transaction(self, timeout: float, work: Callable[[sqlite3.Connection], None]) -> None:
@@ -258,6 +299,7 @@ def _extend_to_mapping(index: int) -> None:
     """Extend the file to the size that this process has mapped. SQLite does not, and would get SIGBUS."""
     path = re.escape(os.readlink(b"/proc/self/fd/%d" % index))
     maps = Path("/proc/self/maps").read_bytes()
+    # Each line is "START-END PERMISSIONS OFFSET DEVICE INODE PATH", with hexadecimal numbers (proc(5)).
     blocks = re.findall(rb"(?m)^(\w+)-(\w+) rw-s (\w+) .* %s$" % path, maps)
     size = max((int(offset, 16) + int(end, 16) - int(start, 16) for start, end, offset in blocks), default=0)
     if os.fstat(index).st_size < size:
@@ -292,7 +334,8 @@ def _invalidate(index: int, deadline: float) -> None:
             raise sqlite3.OperationalError("database is locked")
         time.sleep(_PAUSE)
     header = _read_header(index)
-    header[_CHECKSUM] = wal.checksum(header[:_CHECKSUM])[0] ^ 1  # also if another process has just done this
+    # Compute the checksum anew. Flipping a stored bit would make it valid if another process has just done the same.
+    header[_CHECKSUM] = wal.checksum(header[:_CHECKSUM])[0] ^ 1
     _write_header(index, header, copies=(0,))
 
 

@@ -13,7 +13,6 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 from weakref import WeakSet, ref
@@ -44,6 +43,7 @@ class WriteLocks:
     def __init__(self, database_file: DatabaseFile, timeout: float) -> None:
         self._database_file = database_file
         self.timeout = timeout
+        # The seconds that the statement has already waited elsewhere. See `run_having_waited`.
         self._waited = 0.0
         self._writer_lock: FileLock | None = None
         self._commit_lock: FileLock | None = None
@@ -74,22 +74,36 @@ class WriteLocks:
         if with_commit_lock:
             self.take_commit_lock(should_give_up, deadline)
         waited = time.monotonic() - begin + self._waited
+        return self.ignore_if_short(waited)
+
+    def ignore_if_short(self, waited: float) -> float:
+        """Return these seconds, or 0.0 if they are few. Subtracting them from SQLite's timeout costs three PRAGMAs."""
         return waited if waited > self.timeout / 10 else 0.0
 
     def take_commit_lock(self, should_give_up: ShouldGiveUp, deadline: float | None = None) -> bool:
         """Take the commit lock and return True if another holder had it before."""
-        file, deadline = self._database_file, deadline or time.monotonic() + self.timeout - self._waited
+        if deadline is None:
+            deadline = time.monotonic() + self.timeout - self._waited
         has_waited = False
         if self._commit_lock is None:
-            lock = open_lock(file, commit_lock_path)
-            # The supervisor may be blocking commits, and have listed the locks before this one existed.
-            if os.path.exists(path := commit_lock_path(file.settings.run_path, ADDED_DATABASES)):
-                added = open_lock(file, lambda *_: path)
-                run_with_cleanup(added.close, self._acquire, added, deadline, should_give_up)
-                has_waited = added.has_waited
+            lock = open_lock(self._database_file, commit_lock_path)
+            has_waited = self._wait_as_added_database(deadline, should_give_up)
+            # Keep the lock only now, so that the next call repeats a wait that has failed.
             self._commit_lock = lock
         self._acquire(self._commit_lock, deadline, should_give_up)
         return self._commit_lock.has_waited or has_waited
+
+    def _wait_as_added_database(self, deadline: float, should_give_up: ShouldGiveUp) -> bool:
+        """Wait while the supervisor blocks commits. Return True after a wait.
+
+        It may have listed the commit locks before this database had one. So it also holds a lock for such databases.
+        """
+        path = commit_lock_path(self._database_file.settings.run_path, ADDED_DATABASES)
+        if not os.path.exists(path):
+            return False
+        lock = _open_lock_file(path)
+        run_with_cleanup(lock.close, self._acquire, lock, deadline, should_give_up)
+        return lock.has_waited
 
     def run_having_waited(self, seconds: float, work: Callable[..., T], *args: Any) -> T:
         """Return `work(*args)`, in which these seconds count towards the timeout."""
@@ -98,7 +112,10 @@ class WriteLocks:
             self._waited = seconds
             return work(*args)
 
-        return run_with_cleanup(partial(setattr, self, "_waited", 0.0), run)
+        def reset() -> None:
+            self._waited = 0.0
+
+        return run_with_cleanup(reset, run)
 
     def release_writer_lock(self) -> None:
         if self._writer_lock is not None:
@@ -128,13 +145,20 @@ _last_writers: dict[str, tuple[ref[WriteLocks], float]] = {}
 
 def longest_write() -> float:
     """Return the age in seconds of the oldest writer lock that this process holds, or 0."""
-    times = [since for writer, since in _last_writers.copy().values() if (it := writer()) and it.has_writer_lock]
+    times = []
+    for reference, since in _last_writers.copy().values():
+        locks = reference()
+        if locks is not None and locks.has_writer_lock:
+            times.append(since)
     return time.monotonic() - min(times) if times else 0.0
 
 
 def open_lock(database_file: DatabaseFile, path_of: Callable[[Path, str], Path]) -> FileLock:
     """Open one of the database's locks (file_lock.py). Raise OperationalError if that is impossible."""
-    path = path_of(database_file.settings.run_path, database_file.path.name)
+    return _open_lock_file(path_of(database_file.settings.run_path, database_file.path.name))
+
+
+def _open_lock_file(path: Path) -> FileLock:
     try:
         return FileLock(path)
     except OSError as error:
@@ -180,7 +204,8 @@ class _EndOfThread:
 
     def __del__(self) -> None:
         if os.getpid() != self._process or sys.is_finalizing():
-            return  # After a fork or at exit, close() could wait forever for a thread that no longer runs.
+            # After a fork or at exit, close() could wait forever for a thread that no longer runs.
+            return
         for holder in self.holders:
             # Another thread may be writing through a connection that both share.
             if holder.locks.has_writer_lock and holder.locks.taken_by == self._thread:
