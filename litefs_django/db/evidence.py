@@ -56,7 +56,8 @@ class Evidence:
     def find_doubt(self) -> str:
         """Return why the cluster may lose what was read; "" if it is saved. Waits for the standby."""
         file = self._file
-        if file.settings.has_fixed_primary:  # there is only one history
+        # With a fixed primary, no other history can replace this one.
+        if file.settings.has_fixed_primary:
             return ""
         if self._error:
             return self._error
@@ -96,7 +97,8 @@ class Evidence:
 
     def _required_nodes(self, peers: Peers, primary: str) -> set[str]:
         """Return the nodes that have each acknowledged commit. Raise _Doubt if this node may have another history."""
-        from litefs_django._litefs.health.supervisor_status import ask_status  # slow, and a server's start needs none
+        # This import is slow, and a server's start does not need it.
+        from litefs_django._litefs.health.supervisor_status import ask_status
 
         settings = self._file.settings
         if not peers.client(primary).info().is_primary:
@@ -106,7 +108,8 @@ class Evidence:
         status = ask_status(peers, primary, _TIMEOUT).lease
         if status is None or status.state.lease is None or status.holder != primary:
             raise _Doubt(f"{primary} has not confirmed that it holds the lease")
-        if self._history not in (0, status.state.lease.grant):  # the supervisors of early versions publish none
+        # A supervisor of 955c9b4 publishes no history, which reads as 0.
+        if self._history not in (0, status.state.lease.grant):
             raise _Doubt(f"this node has not yet compared its transactions with those of {primary}")
         if settings.synchronous_mode and status.in_sync is not None:
             return {primary, *status.in_sync.nodes}

@@ -72,7 +72,8 @@ def as_text(connection: BaseDatabaseWrapper, query: Any) -> str:
 
 def calls_writing_function(connection: BaseDatabaseWrapper, sql: str) -> bool:
     """Return True if `sql` contains the name of a function that `find_writing_functions` has found."""
-    if not (functions := _writing_functions.get(connection.alias)):
+    functions = _writing_functions.get(connection.alias)
+    if not functions:
         return False
     return any(name in functions or name.lower() in functions for name in _CALLED.findall(sql))
 
@@ -86,7 +87,8 @@ def _only_reads(sql: str) -> bool:
         return True
     if "\\" in sql or "#" in sql:
         # The end of a literal or a comment depends on the database.
-        sql = sql[match.end() :] if (match := _FIRST_COMMENTS.match(sql)) else sql
+        if match := _FIRST_COMMENTS.match(sql):
+            sql = sql[match.end() :]
     else:
         sql = _COMMENTS_AND_QUOTES.sub(" ", sql)
     statements = [statement for statement in _ROW_LOCK.sub(" ", sql).split(";") if statement.strip()]

@@ -23,7 +23,8 @@ def carry_over(newer: Path, copy: Path) -> str:
         target.execute("PRAGMA journal_mode = MEMORY")
         target.execute("PRAGMA synchronous = OFF")
         target.execute("BEGIN")
-        for carry in (_carry_ids, _carry_names):  # in this order, because markers get ids
+        # The ids come first, because the markers of names are rows that get ids.
+        for carry in (_carry_ids, _carry_names):
             try:
                 carry(source, target)
             except sqlite3.DatabaseError as error:

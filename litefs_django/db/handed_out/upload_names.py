@@ -31,7 +31,8 @@ def mark(cursor: Any, names: Set[str]) -> None:
     markers = {name if name.startswith(DELETED) else marker(name) for name in names - read(cursor)}
     if markers:
         cursor.execute(f"CREATE TABLE IF NOT EXISTS main.{WAITING_TABLE} (name text PRIMARY KEY)")
-        cursor.executemany(f"INSERT OR IGNORE INTO main.{WAITING_TABLE} VALUES (%s)", [[it] for it in sorted(markers)])
+        rows = [[name] for name in sorted(markers)]
+        cursor.executemany(f"INSERT OR IGNORE INTO main.{WAITING_TABLE} VALUES (%s)", rows)
     move_waiting_markers(cursor)
 
 

@@ -60,10 +60,13 @@ class EffectWatch:
             return
         if _is_ignored():
             return
-        paths = [os.path.abspath(os.fsdecode(it)) for it in arguments[: _EVENTS[event]] if not isinstance(it, int)]
+        files = arguments[: _EVENTS[event]]
+        # A number is the descriptor of a file that is open already.
+        paths = [os.path.abspath(os.fsdecode(file)) for file in files if not isinstance(file, int)]
         self._created.update(path for path in paths if not os.path.lexists(path))
         can_change = os.path.exists if event in ("os.rename", "shutil.rmtree") else os.path.isfile
-        self._check(next((path for path in paths if path not in self._created and can_change(path)), ""))
+        changed = [path for path in paths if path not in self._created and can_change(path)]
+        self._check(changed[0] if changed else "")
 
 
 _current: ContextVar[EffectWatch | None] = ContextVar("effect_watch", default=None)
@@ -74,14 +77,20 @@ def _install_hook() -> None:
     """Python cannot remove a hook, so one serves all watches."""
 
     def hook(event: str, arguments: tuple[Any, ...]) -> None:
-        if event in _EVENTS and (watch := _current.get()):
+        if event not in _EVENTS:
+            return
+        watch = _current.get()
+        if watch is not None:
             watch.notice(event, arguments)
 
     sys.addaudithook(hook)
 
 
 def _is_ignored() -> bool:
-    """Look at the callers up to the migration, or up to the probe that has called it."""
+    """Return True if one of the _IGNORED modules causes the effect.
+
+    An audit event does not name its cause, so look at the callers, up to the migration or the probe that has called it.
+    """
     for frame, _ in traceback.walk_stack(sys._getframe()):
         module = f"{frame.f_globals.get('__name__')}."
         if module.startswith(_IGNORED):

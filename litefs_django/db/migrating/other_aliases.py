@@ -49,6 +49,7 @@ class AliasGuard:
         self._alias = alias
         self._thread = threading.current_thread()
         self._watch = StatementWatch(self._execute, self._may_write_directly)
+        # The other databases for which this operation runs, too.
         self._rivals = [other for other in _migrated_besides(alias) if self._is_routed_to(other)]
         self._knows_alias = False  # True once the code has used the schema editor's connection
         self._has_written = False
@@ -78,7 +79,8 @@ class AliasGuard:
             cause = error
         is_same_for_all = may_skip and not self._knows_alias
         if self._refused or self._refused_file:
-            if self._has_written or not (is_same_for_all and _undone_for_all.issuperset(self._parts)):
+            is_undone_already = is_same_for_all and _undone_for_all.issuperset(self._parts)
+            if self._has_written or not is_undone_already:
                 raise self._as_error() from cause
         elif is_same_for_all:
             _undone_for_all.update(self._parts)
@@ -89,6 +91,7 @@ class AliasGuard:
         original = type(schema_editor)
 
         def get_attribute(editor: BaseDatabaseSchemaEditor, name: str) -> Any:
+            # RunPython and the site's code read the same attribute of the same object. Only the caller differs.
             if name == "connection" and sys._getframe(1).f_globals.get("__name__") != RunPython.__module__:
                 self._knows_alias = True
             return original.__getattribute__(editor, name)
@@ -135,8 +138,10 @@ class AliasGuard:
         table = found[1] if found else None
         if table and any(cache.get("LOCATION") == table for cache in settings.CACHES.values()):
             return statement.execute()
-        if self._may_repeat(target, table or "") and not self._is_only_run(target):
-            return self._execute_if_harmless(statement)
+        if self._may_repeat(target, table or ""):
+            is_only_run = self._probe_rivals(target)
+            if not is_only_run:
+                return self._execute_if_harmless(statement)
         self._has_written = True
         return statement.execute()
 
@@ -152,6 +157,7 @@ class AliasGuard:
         return True
 
     def _may_repeat(self, target: str, table: str) -> bool:
+        """Return True if the run for another database may make the same write. DESIGN.md has a table of the cases."""
         if target == self._alias:
             return False
         if self._alias == DEFAULT_DB_ALIAS and target not in self._rivals:
@@ -168,15 +174,18 @@ class AliasGuard:
         """A plain `migrate` has priority: the other runs are stopped themselves, except the target's own."""
         return [target] if self._alias == DEFAULT_DB_ALIAS else self._rivals
 
-    def _is_only_run(self, target: str) -> bool:
-        can_probe = self._knows_alias and threading.current_thread() is self._thread
-        return can_probe and all(map(self._probe, self._rivals_for(target)))
+    def _probe_rivals(self, target: str) -> bool:
+        """Return True if probes show that the code does nothing in its runs for the other databases."""
+        if not self._knows_alias or threading.current_thread() is not self._thread:
+            return False
+        return all(self._probe(alias) for alias in self._rivals_for(target))
 
     def _probe(self, alias: str) -> bool:
         """Return True if the run for this alias returns without a query or another effect. End it before the first."""
         if alias not in self._is_idle:
             self._probed = alias
-            with suppress(_Acted, Exception), self._watch.nested():  # code that fails is not idle
+            # Code that fails is not idle. Neither is code that has caught _Acted, for which False is stored already.
+            with suppress(_Acted, Exception), self._watch.nested():
                 self._run(connections[alias].schema_editor())
                 self._is_idle.setdefault(alias, True)
             self._probed = ""

@@ -12,7 +12,8 @@ from django.db.migrations.recorder import MigrationRecorder
 
 # Values of `app`. No app can have such a name, so Django ignores the rows.
 _PROGRESS = "litefs_migrate.progress "  # followed by the migration
-_EARLIER_FORMAT = "litefs_migrate.operation"  # one row for each finished operation: "shop.0002_x 1: DESCRIPTION"
+# 482b8005 and older store one row for each finished operation, with the name "shop.0002_x 1: DESCRIPTION".
+_EARLIER_FORMAT = "litefs_migrate.operation"
 # In place of a digest. It matches no migration, so a node's next attempt does not begin the migration again.
 _UNDONE = "undone"
 
@@ -32,7 +33,7 @@ class Progress(NamedTuple):
     @property
     def touched(self) -> int:
         """The number of operations that may have left changes."""
-        return self.done + self.is_begun
+        return self.done + 1 if self.is_begun else self.done
 
     def describe(self, name: str) -> str:
         state = f"{name} is partly {'unapplied' if self.is_backwards else 'applied'}"
@@ -42,25 +43,36 @@ class Progress(NamedTuple):
 
 def read(connection: BaseDatabaseWrapper) -> dict[str, Progress]:
     """Return all records by the name of their migration, also those of migrations that have ended since."""
-    recorder, earlier, found = MigrationRecorder(connection), dict[str, Progress](), {}
-    rows = recorder.migration_qs.filter(app__startswith="litefs_migrate.") if recorder.has_table() else []
-    for row in rows:
+    recorder = MigrationRecorder(connection)
+    if not recorder.has_table():
+        return {}
+    earlier: dict[str, Progress] = {}
+    found: dict[str, Progress] = {}
+    for row in recorder.migration_qs.filter(app__startswith="litefs_migrate."):
         if row.app.startswith(_PROGRESS):
             found[row.app.removeprefix(_PROGRESS)] = Progress(*json.loads(row.name))
         elif row.app == _EARLIER_FORMAT:
             name = row.name.partition(" ")[0]
-            earlier[name] = Progress(earlier.get(name, Progress()).done + 1, is_begun=True)
+            done = earlier.get(name, Progress()).done + 1
+            # That format does not say whether the next operation was begun, so it may have been.
+            earlier[name] = Progress(done, is_begun=True)
     return earlier | found
 
 
 def unfinished(connection: BaseDatabaseWrapper) -> dict[str, Progress]:
     """Return the records of the migrations that have not ended."""
-    if not (found := read(connection)):
+    found = read(connection)
+    if not found:
         return {}
     loader = MigrationLoader(connection)
     applied = {".".join(key) for key in loader.applied_migrations}
     unapplied = {".".join(key) for key in loader.disk_migrations} - applied
-    return {name: each for name, each in found.items() if name not in (unapplied if each.is_backwards else applied)}
+    records = {}
+    for name, record in found.items():
+        ended = unapplied if record.is_backwards else applied
+        if name not in ended:
+            records[name] = record
+    return records
 
 
 def describe_partly_unapplied(connection: BaseDatabaseWrapper) -> str:
@@ -84,14 +96,18 @@ def correct(connection: BaseDatabaseWrapper, name: str, digest: str, count: int)
 
 
 def save(connection: BaseDatabaseWrapper, name: str, progress: Progress) -> None:
-    rows, text = MigrationRecorder(connection).migration_qs, json.dumps(progress)
-    if not rows.filter(app=_PROGRESS + name).update(name=text):
+    rows = MigrationRecorder(connection).migration_qs
+    text = json.dumps(progress)
+    updated = rows.filter(app=_PROGRESS + name).update(name=text)
+    if not updated:
         rows.create(app=_PROGRESS + name, name=text)
 
 
 def delete(connection: BaseDatabaseWrapper, name: str) -> None:
     rows = MigrationRecorder(connection).migration_qs
-    (rows.filter(app=_PROGRESS + name) | rows.filter(app=_EARLIER_FORMAT, name__startswith=f"{name} ")).delete()
+    current = rows.filter(app=_PROGRESS + name)
+    earlier = rows.filter(app=_EARLIER_FORMAT, name__startswith=f"{name} ")
+    (current | earlier).delete()
 
 
 def delete_ended(connection: BaseDatabaseWrapper) -> None:

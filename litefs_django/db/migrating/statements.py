@@ -86,9 +86,10 @@ class StatementWatch:
     def _authorize(self, alias: str, action: int, table: str | None, *details: str | None) -> int:
         # SQLite also reports this action for the first read of a virtual table.
         is_internal = (action, table) == (sqlite3.SQLITE_UPDATE, "sqlite_master")
-        if self._state.is_executing or action not in _CHANGES or is_internal or self._may_write_directly(alias):
+        if self._state.is_executing or action not in _CHANGES or is_internal:
             return sqlite3.SQLITE_OK
-        return sqlite3.SQLITE_DENY
+        is_allowed = self._may_write_directly(alias)
+        return sqlite3.SQLITE_OK if is_allowed else sqlite3.SQLITE_DENY
 
 
 def _remove_authorizer(connection: sqlite3.Connection) -> None:

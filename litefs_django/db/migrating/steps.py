@@ -50,7 +50,7 @@ class Hook(Operation):
 def run_deferred_sql(schema_editor: BaseDatabaseSchemaEditor, state: ProjectState | None = None) -> None:
     """Create the indexes of new tables. If none is left to create, Django records the migration in its transaction.
 
-    A transaction around Django's would do that, too. But after its savepoint, older versions of SQLite must keep each
+    A transaction around Django's would do that, too. But after its savepoint, SQLite before 3.50.2 must keep each
     changed page in memory (../backends/sqlite3/writing/large_transactions.py).
     """
     for sql in schema_editor.deferred_sql:
@@ -62,8 +62,11 @@ class Steps:
     """The operations of a migration, and its record. Create it first: running an operation can change its digest."""
 
     def __init__(self, migration: Migration, connection: Any, *, is_backwards: bool = False) -> None:
-        self._migration, self._operations, self._name = migration, list(migration.operations), str(migration)
-        self._connection, self._is_backwards = connection, is_backwards
+        self._migration = migration
+        self._operations = list(migration.operations)
+        self._name = str(migration)
+        self._connection = connection
+        self._is_backwards = is_backwards
         self._stored = progress.read(connection).get(self._name)
         self._unfinished = progress.unfinished(connection)
         is_plain = migration.atomic and all(map(changes_only_schema, self._operations))
@@ -81,10 +84,13 @@ class Steps:
             if not self.can_continue(found):
                 raise UncertainMigration(self.advise(found))
             count = found.touched if self._is_backwards else found.done
-        return [
-            _Step(operation, partial(self._run, index) if (index < count) == self._is_backwards else None)
-            for index, operation in enumerate(guarded)
-        ]
+        steps: list[Operation] = []
+        for index, operation in enumerate(guarded):
+            is_applied = index < count
+            must_run = is_applied if self._is_backwards else not is_applied
+            runner = partial(self._run, index) if must_run else None
+            steps.append(_Step(operation, runner))
+        return steps
 
     def is_described_by(self, found: Progress) -> bool:
         """Return True if the record refers to the same operations that the migration has now."""
@@ -93,7 +99,10 @@ class Steps:
     def can_continue(self, found: Progress) -> bool:
         if not self.is_described_by(found):
             return False
-        return not found.is_begun or getattr(self._operations[found.done], "hints", {}).get("litefs_repeatable") is True
+        if not found.is_begun:
+            return True
+        hints = getattr(self._operations[found.done], "hints", {})
+        return hints.get("litefs_repeatable") is True
 
     def advise(self, found: Progress) -> str:
         """Return the state of the migration, and what to do."""
@@ -112,12 +121,16 @@ class Steps:
 
     def check_unchanged(self, *hook_arguments: object) -> None:
         """Raise UncertainMigration if another primary has worked on the migration since this process planned it."""
-        rows, migration = MigrationRecorder(self._connection).migration_qs, self._migration
-        app, name = (migration.replaces or [(migration.app_label, migration.name)])[0]
+        rows = MigrationRecorder(self._connection).migration_qs
+        migration = self._migration
+        # Django records a squashed migration under the names of those that it replaces.
+        keys = migration.replaces or [(migration.app_label, migration.name)]
+        app, name = keys[0]
         # A write: after a read, a DEFERRED transaction could not wait for other writers.
         is_applied = rows.filter(app=app, name=name).update(name=name) > 0
         found = progress.read(self._connection).get(self._name)
-        if found is None and self._stored and self._stored.is_begun:  # the operation has cleaned django_migrations
+        if found is None and self._stored and self._stored.is_begun:
+            # The operation itself has cleaned django_migrations.
             found = self._stored
         if is_applied != self._is_backwards or found != self._stored:
             raise UncertainMigration(f"Another process has changed migration {self._name}. Run the command again.")
@@ -134,7 +147,8 @@ class Steps:
 
     def _run(self, index: int, schema_editor: BaseDatabaseSchemaEditor, run: Callable[[], None]) -> None:
         """In a transaction, `is_begun` is saved only if the operation's code commits by itself."""
-        connection, is_atomic = self._connection, self._migration.atomic
+        connection = self._connection
+        is_atomic = self._migration.atomic
         is_open = connection.connection is not None and connection.connection.in_transaction
         needs_transaction = not is_atomic and not is_open and self._fits_transaction(self._operations[index])
         with transaction.atomic(connection.alias) if needs_transaction else nullcontext():
@@ -152,7 +166,8 @@ class Steps:
     def _save(self, count: int, *, is_begun: bool) -> None:
         if not self._migration.atomic:
             self.check_unchanged()
-        digest = self._file_digest if self._is_backwards else self._digests[count + is_begun]
+        touched = count + 1 if is_begun else count
+        digest = self._file_digest if self._is_backwards else self._digests[touched]
         self._stored = Progress(count, is_begun, digest, self._is_backwards)
         progress.save(self._connection, self._name, self._stored)
 
@@ -166,8 +181,10 @@ class Steps:
             texts = [str(each[0] if isinstance(each, list | tuple) else each) for each in statements]
             return len(texts) <= 1 and all(classify_sql(each) in _PLAIN_SQL for each in texts)
         if type(operation) is RunPython:
-            return (operation.reverse_code if self._is_backwards else operation.code) is RunPython.noop
-        return isinstance(operation, RunPython) and _is_from_django(operation)  # it renames a content type
+            code = operation.reverse_code if self._is_backwards else operation.code
+            return code is RunPython.noop
+        # Django's own subclass of RunPython renames a content type.
+        return isinstance(operation, RunPython) and _is_from_django(operation)
 
     @cached_property
     def _file_digest(self) -> str:
@@ -178,7 +195,8 @@ class _Step(Operation):
     """An operation that `runner` runs. Without one, it only changes the state."""
 
     def __init__(self, operation: Operation, runner: Callable[..., None] | None) -> None:
-        self._operation, self._runner = operation, runner
+        self._operation = operation
+        self._runner = runner
         self.reversible = operation.reversible  # type: ignore[misc]
 
     def state_forwards(self, app_label: str, state: ProjectState) -> None:
@@ -245,7 +263,8 @@ def changes_only_schema(operation: Operation) -> bool:
 
 def has_own_code(operation: Operation) -> bool:
     """Return True for RunPython, RunSQL, and each class that is not Django's."""
-    return any(isinstance(it, RunPython | RunSQL) or not _is_from_django(it) for it in database_operations([operation]))
+    parts = database_operations([operation])
+    return any(isinstance(part, RunPython | RunSQL) or not _is_from_django(part) for part in parts)
 
 
 def _is_from_django(operation: Operation) -> bool:
@@ -278,7 +297,8 @@ def _content(operation: Operation, migration: Migration) -> list[str]:
 
 def _source(migration: Migration) -> str:
     module: Any = inspect.getmodule(type(migration))
-    return str(module.__loader__.get_data(module.__file__), "latin-1")  # it may be in a zip file
+    # Ask the loader, because the module may be in a zip file.
+    return str(module.__loader__.get_data(module.__file__), "latin-1")
 
 
 def _digest(parts: list[str]) -> str:
