@@ -20,7 +20,7 @@ from django.utils.encoding import force_str
 from uvicorn_worker import UvicornWorker
 
 from litefs_django.forwarding import error_pages
-from litefs_django.forwarding.error_pages import Abort
+from litefs_django.forwarding.error_pages import Abort, ErrorPage
 from litefs_django.server.admission import Gate
 from litefs_django.server.guard import DOWNLOAD_TIMEOUT, LINGER, UPLOAD_TIMEOUT, Guard, is_event_stream, record_wait
 from litefs_django.server.request_head import WAITED, Head
@@ -31,7 +31,7 @@ Message = dict[str, Any]
 Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 
-_PLACES = 192  # without `--threads`; about as many requests as a worker serves in a second
+_THREADS = 192  # without `--threads`; about as many requests as a worker serves in a second
 _CONNECTIONS = 10  # times `--worker-connections`, whose default is meant for threads
 _LAST_REQUESTS = 0.5  # seconds for the requests of connections that were just accepted
 _WAITED = WAITED.lower().encode()
@@ -42,7 +42,7 @@ _ticket = ContextVar[Ticket | None]("ticket", default=None)
 
 
 def _note_thread(**kwargs: object) -> None:
-    """Django calls the synchronous receivers of request_started in the thread that runs the request's code."""
+    """Record the request's thread. Django calls the synchronous receivers of request_started in that thread."""
     if ticket := _ticket.get():
         ticket.run_in_this_thread()
 
@@ -68,8 +68,8 @@ class Worker(UvicornWorker):
 
         uvicorn.Server.shutdown = stop_accepting_first  # type: ignore[method-assign, assignment]
         request_started.connect(_note_thread)
-        places = self.cfg.threads if self.cfg.threads > 1 else _PLACES
-        guard = Guard(self, places, _CONNECTIONS * self.cfg.worker_connections, is_asgi=True)
+        threads = self.cfg.threads if self.cfg.threads > 1 else _THREADS
+        guard = Guard(self, threads, _CONNECTIONS * self.cfg.worker_connections, is_asgi=True)
         self.wsgi = Application(self.wsgi, guard)
         super().run()
 
@@ -110,11 +110,14 @@ class Application:
             else:
                 await self._run(ticket, scope, _Response(receive, send, guard.gate, ticket))
                 return
-        refusal = guard.refuse(page, headers.get(b"accept", ""))
-        sent = [(name.encode(), value.encode()) for name, value in refusal.headers]
+        await self._refuse(page, headers.get(b"accept", ""), body, send)
+
+    async def _refuse(self, page: ErrorPage, accept: str, body: _RequestBody, send: Send) -> None:
+        refusal = self._guard.refuse(page, accept)
+        headers = [(name.encode(), value.encode()) for name, value in refusal.headers]
         if page is error_pages.TOO_SLOW:
-            sent.append((b"Connection", b"close"))
-        await send({"type": "http.response.start", "status": refusal.status, "headers": sent})
+            headers.append((b"Connection", b"close"))
+        await send({"type": "http.response.start", "status": refusal.status, "headers": headers})
         await send({"type": _BODY, "body": refusal.content, "more_body": True})
         await body.discard()
         await send({"type": _BODY})
@@ -130,11 +133,12 @@ class Application:
                     await response.flush()
 
     async def _wait(self, ticket: Ticket, scope: Message) -> Message:
-        """Return the scope for the site. Django itself ends a request whose visitor has left."""
+        """Wait for the gate, and return the scope for the site. Django itself ends a request whose visitor has left."""
         loop = asyncio.get_running_loop()
         decision = loop.create_future()
         self._guard.gate.enqueue(ticket, lambda may_run: loop.call_soon_threadsafe(decision.set_result, may_run))
         if not ticket.began:
+            # The gate may still set the result after this task was canceled.
             await asyncio.shield(decision)
         waited = record_wait(ticket)
         if not ticket.began:
@@ -143,7 +147,7 @@ class Application:
 
 
 def _path_info(scope: Message) -> str:
-    """Return the path that Django resolves. Newer versions ignore a slash at the end of the prefix."""
+    """Return the path that Django resolves. Newer versions of Django ignore a slash at the end of the prefix."""
     path: str = scope["path"]
     script_name = get_script_prefix(scope)
     for prefix in (script_name, script_name.rstrip("/")):
@@ -153,9 +157,11 @@ def _path_info(scope: Message) -> str:
 
 
 def _with_header(scope: Message, name: bytes, value: str) -> Message:
-    """An empty value removes the header."""
-    others = [pair for pair in scope["headers"] if pair[0] != name]
-    return {**scope, "headers": [*others, (name, value.encode("latin-1"))] if value else others}
+    """Return a copy of the scope with this header. An empty value removes the header."""
+    headers = [header for header in scope["headers"] if header[0] != name]
+    if value:
+        headers.append((name, value.encode("latin-1")))
+    return {**scope, "headers": headers}
 
 
 class _RequestBody:
@@ -193,6 +199,7 @@ class _RequestBody:
         if upload.file.closed:
             return await self._receive()
         if upload.size > BLOCK:
+            # Reading a large body from the disk must not block the event loop for its whole length.
             await asyncio.sleep(0)
         data = upload.file.read(8 * BLOCK)
         if upload.file.tell() == upload.size:
@@ -214,9 +221,11 @@ class _Response:
         self._backlog = Backlog()
         self._size = 0
         self._sender: asyncio.Task[None] | None = None
+        # Set while the site waits in `receive`. Letting it expire ends that wait with a disconnect.
         self._listener: asyncio.Timeout | None = None
         self._has_room = asyncio.Event()
-        self._is_complete = self._has_stopped = False
+        self._is_complete = False  # the backlog has got the end of the body
+        self._has_stopped = False  # the visitor has taken nothing for DOWNLOAD_TIMEOUT
 
     async def receive(self) -> Message:
         try:
@@ -261,6 +270,7 @@ class _Response:
             self._gate.pause(self._ticket)
 
     async def _keep(self, body: bytes | memoryview, *, is_last: bool) -> None:
+        """Add a part of the body to the backlog, and wait while that is full."""
         while not self._has_stopped:
             body = self._backlog.write(body)
             self._is_complete = is_last and not body
@@ -274,6 +284,7 @@ class _Response:
             await self._has_room.wait()
 
     async def _drain(self) -> None:
+        """Send the backlog until it is empty."""
         try:
             while self._backlog.size or self._is_complete:
                 data = self._backlog.read()

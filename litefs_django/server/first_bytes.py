@@ -23,7 +23,7 @@ class _Silent(NamedTuple):
 
 
 class FirstBytes:
-    """A busy client connects long before it sends, and Caddy keeps connections for later requests."""
+    """Watches silent connections. A busy client connects long before it sends, and Caddy keeps some for later."""
 
     def __init__(self, is_stopping: Callable[[], bool]) -> None:
         self._is_stopping = is_stopping

@@ -52,18 +52,19 @@ class Refusal(NamedTuple):
 class Guard:
     """Protects one of gunicorn's workers. Methods raise Abort for a request that must not run."""
 
-    def __init__(self, worker: Any, places: int, transfers: int, *, is_asgi: bool = False) -> None:
+    def __init__(self, worker: Any, threads: int, transfers: int, *, is_asgi: bool = False) -> None:
         self._is_asgi = is_asgi
         self._worker = worker
         self._listeners = [listener.fileno() for listener in worker.sockets]
         # As many as gunicorn's own worker and its share of the kernel's queue hold.
         self.max_waiting: int = worker.cfg.worker_connections + worker.cfg.backlog // worker.cfg.workers
-        self.gate = Gate(places, self.max_waiting, transfers, self._is_behind)
+        self.gate = Gate(threads, self.max_waiting, transfers, self._has_backlog)
         self._refusals: dict[tuple[ErrorPage, str], Refusal] = {}
         self._started = time.time()
         self._settings: LiteFSSettings | None = None
         with suppress(ImproperlyConfigured):  # the middleware reports it
-            self._settings = conf.get_settings() if conf.is_enabled_in_settings() else None
+            if conf.is_enabled_in_settings():
+                self._settings = conf.get_settings()
         self._watchdog = Watchdog(self.gate, worker, self._settings)
         metrics.create_server_series(_REASONS.values())
         self._prepare_refusals()
@@ -73,15 +74,22 @@ class Guard:
     def open(self, head: Head) -> Ticket:
         """Return a ticket, which the caller closes."""
         is_probe = self._settings is not None and is_endpoint(head.path, self._settings)
-        if is_probe and head.has_body:  # probes have no limit
+        # The gate does not limit the number of probes, so they must not upload anything.
+        if is_probe and head.has_body:
             raise Abort(error_pages.MALFORMED)
         if is_probe and self._watchdog.is_stuck and not head.path.startswith("/litefs/metrics"):
             raise Abort(error_pages.HANGING)
         view = PROBE if is_probe else find_view(head.method, head.path, self._is_asgi)
-        ticket = Ticket(view, f"{head.method} {head.path}", _parse_waited(head.waited), self._held_until(head))
+        ticket = Ticket(
+            view,
+            path=f"{head.method} {head.path}",
+            waited_before=_parse_waited(head.waited),
+            held_until=self._held_until(head),
+        )
         # Concurrent writes share a commit. Under ASGI, the event loop's own work hides that pages wait.
         ticket.may_run_alone = head.method == "GET" and not self._is_asgi
-        if not self.gate.open(ticket):
+        has_room = self.gate.open(ticket)
+        if not has_room:
             raise Abort(error_pages.OVERLOADED)
         return ticket
 
@@ -112,7 +120,7 @@ class Guard:
             self._watchdog.refused += 1
 
     def _prepare_refusals(self) -> None:
-        """In an overload, loading the templates would take many seconds."""
+        """Render the 503 in advance. In an overload, loading the templates would take many seconds."""
         for accept in ("application/json", ""):
             with suppress(Exception):  # the first refusal tries again, and reports the error
                 self._refusals[error_pages.OVERLOADED, accept] = _render(error_pages.OVERLOADED, accept)
@@ -121,12 +129,14 @@ class Guard:
     def _held_until(self, head: Head) -> float:
         """Return the deadline of a request that is older than this process, or 0."""
         start = parse_start(head.start)
-        if start is None or start + 1 >= self._started:  # it is rounded down
+        # The header is rounded down to whole seconds.
+        if start is None or start + 1 >= self._started:
             return 0.0
         left = start + _MAX_HOLD - time.time()
         return time.monotonic() + left if left > PATIENCE else 0.0
 
-    def _is_behind(self) -> bool:
+    def _has_backlog(self) -> bool:
+        """Return True if connections wait in the kernel, and this worker would accept them."""
         if not self._worker.is_accepting():
             return False
         poll = select.poll()
@@ -171,8 +181,10 @@ def _wants_json(accept: str) -> bool:
 
 
 def _variant(page: ErrorPage, accept: str) -> tuple[ErrorPage, str]:
-    is_json = page is not error_pages.HANGING and _wants_json(accept)
-    return page, "application/json" if is_json else ""
+    """Return the key of a rendered refusal: the page, and one of two values of the header Accept."""
+    if page is not error_pages.HANGING and _wants_json(accept):
+        return page, "application/json"
+    return page, ""
 
 
 def _render(page: ErrorPage, accept: str) -> Refusal:

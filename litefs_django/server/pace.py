@@ -21,7 +21,11 @@ _MAX_RUN = 2.0  # after which requests run concurrently for one window, to measu
 
 
 class Pace:
-    """Not thread-safe. Times are those of time.monotonic()."""
+    """While `is_on`, no request starts until the last page has ended. Concurrent threads would compete for the GIL.
+
+    The load of the process in each window of time decides whether it is on. Not thread-safe. Times are those of
+    time.monotonic().
+    """
 
     def __init__(self) -> None:
         self.is_on = False
@@ -71,6 +75,7 @@ class Pace:
         self._begin_window(now, _WINDOW)
 
     def _give_up(self, now: float) -> None:
+        """Let requests run concurrently for a while, because making them wait has not helped."""
         self.is_on = False
         self._begin_window(now, self._retry)
         self._retry = min(2 * self._retry, _MAX_RETRY)

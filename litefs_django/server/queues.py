@@ -13,8 +13,8 @@ class Queue:
     """The requests of one view. Its paths take turns, because one view may serve a whole site. Not thread-safe.
 
     - `open`, `with_place`, `active`: numbers of its requests
-    - `long_active`: those that were still active after their first seconds, at the last review
-    - `since`: the time since which the view has had more requests than it can start
+    - `long_computations`: those with a place that still computed after their first seconds, at the last review
+    - `busy_since`: the time since which the view has had more requests than it can start
     - `cost`: the usual CPU time of a request, in seconds
     - `duration`: the usual seconds until the response, while few requests are active
     - `last_crowded`: the last time at which many were active
@@ -24,12 +24,13 @@ class Queue:
         self.open = 0
         self.with_place = 0
         self.active = 0
-        self.long_active = 0
-        self.since = 0.0
+        self.long_computations = 0
+        self.busy_since = 0.0
         self.cost = 0.0
         self.duration = 0.0
         self.last_crowded = -inf
         self.last_refusal = -inf
+        # Each OrderedDict of tickets is an ordered set, with the oldest first.
         self.waiting: OrderedDict[Ticket, None] = OrderedDict()
         self._by_path: OrderedDict[str, OrderedDict[Ticket, None]] = OrderedDict()
 

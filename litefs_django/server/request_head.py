@@ -17,7 +17,7 @@ _SPECIAL_HEADERS = {"expect", "script_name", "transfer-encoding", "upgrade"}
 
 
 class Head(NamedTuple):
-    """`start` is the proxy's Unix time in X-Request-Start, and `waited` is the header WAITED."""
+    """A request's head. `start` is the proxy's Unix time in X-Request-Start, and `waited` is the header WAITED."""
 
     method: str
     path: str
@@ -47,12 +47,15 @@ def peek(connection: socket.socket) -> Head | None:
     for line in lines:
         name, _, value = line.partition(":")
         headers[name.strip().lower()] = value.strip()
-    if headers.get("content-length", "0") != str(len(body)) or not _SPECIAL_HEADERS.isdisjoint(headers):
+    has_whole_body = headers.get("content-length", "0") == str(len(body))
+    if not has_whole_body or not _SPECIAL_HEADERS.isdisjoint(headers):
         return None
-    path = unquote(match[2].removeprefix(os.environ.get("SCRIPT_NAME", "")).encode("latin-1"))
+    method, quoted_path = match.groups()
+    # gunicorn takes the prefix of the site from this variable.
+    quoted_path = quoted_path.removeprefix(os.environ.get("SCRIPT_NAME", ""))
     return Head(
-        method=match[1],
-        path=path,
+        method=method,
+        path=unquote(quoted_path.encode("latin-1")),
         has_body=bool(body),
         start=headers.get("x-request-start", ""),
         waited=headers.get(WAITED.lower(), ""),

@@ -1,4 +1,8 @@
-"""Lets Caddy reuse a connection for pages, without ever running a page twice (DESIGN.md, "Connections")."""
+"""Lets Caddy reuse a connection for pages, without ever running a page twice (DESIGN.md, "Connections").
+
+If a reused connection breaks before the first byte of the response, Caddy repeats a GET request. But a GET can write.
+So the worker sends that byte before it runs the site.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +15,7 @@ from contextlib import suppress
 from typing import Any
 
 from litefs_django._litefs.system.threads import Loop
+from litefs_django.server.accepted_socket import AcceptedSocket
 
 # Caddy sends both headers, so any other server closes the connection.
 _OFFER = ("CONNECTION", "litefs-reuse")
@@ -19,32 +24,24 @@ _FIRST_BYTE = b"H"  # of "HTTP/1.1"
 
 _LIFETIME = 1.0  # seconds; a new connection goes to the worker that has time
 _INTERVAL = 0.1  # seconds between two searches for blocked connections
-_IDLE_INTERVAL = 3600.0
+_IDLE_INTERVAL = 3600.0  # the same without requests; the next request wakes the loop
 
 
-class Socket(socket.socket):
+class ReusableSocket(AcceptedSocket):
     """An accepted connection, which can send the first byte of a response before gunicorn does."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.accepted_at = time.monotonic()
-        self._is_ahead = False
-
-    def setblocking(self, flag: bool, /) -> None:
-        self.settimeout(None if flag else 0.0)
-
-    def settimeout(self, value: float | None, /) -> None:
-        """Skip a call that changes nothing. gunicorn makes several, and each one gives up the GIL."""
-        if value != self.gettimeout():
-            super().settimeout(value)
+        self._has_sent_first_byte = False
 
     def send_first_byte(self) -> None:
         self.send(_FIRST_BYTE)
-        self._is_ahead = True
+        self._has_sent_first_byte = True
 
     def sendall(self, data: Any, flags: int = 0, /) -> None:
-        if self._is_ahead:
-            self._is_ahead = False
+        if self._has_sent_first_byte:
+            self._has_sent_first_byte = False
             data = data.removeprefix(_FIRST_BYTE)
         super().sendall(data, flags)
 
@@ -63,11 +60,11 @@ class Reuse:
     def __init__(self, *, may_keep: bool) -> None:
         self._may_keep = may_keep
         self._lock = threading.Lock()
-        self._began: dict[Socket, float] = {}  # the running requests whose connections stay open
+        self._began: dict[ReusableSocket, float] = {}  # the running requests whose connections stay open
         self._last_request = 0.0
         self._loop = Loop("reuse", self._close_blocked, _IDLE_INTERVAL).start()
 
-    def answer(self, connection: Socket, headers: list[tuple[str, str]], respond: Callable[[], bool]) -> bool:
+    def answer(self, connection: ReusableSocket, headers: list[tuple[str, str]], respond: Callable[[], bool]) -> bool:
         """Call `respond`, which obeys `headers`. Like it, return True if the connection stays open."""
         connection.send_first_byte()
         headers.remove(_OFFER)
@@ -83,7 +80,7 @@ class Reuse:
                 was_closed = self._began.pop(connection, None) is None
         return stays_open and not was_closed
 
-    def _watch(self, connection: Socket, now: float) -> None:
+    def _watch(self, connection: ReusableSocket, now: float) -> None:
         with self._lock:
             self._began[connection] = now
             self._last_request = now
@@ -104,10 +101,11 @@ class Reuse:
                     connection.shutdown(socket.SHUT_RDWR)
 
 
-def _with_next_request(connections: list[Socket]) -> list[Socket]:
+def _with_next_request(connections: list[ReusableSocket]) -> list[ReusableSocket]:
     """Return the readable connections. Caddy sends a request only after it has the whole previous response."""
     by_descriptor = {connection.fileno(): connection for connection in connections}
-    by_descriptor.pop(-1, None)  # closed ones
+    # A closed socket has the descriptor -1.
+    by_descriptor.pop(-1, None)
     if not by_descriptor:
         return []
     poll = select.poll()

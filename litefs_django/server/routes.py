@@ -35,7 +35,7 @@ PROBE = View("health checks")
 
 
 def find_view(method: str, path: str, is_asgi: bool) -> View:
-    """Never fail: without a known view, requests share one queue."""
+    """Return the view of a request. Never fail: without a known view, requests share one queue."""
     kind = "GET" if method in read_or_write.SAFE_METHODS else "POST"
     try:
         return _find_view(kind, path, is_asgi)
@@ -57,7 +57,10 @@ def _find_view(kind: str, path: str, is_asgi: bool) -> View:
 
 
 def _match(patterns: Iterable[Any], path: str) -> tuple[str, Any] | None:
-    """Unlike resolve(), call no path converter, and skip patterns and resolvers that compute their URLs."""
+    """Return the whole route and the URLPattern for a path.
+
+    Unlike resolve(), call no path converter, and skip patterns and resolvers that compute their URLs.
+    """
     for each in patterns:
         if type(each.pattern) not in (LocalePrefixPattern, RegexPattern, RoutePattern):
             continue
@@ -68,12 +71,16 @@ def _match(patterns: Iterable[Any], path: str) -> tuple[str, Any] | None:
         if not isinstance(each, URLResolver):
             return route, each
         if found := _match(_loaded_patterns(each), path[match.end() :]):
-            return route + found[0], found[1]
+            inner_route, pattern = found
+            return route + inner_route, pattern
     return None
 
 
 def _loaded_patterns(resolver: URLResolver) -> Iterable[Any]:
-    """Raise KeyError if the URLconf is still being imported. `url_patterns` would import it, or be overridden."""
+    """Return the patterns that the resolver already has. Raise KeyError if the URLconf is still being imported.
+
+    The property `url_patterns` would import it. The checks use exact types, because a subclass may run the site's code.
+    """
     if type(resolver) is not URLResolver:
         patterns = vars(resolver).get("url_patterns")
     elif isinstance(resolver.urlconf_name, str):

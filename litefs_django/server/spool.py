@@ -19,12 +19,19 @@ from litefs_django.forwarding.error_pages import Abort
 BLOCK = 128 << 10  # bytes that each body and each response may have in memory
 _SHARED_MEMORY = 32 << 20  # bytes for all responses of the process together
 _MAX_FILE = 256 << 20  # bytes of a response on the disk
-_RESERVE_FOR_BODIES, _RESERVE_FOR_RESPONSES = 100 << 20, 1 << 30  # bytes that stay free, at most a tenth of the disk
+_CHECK_EVERY = 1 << 20  # bytes between two checks of the free space
+_UNIX_TIME_DIGITS = 10  # in seconds; a longer number has a smaller unit
+
+# Bytes that stay free, but at most a tenth of the disk.
+_RESERVE_FOR_BODIES = 100 << 20
+_RESERVE_FOR_RESPONSES = 1 << 30
 
 
 def parse_start(request_start: str) -> int | None:
     """Return the Unix time in the header X-Request-Start, if it is in whole seconds."""
-    return int(request_start) if request_start.isdecimal() and len(request_start) <= 10 else None
+    if request_start.isdecimal() and len(request_start) <= _UNIX_TIME_DIGITS:
+        return int(request_start)
+    return None
 
 
 def _has_room(size: int, reserve: int) -> bool:
@@ -34,7 +41,9 @@ def _has_room(size: int, reserve: int) -> bool:
 
 def _is_time_to_check(position: int, size: int) -> bool:
     """Return True at the start of a file, and then once for each megabyte."""
-    return not position or position >> 20 != (position + size) >> 20
+    if position == 0:
+        return True
+    return position // _CHECK_EVERY != (position + size) // _CHECK_EVERY
 
 
 class Upload:
@@ -49,11 +58,15 @@ class Upload:
     def postpone(self, request_start: str) -> str:
         """Add the time of the upload to a value of X-Request-Start, which shows how long a request has waited."""
         start = parse_start(request_start)
-        return request_start if start is None else str(start + round(time.monotonic() - self._began))
+        if start is None:
+            return request_start
+        upload_time = round(time.monotonic() - self._began)
+        return str(start + upload_time)
 
     def expect(self, size: int) -> None:
         """Check that this many more bytes fit."""
-        if (total := self.size + size) > self._limit:
+        total = self.size + size
+        if total > self._limit:
             raise Abort(error_pages.TOO_LARGE)
         # Django's upload handler makes a second copy.
         if total > BLOCK and _is_time_to_check(self.size, size) and not _has_room(size + total, _RESERVE_FOR_BODIES):
@@ -90,6 +103,7 @@ class Backlog:
 
     def write(self, data: bytes | memoryview) -> bytes | memoryview:
         """Return the end of `data` that does not fit yet. An empty backlog always takes a part."""
+        # Memory is read first, so it can only take more while the file is empty.
         if self._in_memory == self.size:
             shared = 0 if self.is_file else _SHARED_MEMORY - Backlog._in_memory_of_all
             if len(data) <= max(BLOCK - self.size, shared):
@@ -97,7 +111,8 @@ class Backlog:
                 return b""
         rest = memoryview(data)
         if not self.is_file:
-            rest = rest[self._store(rest) :]
+            stored = self._store(rest)
+            rest = rest[stored:]
         if not self.size:
             self._keep(bytes(rest[:BLOCK]))
             rest = rest[BLOCK:]
@@ -111,7 +126,8 @@ class Backlog:
             return data
         if self._file is None:
             return b""
-        data = os.pread(self._file.fileno(), min(BLOCK, self.size, _MAX_FILE - self._start), self._start)
+        length = min(BLOCK, self.size, _MAX_FILE - self._start)
+        data = os.pread(self._file.fileno(), length, self._start)
         self.size -= len(data)
         self._start = (self._start + len(data)) % _MAX_FILE if self.size else 0
         return data
@@ -121,7 +137,8 @@ class Backlog:
         self._parts.clear()
         if self._file is not None:
             self._file.close()
-        self._file, self.size = None, 0
+        self._file = None
+        self.size = 0
 
     def _keep(self, data: bytes | memoryview) -> None:
         if data:
@@ -129,7 +146,9 @@ class Backlog:
             self._count(len(data))
 
     def _take_parts(self) -> bytes:
-        taken, room = [], BLOCK
+        """Remove and return up to a block from the memory."""
+        taken = []
+        room = BLOCK
         while self._parts and room:
             part = self._parts.popleft()
             if len(part) > room:
@@ -152,7 +171,8 @@ class Backlog:
         try:
             if _is_time_to_check(end, len(data)) and not _has_room(len(data), _RESERVE_FOR_RESPONSES):
                 return 0
-            self._file = self._file or tempfile.TemporaryFile(buffering=0, dir=settings.FILE_UPLOAD_TEMP_DIR)  # noqa: SIM115
+            if self._file is None:
+                self._file = tempfile.TemporaryFile(buffering=0, dir=settings.FILE_UPLOAD_TEMP_DIR)  # noqa: SIM115
             written = os.pwrite(self._file.fileno(), data, end)
         except OSError:  # the application then waits for the visitor
             return 0

@@ -46,9 +46,10 @@ class ThreadPool:
 
 
 def _new_thread() -> Executor:
-    """Return one that is no daemon. The threads that a view starts inherit this, and so finish at the exit."""
+    """Return a thread that is no daemon. The threads that a view starts inherit this, and so finish at the exit."""
     thread = ThreadPoolExecutor(1)
     if threading.current_thread().daemon:
+        # The executor creates its thread in the first submit(), and that thread inherits `daemon` from the caller.
         starter = threading.Thread(target=thread.submit, args=[lambda: None], daemon=False)
         starter.start()
         starter.join()

@@ -24,7 +24,9 @@ class Ticket:
 
     - `waited_before`: the seconds that a forwarded request has waited on the first node
     - `held_until`: the later deadline of a request that has waited for the start of this process
+    - `arrived`: the time at which the whole request was there, and began to wait
     - `began`: 0 until the request may run
+    - `decide`: starts or refuses the request (`Gate.enqueue`)
     - `may_run_alone`: True if other requests may wait for it (`pace.py`)
     - `is_timed`: True if its CPU time counts for the cost of its view
     - `is_upgrade`: True if the site may take over the connection, as for a WebSocket under WSGI
@@ -52,6 +54,7 @@ class Ticket:
     _measured_cpu_time: float | None = None
 
     def run_in_this_thread(self) -> None:
+        """Note that the current thread runs the request, so that other threads can measure its CPU time."""
         # Reading this clock makes Linux reschedule the thread, which has the GIL.
         if self.is_timed:
             self._clock_at_start = time.thread_time()

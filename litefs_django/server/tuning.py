@@ -22,7 +22,10 @@ class Tuning:
         self._saves_memory = False
 
     def share_gil(self, computations: int) -> None:
-        """After each system call, a page waits for one switch interval of each thread that computes."""
+        """Shorten the GIL's switch interval beside several long computations.
+
+        After each system call, a page waits for one switch interval of each thread that computes.
+        """
         if computations in _SEVERAL_COMPUTATIONS:
             if self._usual_interval is None:
                 self._usual_interval = sys.getswitchinterval()
@@ -32,7 +35,10 @@ class Tuning:
             self._usual_interval = None
 
     def save_memory(self, downloads: int) -> None:
-        """The buffers of many downloads fragment glibc's heaps, which then keep the freed memory."""
+        """Let malloc return large blocks at once beside many downloads.
+
+        Their buffers fragment glibc's heaps, which would then keep the freed memory.
+        """
         is_needed = downloads >= _MANY_DOWNLOADS
         if is_needed != self._saves_memory:
             self._saves_memory = is_needed

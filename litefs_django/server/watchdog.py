@@ -110,10 +110,10 @@ class Watchdog:
         """Return True if stuck requests of several views have all places, or if one has the only place."""
         # Requests that compute take long because they share the processor.
         stuck = [ticket for ticket in _older_than(STUCK, ages) if ticket.has_place and not self._gate.is_active(ticket)]
-        if len(stuck) < self._gate.places:
+        if len(stuck) < self._gate.threads:
             return False
         views = {ticket.view.without_method for ticket in stuck}
-        return len(views) > 1 or self._gate.places == 1
+        return len(views) > 1 or self._gate.threads == 1
 
     def _report_overload(self, ages: _Ages) -> None:
         self._checks += 1
@@ -145,7 +145,7 @@ class Watchdog:
             logger.warning("Requests have been running for more than %g s: %s", SLOW, _describe(slow))
 
     def _reason_to_replace(self, hung: list[Ticket]) -> str | None:
-        if len(hung) >= min(MANY, self._gate.places):
+        if len(hung) >= min(MANY, self._gate.threads):
             return "requests hang"
         computing = [ticket for ticket in hung if self._gate.is_active(ticket)]
         if len(computing) >= _MANY_COMPUTING:

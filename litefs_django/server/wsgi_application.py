@@ -25,6 +25,7 @@ Environ = dict[str, Any]
 
 _WAITED = f"HTTP_{WAITED.upper().replace('-', '_')}"
 _START = "HTTP_X_REQUEST_START"
+_FIRST_DISCARD = 1024  # bytes in the first read of a refused body
 
 
 class Application:
@@ -55,11 +56,14 @@ class Application:
                     stack.callback(self._threads.give_back, thread)
                 response = Response(self._guard.gate, ticket, start_response, thread)
                 response.begin(self._site, environ)
+                # The ticket, the body and the thread are needed until gunicorn closes the response.
                 response.cleanup = stack.pop_all()
                 return response
         start_response(f"{refusal.status} {refusal.reason}", refusal.headers)
         content = b"" if environ["REQUEST_METHOD"] == "HEAD" else refusal.content
-        return _send_and_discard(content, stream, connection) if _has_body(environ) else [content]
+        if _has_body(environ):
+            return _send_and_discard(content, stream, connection)
+        return [content]
 
     def _admit(self, environ: Environ, decided: Ticket | None, stack: ExitStack) -> Ticket:
         """Return the ticket once the request may run. Raise Abort if it is refused."""
@@ -78,6 +82,7 @@ class Application:
             _receive(environ, upload)
             connection.settimeout(None)
         if decided is None:
+            # Wait for the gate. `ticket.began` then shows its decision.
             decision = SimpleQueue[bool]()
             self._guard.gate.enqueue(ticket, decision.put)
             decision.get()
@@ -86,6 +91,7 @@ class Application:
             environ[_WAITED] = waited
         if not ticket.began:
             raise Abort(error_pages.OVERLOADED)
+        # After a long wait, the visitor may have given up.
         is_late = ticket.held_until or ticket.began > ticket.arrived + PATIENCE
         if is_late and ticket.has_left():
             raise Abort(error_pages.NOT_AVAILABLE)
@@ -94,7 +100,13 @@ class Application:
 
 def _head(environ: Environ) -> Head:
     path = environ["PATH_INFO"].encode("latin-1").decode(errors="replace")
-    return Head(environ["REQUEST_METHOD"], path, _has_body(environ), environ.get(_START, ""), environ.get(_WAITED, ""))
+    return Head(
+        method=environ["REQUEST_METHOD"],
+        path=path,
+        has_body=_has_body(environ),
+        start=environ.get(_START, ""),
+        waited=environ.get(_WAITED, ""),
+    )
 
 
 def _has_body(environ: Environ) -> bool:
@@ -113,7 +125,8 @@ def _receive(environ: Environ, upload: Upload) -> None:
     if start := environ.get(_START):
         environ[_START] = upload.postpone(start)
     environ.pop("HTTP_TRANSFER_ENCODING", None)
-    environ |= {"wsgi.input": upload.file, "CONTENT_LENGTH": str(upload.size)}
+    environ["wsgi.input"] = upload.file
+    environ["CONTENT_LENGTH"] = str(upload.size)
 
 
 def _read(stream: Any) -> bytes:
@@ -128,19 +141,27 @@ def _read(stream: Any) -> bytes:
 def _send_and_discard(content: bytes, stream: Any, connection: socket.socket) -> Iterator[bytes]:
     """After a refusal, read the rest of the body for a moment. A client whose writes fail may not read the response."""
     yield content
+    try:
+        _discard_body(stream, connection)
+    except Exception:
+        # The body is slow, incomplete or malformed. gunicorn would go on reading it.
+        with suppress(OSError):  # the visitor has left
+            connection.shutdown(socket.SHUT_RDWR)
+
+
+def _discard_body(stream: Any, connection: socket.socket) -> None:
+    """Read the body to its end. Raise TimeoutError after LINGER seconds."""
     deadline = time.monotonic() + LINGER
-    with suppress(Exception):  # as in `_read`
-        connection.settimeout(LINGER)
-        # A large read would wait long for a slow client. But gunicorn copies its whole buffer for each small one.
-        received = 0
-        while data := stream.read(min(1024 + received // 8, BLOCK)):
-            received += len(data)
-            if time.monotonic() > deadline:
-                break
-        else:
-            return
-    with suppress(OSError):
-        connection.shutdown(socket.SHUT_RDWR)  # gunicorn would read on
+    connection.settimeout(LINGER)
+    received = 0
+    size = _FIRST_DISCARD
+    while data := stream.read(size):
+        if time.monotonic() > deadline:
+            raise TimeoutError
+        # A large read would wait long for a slow client, but gunicorn copies its whole buffer for each small one.
+        # So the reads grow with what the client has sent.
+        received += len(data)
+        size = min(_FIRST_DISCARD + received // 8, BLOCK)
 
 
 def _has_left(connection: socket.socket) -> bool:

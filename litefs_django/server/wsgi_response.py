@@ -21,7 +21,9 @@ _PROMPT = 0.2  # seconds for the rest of a response, after which the visitor cou
 
 
 class Response:
-    """Files and the first block, which fits into the socket, go out directly; the rest by a `_Sender`.
+    """Runs the site, and sends its response.
+
+    Files and the first block, which fits into the socket, go out directly. A `_Sender` sends the rest.
 
     All code of the site runs in `thread`, or in the caller's thread if `thread` is None.
     """
@@ -84,7 +86,7 @@ class Response:
 
     def _produce(self) -> None:
         size = 0
-        can_pause = self._gate.places > 1  # a download must not keep the only place
+        can_pause = self._gate.threads > 1  # a download must not keep the only place
         for data in self._result:
             size += len(data)
             self._ticket.is_download = size >= BLOCK
@@ -94,12 +96,15 @@ class Response:
                 self._gate.pause(self._ticket)
                 self._write(data)
             else:
-                self._sender = self._sender or _Sender(self._write)
+                if self._sender is None:
+                    self._sender = _Sender(self._write)
                 self._sender.add(data, on_full=lambda: self._gate.pause(self._ticket))
 
     def _finish(self, sender: _Sender) -> None:
+        """Wait until all is sent. For a slow visitor, first end the request in Django, and so its read transaction."""
         sender.end()
-        if not wait([sender.sent], _PROMPT).done:
+        finished, _ = wait([sender.sent], _PROMPT)
+        if not finished:
             try:
                 self._close_result()
                 connections.close_all()
@@ -117,9 +122,11 @@ class Response:
 
 class _File(FileWrapper):
     def __init__(self, file: Any, block_size: int = 8192) -> None:
-        """A read of a pipe would wait until the large block is full."""
-        is_seekable = callable(seekable := getattr(file, "seekable", None)) and seekable()
-        super().__init__(file, BLOCK if is_seekable else block_size)
+        # Only real files get large blocks. A read of a pipe would wait until the block is full.
+        seekable = getattr(file, "seekable", None)
+        if callable(seekable) and seekable():
+            block_size = BLOCK
+        super().__init__(file, block_size)
 
 
 class _Sender:
@@ -128,12 +135,13 @@ class _Sender:
     def __init__(self, write: Callable[[bytes], None]) -> None:
         self._write = write
         self._backlog = Backlog()
-        self._has_ended = self._has_stopped = False
+        self._has_ended = False  # the site adds no more data
+        self._has_stopped = False  # the thread sends no more data
         self._changed = threading.Condition(threading.Lock())
         self.sent = run_in_thread(self._send)
 
     def add(self, data: bytes | memoryview, on_full: Callable[[], None]) -> None:
-        """Wait only if the backlog is full. Raise the error of `write`."""
+        """Add data to the backlog, and wait while that is full. Raise the error of `write`."""
         with self._changed:
             while not self._has_stopped:
                 data = self._backlog.write(data)
