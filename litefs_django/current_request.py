@@ -39,6 +39,7 @@ class RequestState:
     """
 
     def __init__(self, read_only_request: HttpRequest | None, *, skips_cache_writes: bool) -> None:
+        # False after the view. A task that the view has started may still have this state in its context.
         self.is_open = True
         self.read_only_request = read_only_request
         self.is_write = read_only_request is None
@@ -51,7 +52,7 @@ class RequestState:
         self.stopped_by: OperationalError | None = None
         self.reason = StopReason.NODE
         # The first commit with an unknown outcome.
-        self.unknown: CommitOutcomeUnknown | None = None
+        self.unknown_commit_error: CommitOutcomeUnknown | None = None
         # Aliases of databases on LiteFS with a commit.
         self.written: set[str] = set()
         # By alias, the backend's last `confirmation.Commit`, once the standby has it.
@@ -62,14 +63,15 @@ class RequestState:
         self.reads: dict[str, Any] = {}
         # For `forwarding.cache_changes`, by cache and key.
         self.cache_changes: dict[tuple[int, str], Any] = {}
-        self.on_end: Callable[[], None] = lambda: None
-        # Called after the view, unless the request is forwarded or runs again.
+        self.on_end: Callable[[], None] | None = None
+        # A replica's on_commit() hooks. They are called after the view, unless the request is forwarded or runs again.
         self.hooks: list[Callable[[], None]] = []
 
     def stop(self, error: OperationalError, reason: StopReason) -> ForwardRequest:
         """Record that this node cannot process the request. Return the exception that ends the view."""
         if self.stopped_by is None:
-            self.stopped_by, self.reason = error, reason
+            self.stopped_by = error
+            self.reason = reason
         return ForwardRequest(error)
 
     def record_commit(self, alias: str) -> None:
@@ -81,15 +83,17 @@ class RequestState:
         """Record that the request has committed something, so it cannot run again."""
         if not self.has_written:
             self.has_written = True
-            # Only on Linux.
+            # This module needs Linux.
             from litefs_django._litefs import unfinished_requests
 
+            # A planned change of the primary waits for this request, which may have more to commit.
             self.on_end = partial(unfinished_requests.remove, id(self))
             unfinished_requests.add(conf.get_settings().run_path, id(self))
 
     def run_hooks(self) -> None:
         while self.hooks:
-            self.hooks.pop(0)()
+            hook = self.hooks.pop(0)
+            hook()
 
 
 _current: ContextVar[RequestState | None] = ContextVar("litefs_django_request", default=None)
@@ -123,7 +127,8 @@ def track_request(read_only_request: HttpRequest | None, *, skips_cache_writes: 
     finally:
         state.is_open = False
         _current.reset(token)
-        state.on_end()
+        if state.on_end is not None:
+            state.on_end()
 
 
 @contextmanager
@@ -151,6 +156,7 @@ def raise_if_forwarding() -> None:
 
 
 def may_have_run() -> bool:
+    """Return True if a former primary may have run the current request, which then must not write."""
     state = get()
     return state is not None and state.may_have_run
 
@@ -174,7 +180,8 @@ def begin_read_only_view(alias: str) -> bool:
 def record_unknown_commit(error: CommitOutcomeUnknown) -> None:
     if state := get():
         state.record_commit(error.alias)
-        state.unknown = state.unknown or error
+        if state.unknown_commit_error is None:
+            state.unknown_commit_error = error
 
 
 def record_commit_elsewhere() -> None:

@@ -30,7 +30,7 @@ def LiteFSMiddleware(get_response: Callable[[HttpRequest], Any]) -> ForwardingMi
         raise ImproperlyConfigured('"litefs_django" is missing in INSTALLED_APPS.')
     if not conf.is_enabled() or not conf.database_files() or conf.is_test_run():
         raise MiddlewareNotUsed
-    # Needs Linux.
+    # This module needs Linux, but a project with LiteFS disabled must run on any system.
     from litefs_django.forwarding.flow_runner import ForwardingMiddleware
 
     return ForwardingMiddleware(get_response)

@@ -32,9 +32,11 @@ if TYPE_CHECKING:
 PAUSE = 0.002
 
 _MOUNT_TIMEOUT = 1.0  # seconds; LiteFS responds within milliseconds
+_NO_HOLDER = 0  # in the node file, while no node holds the lease
 
-# The last call of status() that timed out, and its process. Its thread ends when LiteFS responds or dies.
-_hanging: tuple[Future[NodeStatus], int] | None = None
+# The last read of status() that timed out. Its thread ends when LiteFS responds or dies. The key is the process id,
+# because a forked process does not have that thread.
+_hanging: dict[int, Future[NodeStatus]] = {}
 
 
 def is_primary() -> bool:
@@ -77,8 +79,12 @@ def other_holder() -> Node | None:
 
 
 def _other_node(digest: int | None) -> Node | None:
-    others = conf.get_settings().cluster.others if digest else ()
-    return next((node for node in others if name_digest(node.name) == digest), None)
+    if not digest:
+        return None
+    for node in conf.get_settings().cluster.others:
+        if name_digest(node.name) == digest:
+            return node
+    return None
 
 
 def is_holder(name: str) -> bool:
@@ -88,10 +94,11 @@ def is_holder(name: str) -> bool:
 
 def has_successor(name: str) -> bool:
     """True if a node other than `name` holds the Raft lease, as far as this node knows. Does not read the mount."""
-    return _holder() not in (None, 0, name_digest(name))
+    return _holder() not in (None, _NO_HOLDER, name_digest(name))
 
 
 def _holder() -> int | None:
+    """Return the `name_digest` of the node with the Raft lease, or _NO_HOLDER; None without a running lease process."""
     settings = conf.get_settings()
     return _database_file(settings).node_file.holder() if settings.has_lease_process else None
 
@@ -121,7 +128,12 @@ def waiting_since() -> float | None:
     Does not read the mount.
     """
     since = _database_file(conf.get_settings()).node_file.waiting_since()
-    return time.monotonic() - (node_file.boottime_ns() - since) / 1e9 if since > node_file.NOT_WAITING else None
+    if since <= node_file.NOT_WAITING:
+        return None
+    # The node file uses another clock, in nanoseconds.
+    now = time.monotonic()
+    waited = (node_file.boottime_ns() - since) / 1e9
+    return now - waited
 
 
 def status() -> NodeStatus | None:
@@ -129,7 +141,6 @@ def status() -> NodeStatus | None:
 
     Takes about a millisecond, and at most a second if LiteFS hangs.
     """
-    global _hanging
     if not conf.is_enabled():
         return None
     settings = conf.get_settings()
@@ -152,14 +163,13 @@ def status() -> NodeStatus | None:
         )
 
     # While LiteFS hangs, all health checks use the same thread. Otherwise each would leave a blocked one.
-    if _hanging and _hanging[1] == os.getpid() and not _hanging[0].done():
-        reading = _hanging[0]
-    else:
+    reading = _hanging.get(os.getpid())
+    if reading is None or reading.done():
         reading = run_in_thread(read_mount)
     try:
         return reading.result(_MOUNT_TIMEOUT)
     except TimeoutError:
-        _hanging = reading, os.getpid()
+        _hanging[os.getpid()] = reading
         return replace(known, error=f"LiteFS did not respond within {_MOUNT_TIMEOUT:g} s.")
     except MountError as error:
         return replace(known, error=str(error))
@@ -181,7 +191,8 @@ def promote(name: str, report: Callable[[str], None] = lambda text: None, catch_
     the reason and the resulting state on failure. The node keeps the role even if another one is preferred.
     """
     settings = conf.get_settings()
-    if (found := settings.cluster.get(name)) and found.is_witness:
+    found = settings.cluster.get(name)
+    if found and found.is_witness:
         raise SupervisorError(
             f"{name!r} is a witness and cannot be the primary, since it has no data. Choose another node."
         )
@@ -222,8 +233,10 @@ def wait_for(position: Position | str | None, timeout: float, using: str = "defa
     `position` is a result of position(), or its str(). Return True immediately if it is None.
     """
     wanted = Position.parse(position) if isinstance(position, str) else position
+    if not wanted or not wanted.txid or not conf.is_enabled():
+        return True
     deadline = time.monotonic() + timeout
-    while wanted and wanted.txid and conf.is_enabled() and not _has_reached(wanted.txid, using):
+    while not _has_reached(wanted.txid, using):
         if time.monotonic() >= deadline:
             return False
         time.sleep(PAUSE)

@@ -117,9 +117,15 @@ async def _request(outgoing: OutgoingRequest, held: _HeldBody | None = None) -> 
     headers = CIMultiDict(_encodable(outgoing.headers))  # monitoring libraries may add some
     if outgoing.can_confirm:
         headers[CONFIRMS] = "1"
-    read = held.chunks if held else _data
+    if held is None:
+        read = _data
+        first_timeout = outgoing.timeout
+    else:
+        read = held.chunks
+        # Waiting for "100 Continue" takes the place of connecting. Each chunk of the body then restarts the limit.
+        first_timeout = outgoing.connect_timeout
     try:
-        async with asyncio.timeout(outgoing.connect_timeout if held else outgoing.timeout) as limit:
+        async with asyncio.timeout(first_timeout) as limit:
             with _checking(limit, outgoing, held):
                 return await _session(outgoing.tunnel, confirms=held is not None).request(
                     outgoing.method,
@@ -142,7 +148,7 @@ async def _request(outgoing: OutgoingRequest, held: _HeldBody | None = None) -> 
 def _encodable(headers: Headers) -> Headers:
     """Move headers that are not valid UTF-8 to OCTETS: aiohttp encodes all headers as UTF-8.
 
-    Only older versions and middleware around Django need them, because the envelope contains them, too.
+    Only 955c9b4 and middleware around Django need them, because the envelope contains them, too.
     """
     written: Headers = []
     others: Headers = []
@@ -153,7 +159,9 @@ def _encodable(headers: Headers) -> Headers:
             # Monitoring libraries would report these under another name.
             if name.lower() not in ("authorization", "cookie"):
                 others.append((name, value))
-    return [*written, (OCTETS, packed(others))] if others else written
+    if others:
+        written.append((OCTETS, packed(others)))
+    return written
 
 
 class _Disconnected(Exception):
@@ -226,7 +234,7 @@ def _session(tunnel: Tunnel | None, *, confirms: bool) -> aiohttp.ClientSession:
     sessions = _sessions.setdefault(loop, {})
     session = sessions.get(key)
     if session is None:
-        session = sessions[key] = aiohttp.ClientSession(
+        session = aiohttp.ClientSession(
             connector=_connector(tunnel, MAX_IDLE_CONFIRMED if confirms else MAX_IDLE),
             cookie_jar=aiohttp.DummyCookieJar(),
             auto_decompress=False,
@@ -236,6 +244,7 @@ def _session(tunnel: Tunnel | None, *, confirms: bool) -> aiohttp.ClientSession:
             middlewares=(_prevent_retry,),
             response_class=aiohttp.ClientResponse if confirms else _Response,
         )
+        sessions[key] = session
         # A new context, so that the task does not keep the one of the first request.
         task = loop.create_task(_close_with_loop(session), context=Context())
         _tasks.add(task)
@@ -279,6 +288,7 @@ def _expire_in(limit: asyncio.Timeout, timeout: float) -> None:
 
 
 def _data(body: Body, before_chunk: Callable[[], None]) -> Any:
+    """Return the body for aiohttp: an iterator if it is large, and None if it is empty."""
     if body.length > CHUNK_SIZE:
         return _chunks(body, before_chunk)
     return b"".join(body.chunks()) or None

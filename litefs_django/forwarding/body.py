@@ -54,8 +54,10 @@ class UnclosedFile:
 
 def store(chunks: Iterator[bytes]) -> IO[bytes]:
     """Receive a body, as Django does under ASGI. There is no time limit. Raise Abort if the disk is full."""
-    limit, directory = settings.FILE_UPLOAD_MAX_MEMORY_SIZE, settings.FILE_UPLOAD_TEMP_DIR
-    file = SpooledTemporaryFile(max(limit, 1), dir=directory)  # noqa: SIM115 - OriginalRequest.close() closes it
+    # With a limit of 0, the file would stay in memory at any size.
+    limit = max(settings.FILE_UPLOAD_MAX_MEMORY_SIZE, 1)
+    # OriginalRequest.close() closes the file.
+    file = SpooledTemporaryFile(limit, dir=settings.FILE_UPLOAD_TEMP_DIR)  # noqa: SIM115
     try:
         for chunk in chunks:
             file.write(chunk)

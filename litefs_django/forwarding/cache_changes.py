@@ -22,8 +22,9 @@ from litefs_django import current_request
 from litefs_django.current_request import RequestState
 from litefs_django.forwarding.log import logger
 
-_MISSING = object()
-_UNCHANGED = object()
+_MISSING = object()  # the cache has no such entry
+_UNCHANGED = object()  # the view has neither replaced nor deleted the entry
+_RECORDED_METHODS = ("set", "set_many", "add", "delete", "delete_many", "incr", "decr")
 
 # True in a recorded method: backends implement some methods with others.
 _is_recording: ContextVar[bool] = ContextVar("litefs_django_cache", default=False)
@@ -43,19 +44,28 @@ class _Change:
     later_increments: int = 0
 
     def undo(self) -> None:
-        cache, key, version, increments = self.cache, self.key, self.version, self.increments
         if self.stored is _UNCHANGED:
-            pass
-        elif not self._is_own(cache.get(key, _MISSING, version=version)):
-            increments = self.later_increments
-        elif self.previous is _MISSING:
-            cache.delete(key, version=version)
+            self._subtract(self.increments)
+            return
+        current = self.cache.get(self.key, _MISSING, version=self.version)
+        if self._is_own(current):
+            self._restore_previous()
+            self._subtract(self.increments)
+        else:
+            # The change of another request must stay.
+            self._subtract(self.later_increments)
+
+    def _restore_previous(self) -> None:
+        if self.previous is _MISSING:
+            self.cache.delete(self.key, version=self.version)
         else:
             # Django does not expose the old entry's expiry, so never restore it without a timeout.
-            cache.set(key, self.previous, self.timeout or DEFAULT_TIMEOUT, version=version)
+            self.cache.set(self.key, self.previous, self.timeout or DEFAULT_TIMEOUT, version=self.version)
+
+    def _subtract(self, increments: int) -> None:
         if increments:
-            with suppress(ValueError):  # it has expired
-                cache.incr(key, -increments, version=version)
+            with suppress(ValueError):  # the entry has expired
+                self.cache.incr(self.key, -increments, version=self.version)
 
     def _is_own(self, current: Any) -> bool:
         """Return False if another request has stored or deleted the entry since."""
@@ -63,10 +73,18 @@ class _Change:
         if current is _MISSING or stored is _MISSING:
             return current is stored
         with suppress(Exception):  # an array has no truth value
-            if current == stored or pickle.dumps(current) == pickle.dumps(pickle.loads(pickle.dumps(stored))):
+            if _is_equal(current, stored):
                 return True
         # A response, for example, changes after it was stored, and cannot be compared.
         return type(current) is type(stored) and type(stored).__eq__.__qualname__ == "object.__eq__"
+
+
+def _is_equal(current: Any, stored: Any) -> bool:
+    if current == stored:
+        return True
+    # The cache has pickled and loaded `current`, which can change its next pickle. So do the same to `stored`.
+    loaded = pickle.loads(pickle.dumps(stored))
+    return pickle.dumps(current) == pickle.dumps(loaded)
 
 
 class _Recorder:
@@ -81,9 +99,9 @@ class _Recorder:
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: Any = None, *_: Any, **more: Any
     ) -> Any:
         # django-redis has nx=True for locks.
-        return (
-            self.add(key, value, timeout, version) if more.get("nx") else self.set_many({key: value}, timeout, version)
-        )
+        if more.get("nx"):
+            return self.add(key, value, timeout, version)
+        return self.set_many({key: value}, timeout, version)
 
     def set_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: Any = None, *_: Any, **__: Any
@@ -97,7 +115,8 @@ class _Recorder:
         return result
 
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: Any = None, *_: Any, **__: Any) -> Any:
-        if is_added := self._call():
+        is_added = self._call()
+        if is_added:
             self._record(key, version, _MISSING, value, timeout)
         return is_added
 
@@ -124,8 +143,11 @@ class _Recorder:
     def _record(self, key: Any, version: int | None, previous: Any, stored: Any, timeout: Any) -> None:
         change = self._change(key, version)
         if change.stored is _UNCHANGED:
-            change.previous, change.timeout = previous, timeout
-        change.stored, change.later_increments = _MISSING if timeout == 0 else stored, 0
+            change.previous = previous
+            change.timeout = timeout
+        # With a timeout of 0, the entry expires at once.
+        change.stored = _MISSING if timeout == 0 else stored
+        change.later_increments = 0
 
     def _change(self, key: Any, version: int | None) -> _Change:
         name = id(self._cache), self._cache.make_key(key, version)
@@ -138,16 +160,21 @@ def track() -> None:
     from django.core.cache.backends.db import BaseDatabaseCache
 
     for entry in settings.CACHES.values():
-        with suppress(ImportError, KeyError):  # Django reports it
+        try:
             backend = import_string(entry["BACKEND"])
-            if (
-                isinstance(backend, type)
-                and issubclass(backend, BaseCache)
-                and not issubclass(backend, BaseDatabaseCache)
-            ):
-                for name in ("set", "set_many", "add", "delete", "delete_many", "incr", "decr"):
-                    if not hasattr(method := getattr(backend, name), "litefs_records"):
-                        setattr(backend, name, _recording(method, getattr(_Recorder, name)))
+        except (ImportError, KeyError):
+            # Django reports the mistake when the cache is used.
+            continue
+        if isinstance(backend, type) and issubclass(backend, BaseCache) and not issubclass(backend, BaseDatabaseCache):
+            _wrap_methods(backend)
+
+
+def _wrap_methods(backend: type[BaseCache]) -> None:
+    for name in _RECORDED_METHODS:
+        method = getattr(backend, name)
+        # Several caches may have the same class, or inherit from one that is wrapped.
+        if not hasattr(method, "litefs_records"):
+            setattr(backend, name, _recording(method, getattr(_Recorder, name)))
 
 
 def undo(state: RequestState) -> None:
@@ -162,11 +189,14 @@ def undo(state: RequestState) -> None:
 def _recording(method: Callable[..., Any], record: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(method)
     def wrapper(cache: BaseCache, *args: Any, **kwargs: Any) -> Any:
-        if (state := current_request.get()) is None or state.has_written or _is_recording.get():
+        state = current_request.get()
+        # A request that has committed never starts again.
+        if state is None or state.has_written or _is_recording.get():
             return method(cache, *args, **kwargs)
         token = _is_recording.set(True)
         try:
-            return record(_Recorder(state, cache, lambda: method(cache, *args, **kwargs)), *args, **kwargs)
+            recorder = _Recorder(state, cache, lambda: method(cache, *args, **kwargs))
+            return record(recorder, *args, **kwargs)
         finally:
             _is_recording.reset(token)
 

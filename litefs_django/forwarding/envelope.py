@@ -2,7 +2,7 @@
 
 Between the nodes, libraries and proxies add, drop, merge and change headers, and servers differ in how they show paths
 and headers. So the primary takes all but the method and the body from the envelope, and ignores other headers. They are
-still sent for WSGI and ASGI middleware around Django, and for older versions, which have no envelope.
+still sent for WSGI and ASGI middleware around Django, and for 955c9b4, which has no envelope.
 
 The envelope is encrypted, because monitoring libraries report unknown headers, but not cookies and passwords.
 
@@ -36,8 +36,10 @@ def seal(signer: Signer, hop: str, parts: SignedParts, *, is_whole: bool = False
     """Return the headers to send with this value of HOP. `is_whole` means that they contain long values, too."""
 
     def shortened(value: str) -> Any:
-        # Servers differ in how they show other characters.
-        return value if is_whole or len(value) <= _LONG or not value.isascii() else [len(value), _digest(value)]
+        # Servers differ in how they show characters beyond ASCII, so a digest of those might not match.
+        if is_whole or len(value) <= _LONG or not value.isascii():
+            return value
+        return [len(value), _digest(value)]
 
     content = {
         "target": shortened(parts.target),
@@ -45,7 +47,8 @@ def seal(signer: Signer, hop: str, parts: SignedParts, *, is_whole: bool = False
         "headers": [(name, shortened(value)) for name, value in parts.headers],
         "variables": parts.variables,
     }
-    sealed = signer.encrypt(_compress(json.dumps(content, separators=(",", ":")).encode()), hop)
+    serialized = json.dumps(content, separators=(",", ":")).encode()
+    sealed = signer.encrypt(_compress(serialized), hop)
     return [(ENVELOPE, sealed[start : start + _MAX_LENGTH]) for start in range(0, len(sealed), _MAX_LENGTH)]
 
 
@@ -53,10 +56,11 @@ def unseal(signer: Signer, hop: str, envelope: str, received: SignedParts) -> Si
     """Return the parts that an envelope contains, with the long values that were received.
 
     Raise SignatureError, or ChangedInTransit if everything else is valid.
-
-    Servers join repeated headers with a comma, some of them also with a space.
     """
-    content = json.loads(zlib.decompress(signer.decrypt(envelope.replace(",", "").replace(" ", ""), hop), _RAW))
+    # Servers join repeated headers with a comma, some of them also with a space.
+    sealed = envelope.replace(",", "").replace(" ", "")
+    compressed = signer.decrypt(sealed, hop)
+    content = json.loads(zlib.decompress(compressed, _RAW))
     headers = dict(received.headers)
     return SignedParts(
         method=received.method,
@@ -72,7 +76,8 @@ def _original(sealed: Any, received: str) -> str:
     if isinstance(sealed, str):
         return sealed
     length, digest = sealed
-    if _digest(original := received[:length]) != digest:
+    original = received[:length]
+    if _digest(original) != digest:
         raise ChangedInTransit
     return original
 
@@ -90,5 +95,5 @@ def _compress(data: bytes) -> bytes:
 
     Do not compress repetitions: the length would then reveal secrets.
     """
-    compressor = zlib.compressobj(1, zlib.DEFLATED, _RAW, 5, zlib.Z_HUFFMAN_ONLY)
+    compressor = zlib.compressobj(level=1, wbits=_RAW, memLevel=5, strategy=zlib.Z_HUFFMAN_ONLY)
     return compressor.compress(data) + compressor.flush()

@@ -27,7 +27,10 @@ def read_while_sending(response: HttpResponseBase) -> None:
 
 
 async def _chunks(body: Any) -> AsyncIterator[bytes]:
-    """A read may wait for hours. In Django's thread, it would delay the end of a request whose visitor has left."""
+    """Yield the body of the primary's response, with a new thread for each read.
+
+    A read may wait for hours. In Django's thread, it would delay the end of a request whose visitor has left.
+    """
     with closing(body):
         while chunk := await asyncio.wrap_future(run_in_thread(lambda: next(body, b""))):
             yield chunk
@@ -39,8 +42,11 @@ async def _blocks(parts: Iterator[bytes]) -> AsyncIterator[bytes]:
 
 
 def _next_block(parts: Iterator[bytes]) -> bytes:
-    found, size = [], 0
-    while size < _BLOCK_SIZE and (part := next(parts, None)) is not None:
+    found = []
+    size = 0
+    for part in parts:
         found.append(part)
         size += len(part)
+        if size >= _BLOCK_SIZE:
+            break
     return b"".join(found)

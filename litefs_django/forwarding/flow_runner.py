@@ -64,6 +64,7 @@ class StepMiddleware:
         return response
 
     async def __acall__(self, request: HttpRequest) -> HttpResponseBase:
+        """Execute the steps like `run_steps`, but in the event loop."""
         steps = self.steps(request)
         try:
             step = next(steps)
@@ -122,7 +123,8 @@ class ForwardingMiddleware(StepMiddleware):
                     f"LiteFSMiddleware under ASGI needs aiohttp ({error}). Run: {pip_command(['aiohttp'])}"
                 ) from error
             self._send = aiohttp_client.send
-        host_names.resolve_in_advance(endpoint(node.url)[0] or "" for node in settings.cluster.others if node.url)
+        endpoints = [endpoint(node.url) for node in settings.cluster.others if node.url]
+        host_names.resolve_in_advance(host or "" for host, _ in endpoints)
         other_databases.track_commits()
         cache_changes.track()
         metrics.create_series(database.alias for database in settings.databases)
@@ -157,6 +159,7 @@ def _execute(step: Step, get_response: Callable[[HttpRequest], Any]) -> Any:
         case ReadBody(original):
             return original.body()
         case Sleep(seconds, in_thread):
-            return (in_thread or time.sleep)(seconds)
+            sleep = in_thread or time.sleep
+            return sleep(seconds)
         case Forward(outgoing):
             return http_client.send(outgoing)

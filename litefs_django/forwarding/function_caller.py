@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from http.client import HTTPException
 from typing import Any
 
@@ -43,18 +42,23 @@ def call(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     # Like a browser, the caller then reads what it has written.
     request.META[read_your_writes.META_KEY] = response.get(read_your_writes.HEADER)
     run_steps(read_your_writes.PositionCookie(request, settings).catch_up(), function_calls.respond)
-    if (error := getattr(response, "error", None)) is not None:
+    # If the function has run in this process, the response has its original exception.
+    error = getattr(response, "error", None)
+    if error is not None:
         raise error
     return function_calls.result_of(body)
 
 
 def _read(name: str, response: HttpResponseBase) -> bytes:
     """Return the body of the function's response. Raise OperationalError for any other response."""
-    status, body = response.status_code, None
-    with suppress(OSError, HTTPException, ConnectionLost):
+    status = response.status_code
+    try:
         body = b"".join(response)
+    except (OSError, HTTPException, ConnectionLost):
+        body = None
     if body is not None and response.get("Content-Type") == function_calls.CONTENT_TYPE:
         return body
+    # Only this node's own 503 shows that nothing has run. One from the primary's address may come from a proxy.
     if status == 503 and body and not isinstance(response, PrimaryResponse):
         message = f"{name} was not called, because no primary was available. {json.loads(body)['message']}"
         raise NotPrimaryError(message, DEFAULT_DB_ALIAS, conf.get_settings().cluster.this_node, node.primary())

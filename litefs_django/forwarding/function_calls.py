@@ -1,7 +1,7 @@
 """Calls of functions with @runs_on_primary, in the form of requests and responses. function_caller.py sends them.
 
 A call is a POST request, so it is forwarded, repeated and confirmed like any other. Its body has a signature of its
-own, because nodes of older versions forward whatever a visitor sends to this path.
+own, because 3248435 and older forward whatever a visitor sends to this path.
 """
 
 from __future__ import annotations
@@ -10,8 +10,7 @@ import io
 import json
 import os
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from operator import attrgetter
 from traceback import format_exception
@@ -46,9 +45,9 @@ def convert_arguments(name: str, args: Sequence[Any], kwargs: Mapping[str, Any])
 
 
 def run(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-    return _through_json(
-        _find(name)(*args, **kwargs), f"{name} has run and saved its changes, but its result is not JSON"
-    )
+    function = _find(name)
+    result = function(*args, **kwargs)
+    return _through_json(result, f"{name} has run and saved its changes, but its result is not JSON")
 
 
 def _through_json(value: Any, problem: str) -> Any:
@@ -89,7 +88,8 @@ def respond(request: HttpRequest) -> HttpResponse:
     except (signing.BadSignature, ValueError):
         return HttpResponseForbidden()
     try:
-        return HttpResponse(json.dumps({"result": run(name, args, kwargs)}), content_type=CONTENT_TYPE)
+        result = run(name, args, kwargs)
+        return HttpResponse(json.dumps({"result": result}), content_type=CONTENT_TYPE)
     except Exception as error:
         response = HttpResponse(json.dumps({"error": _describe(error)}), content_type=CONTENT_TYPE)
         response.error = error  # type: ignore[attr-defined]  # for a caller in this process
@@ -102,7 +102,7 @@ def result_of(body: bytes) -> Any:
     if "result" in answer:
         return answer["result"]
     described = answer["error"]
-    error = next(_as_errors(described["classes"], described["args"]))
+    error = _as_error(described["classes"], described["args"])
     error.add_note(f"On the primary:\n{described['traceback']}")
     raise error
 
@@ -114,7 +114,9 @@ def _signer() -> signing.Signer:
 
 def _find(name: str) -> Callable[..., Any]:
     if name not in _functions:
-        import_module(name.partition(":")[0])
+        # The decorator registers the function when its module is imported.
+        module, _, _ = name.partition(":")
+        import_module(module)
     if name not in _functions:
         raise ImproperlyConfigured(f"The primary has no function {name} with @runs_on_primary. Deploy it to all nodes.")
     return _functions[name]
@@ -130,15 +132,24 @@ def _describe(error: Exception) -> dict[str, Any]:
     return {"classes": classes, "args": args, "traceback": "".join(format_exception(error))}
 
 
-def _as_errors(classes: Sequence[Sequence[str]], args: Sequence[Any]) -> Iterator[Exception]:
-    """Yield an exception of each class that this process has imported."""
+def _as_error(classes: Sequence[Sequence[str]], args: Sequence[Any]) -> Exception:
+    """Return an exception of the first class that this process has imported, and can create."""
     for module, name in classes:
-        with suppress(Exception):
-            found = attrgetter(name)(sys.modules[module])
-            if issubclass(found, Exception):
-                try:
-                    error = found(*args)
-                except Exception:  # the constructor needs objects that JSON lacks
-                    error = found.__new__(found)
-                    error.args = tuple(args)
-                yield error
+        try:
+            error_class = attrgetter(name)(sys.modules[module])
+            if issubclass(error_class, Exception):
+                return _create_error(error_class, args)
+        except Exception:
+            # The following classes are its base classes.
+            continue
+    return Exception(*args)
+
+
+def _create_error(error_class: type[Exception], args: Sequence[Any]) -> Exception:
+    try:
+        return error_class(*args)
+    except Exception:
+        # The constructor needs objects that JSON lacks.
+        error = error_class.__new__(error_class)
+        error.args = tuple(args)
+        return error

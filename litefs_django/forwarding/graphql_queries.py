@@ -18,20 +18,25 @@ def is_query(request: HttpRequest) -> bool:
     # Each of the packages imports graphql-core. A large body has not been read.
     if "graphql" not in sys.modules or not hasattr(request, "_body"):
         return False
-    documents: list[Any] = []
     try:
-        if request.content_type == "application/graphql":
-            documents = [request.body.decode()]
-        elif request.content_type == "application/json" and b'"query"' in request.body:
-            found = json.loads(request.body)
-            documents = [operation["query"] for operation in (found if isinstance(found, list) else [found])]
+        documents = _read_documents(request)
     except (ValueError, LookupError, TypeError, RecursionError):
         return False
     # graphene-django prefers the parameter in the URL.
-    has_other = "query" in request.META.get("QUERY_STRING", "")
-    return (
-        bool(documents) and not has_other and all(isinstance(it, str) and not _MUTATION.search(it) for it in documents)
-    )
+    if not documents or "query" in request.META.get("QUERY_STRING", ""):
+        return False
+    return all(isinstance(document, str) and not _MUTATION.search(document) for document in documents)
+
+
+def _read_documents(request: HttpRequest) -> list[Any]:
+    """Return the GraphQL text of each operation in the body, which may be a batch."""
+    if request.content_type == "application/graphql":
+        return [request.body.decode()]
+    if request.content_type == "application/json" and b'"query"' in request.body:
+        content = json.loads(request.body)
+        operations = content if isinstance(content, list) else [content]
+        return [operation["query"] for operation in operations]
+    return []
 
 
 def is_graphql_view(view_class: type) -> bool:

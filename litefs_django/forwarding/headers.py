@@ -36,6 +36,10 @@ _NOT_FORWARDED = _HOP_BY_HOP | {"content-length", "expect", "host"}
 # This node's application server sets these itself.
 _NOT_RETURNED = _HOP_BY_HOP | {"date", "server"}
 
+# Characters that are valid in a path without quoting (RFC 3986).
+_SAFE_IN_PATH = "/~!$&'()*+,;=:@"
+
+_NOT_ASCII = re.compile(r"[^\x00-\x7f]+")
 _TARGET = re.compile(r"/[\x21-\x7e]*")
 _AUTHORITY = re.compile(r"https?://[^/?#]*", re.IGNORECASE)
 _TOKEN = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
@@ -54,8 +58,13 @@ def is_ours(name: str) -> bool:
 
 def environ_headers(environ: Mapping[str, Any]) -> Headers:
     """Return the request headers in a WSGI environ (PEP 3333)."""
-    found = [(key[5:].replace("_", "-").title(), value) for key, value in environ.items() if key.startswith("HTTP_")]
-    return [*found, ("Content-Type", environ.get("CONTENT_TYPE", ""))]
+    found = []
+    for key, value in environ.items():
+        if key.startswith("HTTP_"):
+            name = key.removeprefix("HTTP_").replace("_", "-").title()
+            found.append((name, value))
+    found.append(("Content-Type", environ.get("CONTENT_TYPE", "")))
+    return found
 
 
 def scope_headers(scope: Mapping[str, Any]) -> Headers:
@@ -67,12 +76,14 @@ def joined(headers: Headers) -> dict[str, str]:
     """Return the value of each header by its name in lower case, with repeated ones joined as Django does."""
     found: dict[str, str] = {}
     for name, value in headers:
-        name, value = name.lower(), value.strip(" \t")
+        name = name.lower()
+        value = value.strip(" \t")
         # Some WSGI servers do not distinguish an empty Content-Type from a missing one.
         if name == "content-type" and not value:
             continue
         if name in found:
-            value = ("; " if name == "cookie" else ",").join([found[name], value])
+            separator = "; " if name == "cookie" else ","
+            value = found[name] + separator + value
         found[name] = value
     return found
 
@@ -83,10 +94,13 @@ def request_headers(headers: Headers) -> Headers:
     The signature covers them, so the primary must compute the same headers from those that it receives. Raise
     MalformedRequest if one is invalid.
     """
-    sent = [pair for pair in joined(headers).items() if pair[0] not in _NOT_FORWARDED and not is_ours(pair[0])]
-    for name, value in sent:
+    sent = []
+    for name, value in joined(headers).items():
+        if name in _NOT_FORWARDED or is_ours(name):
+            continue
         if not _TOKEN.fullmatch(name) or not _VALUE.fullmatch(value):
             raise MalformedRequest(f"The header {name!r} is malformed.")
+        sent.append((name, value))
     return sorted(sent)
 
 
@@ -102,8 +116,13 @@ def unpacked(octets: str) -> Headers:
 
 def as_environ(headers: Headers) -> dict[str, str]:
     """Return request headers as in a WSGI environ."""
-    keys = ((name.upper().replace("-", "_"), value) for name, value in headers)
-    return {key if key == "CONTENT_TYPE" else f"HTTP_{key}": value for key, value in keys}
+    environ = {}
+    for name, value in headers:
+        key = name.upper().replace("-", "_")
+        if key != "CONTENT_TYPE":
+            key = f"HTTP_{key}"
+        environ[key] = value
+    return environ
 
 
 def response_headers(headers: Iterable[tuple[str, str]]) -> Headers:
@@ -124,22 +143,26 @@ def environ_target(environ: Mapping[str, Any]) -> str:
     if not raw:
         path = (environ.get("SCRIPT_NAME", "") + environ.get("PATH_INFO", "")) or "/"
         query = environ.get("QUERY_STRING", "")
-        # Characters that are valid in a path (RFC 3986).
-        raw = quote(path.encode("latin-1"), safe="/~!$&'()*+,;=:@") + (f"?{query}" if query else "")
+        raw = quote(path.encode("latin-1"), safe=_SAFE_IN_PATH)
+        if query:
+            raw += f"?{query}"
     return _checked_target(raw)
 
 
 def scope_target(scope: Mapping[str, Any]) -> str:
     """Return path and query string in an ASGI scope, as the client sent them."""
     raw = scope.get("raw_path")
-    path = quote(scope["path"], safe="/~!$&'()*+,;=:@") if raw is None else raw.decode("latin-1")
+    path = quote(scope["path"], safe=_SAFE_IN_PATH) if raw is None else raw.decode("latin-1")
     query = scope.get("query_string", b"").decode("latin-1")
     return _checked_target(f"{path}?{query}" if query else path)
 
 
 def _checked_target(raw: str) -> str:
-    target = _AUTHORITY.sub("", raw, count=1) if not raw.startswith("/") else raw
-    target = re.sub(r"[^\x00-\x7f]+", lambda found: quote(found[0].encode("latin-1")), target.partition("#")[0])
+    """Return the target in ASCII, without a host or a fragment. Raise MalformedRequest."""
+    # HTTP allows a whole URL in the request line.
+    target = raw if raw.startswith("/") else _AUTHORITY.sub("", raw, count=1)
+    target, _, _ = target.partition("#")
+    target = _NOT_ASCII.sub(lambda match: quote(match[0].encode("latin-1")), target)
     if not _TARGET.fullmatch(target):
         raise MalformedRequest("The path is malformed.")
     return target

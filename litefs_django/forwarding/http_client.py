@@ -16,7 +16,7 @@ from contextlib import suppress
 from functools import partial
 from http.client import HTTPConnection, HTTPException, HTTPResponse, IncompleteRead
 from pathlib import Path
-from typing import cast
+from typing import NamedTuple, cast
 
 from litefs_django._litefs.peers.applications import new_connection, set_tcp_options
 from litefs_django._litefs.system import unix_socket
@@ -35,21 +35,29 @@ from litefs_django.forwarding.transport import (
 _CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 
+class _PoolKey(NamedTuple):
+    destination: str
+    needs_confirmation: bool  # see `_confirmed_connection`
+
+
 class _Pool:
-    """Unused open connections by `_destination`, and by whether they need a confirmation. Thread-safe."""
+    """Unused open connections. Thread-safe."""
 
     def __init__(self) -> None:
-        self._idle: dict[tuple[str, bool], list[tuple[float, HTTPConnection]]] = {}
+        self._idle: dict[_PoolKey, list[tuple[float, HTTPConnection]]] = {}
         self._lock = threading.RLock()
 
-    def take(self, key: tuple[str, bool], max_idle: float) -> HTTPConnection | None:
+    def take(self, key: _PoolKey, max_idle: float) -> HTTPConnection | None:
         """Return the connection that was used last. The server may have closed it."""
         with self._lock:
             self.close_older(key, max_idle)
             idle = self._idle[key]
-            return idle.pop()[1] if idle else None
+            if not idle:
+                return None
+            _, connection = idle.pop()
+            return connection
 
-    def close_older(self, key: tuple[str, bool], seconds: float) -> None:
+    def close_older(self, key: _PoolKey, seconds: float) -> None:
         before = time.monotonic() - seconds
         with self._lock:
             idle = self._idle.setdefault(key, [])
@@ -58,8 +66,11 @@ class _Pool:
                     idle.remove((since, connection))
                     connection.close()
 
-    def give(self, key: tuple[str, bool], connection: HTTPConnection, sent_at: float) -> None:
-        """Count from the request: the server's timer runs already while the network delays its response."""
+    def give(self, key: _PoolKey, connection: HTTPConnection, sent_at: float) -> None:
+        """Keep a connection for a later request.
+
+        Its idle time counts from `sent_at`: the server's timer runs already while the network delays its response.
+        """
         with self._lock:
             self._idle.setdefault(key, []).append((sent_at, connection))
 
@@ -90,7 +101,7 @@ os.register_at_fork(after_in_child=_after_fork)
 def send(outgoing: OutgoingRequest) -> PrimaryResponse:
     """Send the request and return the response. Raise NotSent or ConnectionLost."""
     confirmed = _confirmed_connection(outgoing)
-    connection = confirmed or _kept_or_new_connection(outgoing)
+    connection = _kept_or_new_connection(outgoing) if confirmed is None else confirmed
     connection.response_class = partial(Response, outgoing=outgoing)  # type: ignore[assignment]
     try:
         if connection.sock is None:
@@ -111,13 +122,14 @@ def send(outgoing: OutgoingRequest) -> PrimaryResponse:
     except NotSent:
         body.close()
         raise
-    # The connection is then free for the next request, even if this visitor is slow or has left.
+    # Reading a complete body at once frees the connection for the next request, even if this visitor is slow.
     content = iter(list(body)) if response.has_arrived else body
     return PrimaryResponse(content, response.status, response.reason, response.received)
 
 
 def _kept_or_new_connection(outgoing: OutgoingRequest) -> HTTPConnection:
-    while connection := _pool.take((_destination(outgoing), False), MAX_IDLE):
+    key = _PoolKey(_destination(outgoing), needs_confirmation=False)
+    while connection := _pool.take(key, MAX_IDLE):
         if not _is_closed(connection):
             return connection
         connection.close()
@@ -130,8 +142,10 @@ def _confirmed_connection(outgoing: OutgoingRequest) -> HTTPConnection | None:
     Like a new connection, this shows that the primary is alive, and is not closing the connection as idle. No request
     runs without its body (receiving.py).
     """
-    key = (outgoing.url, True)
-    connection = _pool.take(key, MAX_IDLE_CONFIRMED) if outgoing.can_confirm else None
+    if not outgoing.can_confirm:
+        return None
+    key = _PoolKey(outgoing.url, needs_confirmation=True)
+    connection = _pool.take(key, MAX_IDLE_CONFIRMED)
     if connection is None:
         return None
     answer = b""
@@ -214,28 +228,35 @@ class _Body(Iterator[bytes]):
         except BaseException:
             self.close()
             raise
-        if self._take_response() is None:
-            raise StopIteration
+        self._release_connection()
+        raise StopIteration
+
+    def _release_connection(self) -> None:
+        """Return the connection to the pool after the whole body, if the server keeps it open."""
+        response = self._take_response()
+        if response is None:
+            return
         # uWSGI closes connections without sending `Connection: close`, which HTTP/1.1 requires.
         is_kept = response.says_keep_alive
         can_be_used_again = (is_kept or CONFIRMS.lower() in response.by_name) and not response.will_close
         response.close()
         if can_be_used_again:
-            _pool.give((self._destination, not is_kept), self._connection, self._sent_at)
+            key = _PoolKey(self._destination, needs_confirmation=not is_kept)
+            _pool.give(key, self._connection, self._sent_at)
         else:
             self._connection.close()
-        raise StopIteration
 
     def close(self) -> None:
         """Close the connection. Thread-safe: it ends a read in another thread."""
-        if (response := self._take_response()) is not None:
-            with suppress(OSError):
+        response = self._take_response()
+        if response is not None:
+            with suppress(OSError):  # the connection is already closed
                 self._sock.shutdown(socket.SHUT_RDWR)
             self._connection.close()
             response.close()
 
     def _take_response(self) -> Response | None:
-        """Return it only once, so that no thread closes a connection that is back in the pool."""
+        """Return the response only once, so that no thread closes a connection that is back in the pool."""
         with self._lock:
             response = self._response
             self._response = None

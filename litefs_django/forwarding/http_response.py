@@ -12,7 +12,9 @@ from litefs_django.forwarding.headers import Headers, joined
 from litefs_django.forwarding.transport import CHECK_INTERVAL, MAX_HEADERS, MAX_LINE_LENGTH, OutgoingRequest
 
 _VERSIONS = {"HTTP/1.0": 10, "HTTP/1.1": 11}
-_WITHOUT_BODY = (101, 204, 304)
+_SWITCHING_PROTOCOLS = 101  # the only status below 200 that no other response follows
+_WITHOUT_BODY = (_SWITCHING_PROTOCOLS, 204, 304)
+_MIN_TIMEOUT = 0.001  # seconds; 0 would make the socket non-blocking
 
 
 class Response(HTTPResponse):
@@ -30,13 +32,14 @@ class Response(HTTPResponse):
     def begin(self) -> None:
         """Read the head. http.client would use the email parser, which is slow."""
         head, separator, rest = self._wait().partition(b"\r\n\r\n")
-        has_head = bool(separator) and not head.startswith(b"HTTP/1.1 1")
+        is_informational = head.startswith(b"HTTP/1.1 1")
+        has_head = bool(separator) and not is_informational
         if not has_head:
             self._sock.settimeout(self._outgoing.timeout)
         while True:
             version, status, reason = self._read_status()  # type: ignore[attr-defined]
             self.received = _read_headers(self.fp)
-            if status == 101 or status >= 200:
+            if status == _SWITCHING_PROTOCOLS or status >= 200:
                 break
         if version not in _VERSIONS:
             raise UnknownProtocol(version)
@@ -55,7 +58,8 @@ class Response(HTTPResponse):
         outgoing = self._outgoing
         deadline = time.monotonic() + outgoing.timeout
         while True:
-            self._sock.settimeout(max(0.001, min(CHECK_INTERVAL, deadline - time.monotonic())))
+            timeout = min(CHECK_INTERVAL, deadline - time.monotonic())
+            self._sock.settimeout(max(timeout, _MIN_TIMEOUT))
             try:
                 return self.fp.peek(1)
             except TimeoutError:
@@ -74,12 +78,19 @@ class Response(HTTPResponse):
         has_body = self.status not in _WITHOUT_BODY and self._outgoing.method != "HEAD"
         self.chunked = has_body and self.by_name.get("transfer-encoding", "").lower().endswith("chunked")
         self.chunk_left = None
-        length = self.by_name.get("content-length", "").partition(",")[0] if has_body else "0"
-        self.length = int(length) if length.isdecimal() and not self.chunked else None
+        if not has_body:
+            self.length = 0
+        elif self.chunked:
+            self.length = None
+        else:
+            # `by_name` joins a repeated header with commas.
+            length = self.by_name.get("content-length", "").partition(",")[0]
+            self.length = int(length) if length.isdecimal() else None
         options = self.by_name.get("connection", "").lower()
         self.says_keep_alive = "keep-alive" in options
         is_persistent = "close" not in options and (self.version == 11 or self.says_keep_alive)
-        self.will_close = not is_persistent or (self.length is None and not self.chunked)
+        ends_with_connection = self.length is None and not self.chunked
+        self.will_close = not is_persistent or ends_with_connection
 
 
 def _read_headers(stream: io.BufferedIOBase) -> Headers:

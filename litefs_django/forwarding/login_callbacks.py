@@ -14,8 +14,9 @@ from django.http import HttpRequest
 _OWN_NAMES = frozenset({"oauth_verifier", "openid.sig", "id_token", "SAMLart", "SAMLRequest", "SAMLResponse", "pgtIou"})
 # OAuth 2 sends one of these with "code", except to clients that rely on PKCE alone.
 _BESIDE_CODE = frozenset({"state", "session_state", "iss", "scope"})
-# Much faster than parsing, which most requests do not need.
-_CANDIDATE = re.compile(rf"(?:^|&)(?:{'|'.join(map(re.escape, [*_OWN_NAMES, 'code', 'ticket', 'oauth_token']))})=")
+# Each callback has one of these parameters. A search is much faster than parsing, which most requests do not need.
+_ANY_NAME = "|".join(re.escape(name) for name in [*_OWN_NAMES, "code", "ticket", "oauth_token"])
+_CANDIDATE = re.compile(rf"(?:^|&)(?:{_ANY_NAME})=")
 # Characters. Providers make longer random values; "?code=10115&state=NY" is an address.
 _RANDOM_LENGTH = 16
 # Random values often change between digits and letters, or into upper case. "SUMMER-SALE-2026-EU" does not.
@@ -28,11 +29,13 @@ def is_callback(request: HttpRequest) -> bool:
     parameters = _parameters(request)
     if not parameters:
         return False
-    if parameters.keys() & _OWN_NAMES or (_has_ticket(parameters) and _is_random(parameters["ticket"])):
+    if parameters.keys() & _OWN_NAMES:
         return True
-    return _has_code_and_more(request, parameters) and any(
-        _is_random(parameters.get(name)) for name in ("code", "state")
-    )
+    if _has_ticket(parameters) and _is_random(parameters["ticket"]):
+        return True
+    if _has_code_and_more(request, parameters):
+        return _is_random(parameters["code"]) or _is_random(parameters.get("state"))
+    return False
 
 
 def may_be_callback(request: HttpRequest) -> bool:
@@ -44,6 +47,7 @@ def may_be_callback(request: HttpRequest) -> bool:
 
 
 def _has_ticket(parameters: dict[str, str]) -> bool:
+    """Return True if there is a service ticket or a proxy ticket of CAS."""
     return parameters.get("ticket", "").startswith(("ST-", "PT-"))
 
 
@@ -53,7 +57,9 @@ def _parameters(request: HttpRequest) -> dict[str, str]:
 
 
 def _has_code_and_more(request: HttpRequest, parameters: dict[str, str]) -> bool:
-    return "code" in parameters and (bool(parameters.keys() & _BESIDE_CODE) or "callback" in request.path_info)
+    if "code" not in parameters:
+        return False
+    return bool(parameters.keys() & _BESIDE_CODE) or "callback" in request.path_info
 
 
 def _is_random(value: str | None) -> bool:

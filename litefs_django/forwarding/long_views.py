@@ -25,27 +25,39 @@ _DURATION = 24 * 3600.0  # seconds
 
 
 def is_long(request: HttpRequest) -> bool:
+    """Return True if this node has canceled a read of the request's view in the last day."""
     path = _path()
     # Each request gets here, and os.access() is faster than an os.stat() that fails.
     if not os.access(path, os.F_OK):
         return False
-    with suppress(OSError):
-        now, status = time.time(), os.stat(path)
-        routes = [
-            route
-            for (method, route), (since, prefix) in _read(path, status.st_size, status.st_mtime_ns).items()
-            if method == request.method and abs(now - since) < _DURATION and request.path_info.startswith(prefix)
-        ]
-        return bool(routes) and (match := find_view(request)) is not None and match.route in routes
-    return False
+    try:
+        status = os.stat(path)
+        cancellations = _read(path, status.st_size, status.st_mtime_ns)
+    except OSError:
+        return False
+    now = time.time()
+    routes = []
+    for (method, route), (since, prefix) in cancellations.items():
+        is_recent = abs(now - since) < _DURATION
+        if is_recent and method == request.method and request.path_info.startswith(prefix):
+            routes.append(route)
+    # Comparing the prefixes first saves most requests from resolving their URL twice.
+    if not routes:
+        return False
+    match = find_view(request)
+    return match is not None and match.route in routes
 
 
 def record(request: HttpRequest, began: float) -> None:
     """Record a cancellation. Ignore an early one, whose cause is a change of the primary."""
-    match, seconds = request.resolver_match, time.monotonic() - began
-    if match is not None and seconds >= conf.get_settings().max_replication_wait:
-        with suppress(OSError), open(_path(), "a", encoding="utf-8") as file:
-            file.write(f"{json.dumps([request.method, match.route, time.time()])}\n")
+    match = request.resolver_match
+    seconds = time.monotonic() - began
+    if match is None or seconds < conf.get_settings().max_replication_wait:
+        return
+    line = json.dumps([request.method, match.route, time.time()])
+    # If the disk is full, the view's next request is only canceled again.
+    with suppress(OSError), open(_path(), "a", encoding="utf-8") as file:
+        file.write(f"{line}\n")
 
 
 def watch(request: HttpRequest, response: HttpResponseBase, began: float) -> None:
@@ -79,11 +91,17 @@ def _path() -> str:
 
 @lru_cache(maxsize=1)
 def _read(path: str, *version: int) -> dict[tuple[str, str], tuple[float, str]]:
-    """Return the time of the last cancellation and the beginning of the paths, by method and route."""
+    """Return the time of the last cancellation and the beginning of the paths, by method and route.
+
+    `version` is only a key for the cache, so that a file that has changed is read again.
+    """
     found = {}
     with open(path, "rb") as file:
         for line in file:
-            with suppress(ValueError):  # a process has died while it wrote
+            try:
                 method, route, since = json.loads(line)
-                found[method, route] = since, path_prefix(route)
+            except ValueError:
+                # A process has died while it wrote this line.
+                continue
+            found[method, route] = (since, path_prefix(route))
     return found

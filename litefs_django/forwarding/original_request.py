@@ -28,15 +28,19 @@ from litefs_django.forwarding.headers import Headers
 from litefs_django.forwarding.signing import Hop, SignedParts
 
 _OURS = "HTTP_LITEFS_DJANGO_"
-_HOP, _ENVELOPE, _OCTETS = (f"{_OURS}{name}" for name in ("HOP", "ENVELOPE", "OCTETS"))
+_HOP = f"{_OURS}HOP"
+_ENVELOPE = f"{_OURS}ENVELOPE"
+_OCTETS = f"{_OURS}OCTETS"
 
 # Variables that the application server sets, and Django uses. PATH is added to them.
 _VARIABLES = ("SERVER_NAME", "SERVER_PORT", "SCRIPT_NAME", "REMOTE_USER")
 
-_LONG_READ = "litefs_django.long_read"  # earlier versions ignore this variable
+# 5aab46b and older ignore this variable.
+_LONG_READ = "litefs_django.long_read"
 
 # Variables that describe the connection between the nodes.
 _CONNECTION = {"CONTENT_TYPE", "REMOTE_HOST", "REMOTE_PORT"}
+# Variables that this node's server may have set for the forwarded request, and that Django would use.
 _SERVER = {"REDIRECT_URL", "REMOTE_USER", "SCRIPT_URL"}
 
 
@@ -70,25 +74,31 @@ class OriginalRequest(ABC):
 
     def signed_parts(self) -> SignedParts:
         """Return the parts that the signature covers. Raise MalformedRequest if the request cannot be forwarded."""
+        variables = dict(self._variables)
+        if self.is_long_read:
+            variables[_LONG_READ] = "1"
         return SignedParts(
             method=str(self.request.method),
             target=self._target(),
             host=headers.checked_host(self._host),
             headers=headers.request_headers([*self._headers(), *headers.unpacked(self._octets)]),
-            variables=self._variables | ({_LONG_READ: "1"} if self.is_long_read else {}),
+            variables=variables,
         )
 
     def restore(self, hop: Hop, parts: SignedParts) -> None:
         """Give a request from another node the values that it had on that node."""
         self.is_long_read = parts.variables.pop(_LONG_READ, None) is not None
         request: Any = self.request
-        stream, has_been_read = request._stream, request._read_started
-        for name in [name for name in vars(request) if isinstance(getattr(type(request), name, None), cached_property)]:
-            delattr(request, name)
+        # The constructor resets these two, but the body has been received already.
+        stream = request._stream
+        has_been_read = request._read_started
+        _clear_cached_properties(request)
         # Keep the same object: the server and other middleware refer to it, and have set attributes.
         self._initialize_again(hop, parts)
-        request._stream, request._read_started = stream, has_been_read
-        self.client, self.scheme = hop.client, hop.scheme
+        request._stream = stream
+        request._read_started = has_been_read
+        self.client = hop.client
+        self.scheme = hop.scheme
         set_script_prefix(request.META["SCRIPT_NAME"])
 
     @abstractmethod
@@ -113,9 +123,11 @@ class OriginalRequest(ABC):
     @property
     def is_small(self) -> bool:
         """True if the body is read before the view runs, and kept in memory."""
-        limit: int | None = settings.DATA_UPLOAD_MAX_MEMORY_SIZE
-        most: int = settings.FILE_UPLOAD_MAX_MEMORY_SIZE
-        return self.length <= (most if limit is None else min(most, limit))
+        data_limit: int | None = settings.DATA_UPLOAD_MAX_MEMORY_SIZE
+        file_limit: int = settings.FILE_UPLOAD_MAX_MEMORY_SIZE
+        if data_limit is not None and self.length > data_limit:
+            return False
+        return self.length <= file_limit
 
     def read_small_body(self) -> None:
         """Read the body if it is small or, under WSGI, chunked. Raise Abort if the client disconnects."""
@@ -123,7 +135,7 @@ class OriginalRequest(ABC):
             return
         data = b""
         if self.length:
-            with suppress(UnreadablePostError):
+            with suppress(UnreadablePostError):  # the client has disconnected
                 data = self.request.body
             if len(data) < self.length:
                 raise Abort(error_pages.INCOMPLETE)
@@ -166,14 +178,23 @@ def keep_original(request: HttpRequest) -> OriginalRequest:
     return _WsgiOriginal(request)
 
 
+def _clear_cached_properties(request: HttpRequest) -> None:
+    for name in list(vars(request)):
+        if isinstance(getattr(type(request), name, None), cached_property):
+            delattr(request, name)
+
+
 def _pop_our_headers(meta: dict[str, Any]) -> tuple[str | None, str | None, str]:
     """Remove all Litefs-Django headers. Return the values of HOP, ENVELOPE and OCTETS."""
-    hop, envelope, octets = meta.get(_HOP), meta.get(_ENVELOPE), meta.get(_OCTETS, "")
+    hop = meta.get(_HOP)
+    envelope = meta.get(_ENVELOPE)
+    # OCTETS contains further headers, which a visitor must not add in this way.
+    octets = "" if hop is None else meta.get(_OCTETS, "")
     # One search in all names is faster than one per name, and this runs for each request.
     if _OURS in "\n".join(meta):
         for key in [key for key in meta if key.startswith(_OURS)]:
             del meta[key]
-    return hop, envelope, octets if hop is not None else ""
+    return hop, envelope, octets
 
 
 class _WsgiOriginal(OriginalRequest):
@@ -212,7 +233,8 @@ class _WsgiOriginal(OriginalRequest):
     def _let_view_read(self, file: IO[bytes]) -> None:
         request: Any = self.request
         request.environ["wsgi.input"] = file
-        request._stream, request._read_started = UnclosedFile(file), False
+        request._stream = UnclosedFile(file)
+        request._read_started = False
 
     def _target(self) -> str:
         return headers.environ_target(self._environ)
@@ -225,7 +247,8 @@ class _WsgiOriginal(OriginalRequest):
         environ = self.request.environ
         body = environ["wsgi.input"]
         environ.clear()
-        environ |= self._environ | {"wsgi.input": body}
+        environ.update(self._environ)
+        environ["wsgi.input"] = body
         WSGIRequest.__init__(self.request, environ)
 
     def copy(self) -> HttpRequest:
@@ -236,7 +259,8 @@ class _WsgiOriginal(OriginalRequest):
         if request._read_started:
             raise Abort(error_pages.NOT_AVAILABLE)
         file: IO[bytes] = request.environ["wsgi.input"]
-        if not isinstance(file, SpooledTemporaryFile):  # the worker of this package has received it already
+        # The worker of this package has already received the body into such a file.
+        if not isinstance(file, SpooledTemporaryFile):
             file = store(read_length(request, self.length))
         self._let_view_read(file)
         return file
@@ -248,7 +272,8 @@ class _AsgiOriginal(OriginalRequest):
     def __init__(self, request: HttpRequest) -> None:
         super().__init__(request)
         self._scope = self.request.scope
-        self.client = (self._scope.get("client") or [""])[0]
+        address = self._scope.get("client")
+        self.client = address[0] if address else ""
         self.scheme = self._scope.get("scheme") or "http"
         if not self.request._stream.seekable():  # from django.test.AsyncClient
             self.request._stream = io.BytesIO(self.request._stream.read())
@@ -269,7 +294,9 @@ class _AsgiOriginal(OriginalRequest):
         meta = self._meta_of_middleware()
         self._scope = _restored_scope(self._scope, hop, parts)
         ASGIRequest.__init__(self.request, self._scope, self._stream)
-        self.request.META |= meta | {name: value for name, value in parts.variables.items() if name == "REMOTE_USER"}
+        self.request.META.update(meta)
+        if "REMOTE_USER" in parts.variables:
+            self.request.META["REMOTE_USER"] = parts.variables["REMOTE_USER"]
 
     def copy(self) -> HttpRequest:
         foreign = [pair for pair in self._scope["headers"] if not headers.is_ours(pair[0].decode("latin-1"))]
@@ -287,32 +314,39 @@ class _AsgiOriginal(OriginalRequest):
 
 def _restored_environ(environ: Mapping[str, Any], hop: Hop, parts: SignedParts) -> dict[str, Any]:
     """Return the environ of the first node, with all other variables of this node."""
+    # 955c9b4 sends no variables. This node's own then stay.
     variables = dict(parts.variables)
     dropped = _CONNECTION | _SERVER if variables else _CONNECTION
     restored = {name: value for name, value in environ.items() if name not in dropped and not name.startswith("HTTP_")}
     restored |= {"REMOTE_ADDR": hop.client, "wsgi.url_scheme": hop.scheme, "HTTP_HOST": parts.host}
     restored |= headers.as_environ(parts.headers)
     if variables:
-        script_name, path = variables["SCRIPT_NAME"], variables.pop("PATH")
-        restored |= variables | {
-            "SCRIPT_NAME": _latin_1(script_name),
-            "PATH_INFO": _latin_1(_path_info(path, script_name)),
-            "QUERY_STRING": parts.target.partition("?")[2],
-        }
-        restored |= {name: parts.target for name in ("RAW_URI", "REQUEST_URI") if name in environ}
+        script_name = variables["SCRIPT_NAME"]
+        path = variables.pop("PATH")
+        restored.update(variables)
+        restored["SCRIPT_NAME"] = _latin_1(script_name)
+        restored["PATH_INFO"] = _latin_1(_path_info(path, script_name))
+        restored["QUERY_STRING"] = parts.target.partition("?")[2]
+        for name in ("RAW_URI", "REQUEST_URI"):
+            if name in environ:
+                restored[name] = parts.target
     return restored
 
 
 def _restored_scope(scope: Mapping[str, Any], hop: Hop, parts: SignedParts) -> dict[str, Any]:
     """Return the scope of the first node, with all other values of this node."""
-    received = [(b"host", parts.host.encode()), *(pair for pair in scope["headers"] if pair[0] == b"content-length")]
+    raw_headers = [(b"host", parts.host.encode())]
+    raw_headers += [(name, value) for name, value in scope["headers"] if name == b"content-length"]
+    raw_headers += [(name.encode(), value.encode("latin-1")) for name, value in parts.headers]
     restored: dict[str, Any] = {
         **scope,
         "scheme": hop.scheme,
         "client": (hop.client, 0) if hop.client else None,
-        "headers": [*received, *((name.encode(), value.encode("latin-1")) for name, value in parts.headers)],
+        "headers": raw_headers,
     }
-    if variables := parts.variables:
+    # 955c9b4 sends no variables.
+    variables = parts.variables
+    if variables:
         path, _, query = parts.target.partition("?")
         restored |= {
             "path": variables["PATH"],

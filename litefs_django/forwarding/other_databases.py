@@ -77,12 +77,16 @@ def _record(connection: BaseDatabaseWrapper) -> None:
     if not connection.in_atomic_block:
         current_request.record_commit_elsewhere()
         return
-    hooks = connection.run_on_commit
-    if (
-        not hooks
-        or hooks[0][1] is not current_request.record_commit_elsewhere
-        or hooks[0][0] - {*connection.savepoint_ids}
-    ):
-        # First, because an error in another hook skips those after it.
+    if not _will_record_commit(connection):
         connection.on_commit(current_request.record_commit_elsewhere)
-        hooks.insert(0, hooks.pop())
+        # Move the hook to the front, because an error in another hook skips those after it.
+        hook = connection.run_on_commit.pop()
+        connection.run_on_commit.insert(0, hook)
+
+
+def _will_record_commit(connection: BaseDatabaseWrapper) -> bool:
+    """Return True if the first hook records the commit, and no rollback can remove it but keep the current write."""
+    if not connection.run_on_commit:
+        return False
+    savepoint_ids, function, *_ = connection.run_on_commit[0]
+    return function is current_request.record_commit_elsewhere and savepoint_ids.issubset(connection.savepoint_ids)

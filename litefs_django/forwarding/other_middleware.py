@@ -23,9 +23,11 @@ GetResponse = Callable[[HttpRequest], Any]
 
 def convert_forward_requests() -> None:
     """Let Django convert ForwardRequest to a response, like other exceptions. `flow.py` discards that response."""
-    base.convert_exception_to_response = lambda get_response: convert_exception_to_response(  # type: ignore[attr-defined]
-        _convert(get_response)
-    )
+
+    def convert_all_exceptions(get_response: GetResponse) -> GetResponse:
+        return convert_exception_to_response(_convert(get_response))
+
+    base.convert_exception_to_response = convert_all_exceptions  # type: ignore[attr-defined]
 
 
 def is_forward_request(error: BaseException) -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import sqlite3
 import time
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -28,9 +28,9 @@ from litefs_django.exceptions import NotPrimaryError
 from litefs_django.forwarding import cache_changes, error_pages, read_or_write, read_your_writes
 from litefs_django.forwarding.blocking_steps import ReadMount, Sleep, Steps
 from litefs_django.forwarding.error_pages import Abort
-from litefs_django.forwarding.flow import run_view
 from litefs_django.forwarding.flow_runner import StepMiddleware
 from litefs_django.forwarding.original_request import keep_original
+from litefs_django.forwarding.view_attempt import run_view
 from litefs_django.forwarding.waiting import Wait
 from litefs_django.monitoring.endpoints import find_endpoint
 
@@ -51,15 +51,17 @@ class ReadOnlyMiddleware(StepMiddleware):
         super().process_exception(request, exception)
 
     def steps(self, request: HttpRequest) -> Steps[HttpResponseBase]:
-        if (check := request.path_info.rstrip("/")) in ("/litefs/serving", "/litefs/readiness"):
-            # Visitors can come here, but a machine whose own server runs should get their requests.
-            is_serving = check == "/litefs/serving"
-            answer = JsonResponse({"serving": True} if is_serving else {"reason": "This node waits for a migration."})
-            answer.status_code, answer._has_been_logged = 200 if is_serving else 503, True  # type: ignore[attr-defined]
-            add_never_cache_headers(answer)
-            return answer
+        # Visitors can come here, but a machine whose own server runs should get their requests.
+        path = request.path_info.rstrip("/")
+        if path == "/litefs/serving":
+            return _health_response({"serving": True}, status=200)
+        if path == "/litefs/readiness":
+            return _health_response({"reason": "This node waits for a migration."}, status=503)
         # The other health checks must not hide that the site's server is missing.
-        if find_endpoint(request) or _is_write(request) or not (yield from _has_own_writes(request)):
+        if find_endpoint(request) or _is_write(request):
+            return _must_wait(request)
+        has_own_writes = yield from _has_own_writes(request)
+        if not has_own_writes:
             return _must_wait(request)
         try:
             response, state = yield from run_view(
@@ -73,6 +75,14 @@ class ReadOnlyMiddleware(StepMiddleware):
         return error_pages.PARTLY_SAVED.response(request) if state.has_written else _must_wait(request)
 
 
+def _health_response(content: dict[str, object], status: int) -> HttpResponseBase:
+    response = JsonResponse(content, status=status)
+    # Django would log each 503 as an error.
+    response._has_been_logged = True  # type: ignore[attr-defined]
+    add_never_cache_headers(response)
+    return response
+
+
 def _is_write(request: HttpRequest) -> bool:
     return (
         keep_original(request).hop is not None
@@ -84,16 +94,22 @@ def _is_write(request: HttpRequest) -> bool:
 
 def _must_wait(request: HttpRequest) -> HttpResponseBase:
     response = error_pages.NOT_AVAILABLE.response(request)
-    response[MUST_WAIT], response._has_been_logged = "yes", True  # type: ignore[attr-defined]
+    response[MUST_WAIT] = "yes"
+    # Django would log an error, but the request runs again.
+    response._has_been_logged = True  # type: ignore[attr-defined]
     return response
 
 
 def _has_own_writes(request: HttpRequest) -> Steps[bool]:
     """Return False if the client has written something that the databases here lack."""
-    settings, written = conf.get_settings(), read_your_writes.read_positions(request)
+    settings = conf.get_settings()
+    written = read_your_writes.read_positions(request)
     deadline = time.monotonic() + settings.read_your_writes_timeout
     for alias in written.keys() & {database.alias for database in settings.databases}:
-        while (yield ReadMount(lambda: _txid(alias))) < written[alias]:  # noqa: B023
+        while True:
+            txid = yield ReadMount(partial(_txid, alias))
+            if txid >= written[alias]:
+                break
             if time.monotonic() >= deadline:
                 return False
             yield Sleep(10 * node.PAUSE)
@@ -112,12 +128,13 @@ def _position_of(copy: Path) -> Position:
 
 
 def _guard(connection: Any, **kwargs: Any) -> None:
-    """Run after the site's own receivers of connection_created."""
+    """Make a connection refuse writes. This runs after the site's own receivers of connection_created."""
     if connection.settings_dict.get("LITEFS_COPY"):
         # A write to the copy would be lost. With this PRAGMA, BEGIN IMMEDIATE fails, too.
         connection.connection.execute("PRAGMA query_only = ON")
         connection.transaction_mode = None
-    connection.only_reads, connection.litefs_prepared = True, connection.connection
+    connection.only_reads = True
+    connection.litefs_prepared = connection.connection
     write_detection.find_writing_functions(connection)
     if _refuse_write not in connection.execute_wrappers:
         connection.execute_wrappers.insert(0, _refuse_write)
@@ -125,7 +142,9 @@ def _guard(connection: Any, **kwargs: Any) -> None:
 
 def _refuse_write(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
     connection = context["connection"]
-    setup = getattr(connection.connection, "setup", None)  # a connection on LiteFS is used again
+    # The statements that set up a new connection must pass. A connection on LiteFS is used again, so it has its own
+    # record of that.
+    setup = getattr(connection.connection, "setup", None)
     is_prepared = setup.is_complete if setup else connection.connection is connection.litefs_prepared
     if not is_prepared or not write_detection.may_write(connection, sql):
         return execute(sql, params, many, context)

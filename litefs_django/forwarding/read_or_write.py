@@ -16,7 +16,10 @@ from litefs_django import conf
 from litefs_django.forwarding import graphql_queries, login_callbacks
 
 SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
-WRITES, READS = "litefs_writes", "litefs_reads"
+
+# The marks: attributes that @writes and @reads set on a view.
+WRITES = "litefs_writes"
+READS = "litefs_reads"
 
 # Marks that any view has. The middleware resolves URLs only if there are some.
 _in_use: set[str] = set()
@@ -36,14 +39,16 @@ def is_write(request: HttpRequest, patterns: tuple[str, ...]) -> bool:
     # Importing the views sets their marks.
     _ = get_resolver().url_patterns
     if request.method not in SAFE_METHODS:
-        return not _has(request, READS) and not _is_graphql_query(request)
-    if (patterns and _compile(patterns).fullmatch(request.path_info)) or _has(request, WRITES):
+        return not _has_mark(request, READS) and not _is_graphql_query(request)
+    if patterns and _compile(patterns).fullmatch(request.path_info):
         return True
-    return login_callbacks.is_callback(request) and not _has(request, READS)
+    if _has_mark(request, WRITES):
+        return True
+    return login_callbacks.is_callback(request) and not _has_mark(request, READS)
 
 
 def may_be_callback(request: HttpRequest) -> bool:
-    return login_callbacks.may_be_callback(request) and not _has(request, READS)
+    return login_callbacks.may_be_callback(request) and not _has_mark(request, READS)
 
 
 def find_view(request: HttpRequest) -> ResolverMatch | None:
@@ -58,7 +63,12 @@ def find_view(request: HttpRequest) -> ResolverMatch | None:
 
 @lru_cache(maxsize=1)
 def _compile(patterns: tuple[str, ...]) -> re.Pattern[str]:
-    return re.compile("|".join(".*".join(map(re.escape, pattern.split("*"))) for pattern in patterns), re.DOTALL)
+    """Return one expression for all patterns, in which "*" stands for any text."""
+    expressions = []
+    for pattern in patterns:
+        literals = [re.escape(literal) for literal in pattern.split("*")]
+        expressions.append(".*".join(literals))
+    return re.compile("|".join(expressions), re.DOTALL)
 
 
 def saves_session(request: HttpRequest) -> bool:
@@ -69,16 +79,22 @@ def saves_session(request: HttpRequest) -> bool:
 
 
 def _is_graphql_query(request: HttpRequest) -> bool:
-    if not graphql_queries.is_query(request) or _has(request, WRITES):
+    if not graphql_queries.is_query(request) or _has_mark(request, WRITES):
         return False
-    views = _with_classes(match.func) if (match := find_view(request)) else []
+    match = find_view(request)
+    if match is None:
+        return False
+    views = _with_classes(match.func)
     return any(isinstance(each, type) and graphql_queries.is_graphql_view(each) for each in views)
 
 
-def _has(request: HttpRequest, mark: str) -> bool:
-    return mark in _in_use and (match := find_view(request)) is not None and is_marked(match.func, mark)
+def _has_mark(request: HttpRequest, mark: str) -> bool:
+    if mark not in _in_use:
+        return False
+    match = find_view(request)
+    return match is not None and is_marked(match.func, mark)
 
 
 def _with_classes(view: object) -> list[object]:
-    # Attributes of Django's class-based views and of REST framework's.
-    return [view, *(getattr(view, name, None) for name in ("view_class", "cls"))]
+    """Return the view and its class, which Django stores in `view_class`, and REST framework in `cls`."""
+    return [view, getattr(view, "view_class", None), getattr(view, "cls", None)]

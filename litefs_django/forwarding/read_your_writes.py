@@ -30,7 +30,7 @@ META_KEY = "HTTP_LITEFS_POSITION"
 MAX_AGE = 300
 
 _SALT = "litefs_django.forwarding.read_your_writes"
-# Key for node.history(). A version without it ignores it, since no database has this alias.
+# Key for node.history(). 955c9b4 ignores it, since no database has this alias.
 _HISTORY = ""
 # Keys in request.META, such as HTTP_AUTHORIZATION, HTTP_X_API_KEY and allauth's HTTP_X_SESSION_TOKEN.
 _CREDENTIALS = re.compile(r"HTTP_(?!X_(?:CSRF|XSRF)).*(?:AUTH|TOKEN|KEY|JWT|SESSION|SECRET)")
@@ -52,7 +52,8 @@ class PositionCookie:
 
     def catch_up(self) -> Steps[bool]:
         """Wait until this node has what the browser wrote. Return False after READ_YOUR_WRITES_TIMEOUT."""
-        if not (yield from self._is_behind()):
+        is_behind = yield from self._is_behind()
+        if not is_behind:
             return True
         began = time.monotonic()
         try:
@@ -80,13 +81,15 @@ class PositionCookie:
 
     def _wait(self, deadline: float) -> Steps[bool]:
         while True:
-            if (yield ReadMount(node.is_primary)):
+            is_primary = yield ReadMount(node.is_primary)
+            if is_primary:
                 self._is_stale = True
                 return True
             if time.monotonic() >= deadline:
                 return False
             yield Sleep(node.PAUSE)
-            if not (yield from self._is_behind()):
+            is_behind = yield from self._is_behind()
+            if not is_behind:
                 return True
 
     def update(self, response: HttpResponseBase, written: Collection[str], commits: Mapping[str, Any]) -> Steps[None]:
@@ -96,7 +99,9 @@ class PositionCookie:
         positions = {}
         deadline = time.monotonic() + self._settings.read_your_writes_timeout
         for alias, txid in {**self._positions, **dict.fromkeys(written, 0)}.items():
-            current = (yield ReadMount(commits[alias].find_newest_txid)) if alias in commits else None
+            current = None
+            if alias in commits:
+                current = yield ReadMount(commits[alias].find_newest_txid)
             if current is None:
                 current = yield from self._current_txid(alias)
             while current == 0 and alias in written and time.monotonic() < deadline:
@@ -104,11 +109,15 @@ class PositionCookie:
                 yield Sleep(node.PAUSE)
                 current = yield from self._current_txid(alias)
             if current is not None:
+                # A database that this request has not written keeps its position, unless that is stale.
                 positions[alias] = current if alias in written else min(current, txid)
         if history := node.history():
             positions[_HISTORY] = history
+        self._set_on(response, signing.dumps(positions, salt=_SALT))
+
+    def _set_on(self, response: HttpResponseBase, value: str) -> None:
         same_site = django_settings.SESSION_COOKIE_SAMESITE
-        response[HEADER] = value = signing.dumps(positions, salt=_SALT)
+        response[HEADER] = value
         response.set_cookie(
             NAME,
             value,
@@ -154,9 +163,11 @@ def _is_known(alias: str, txid: int, timeline: object) -> bool:
 
 def read_positions(request: HttpRequest) -> dict[str, int]:
     """Return the TXID of each alias, from the cookie or the header: a client may have both, of different ages."""
-    cookie = _parse(request.COOKIES.get(NAME))
-    header = _parse(request.META.get(META_KEY))
-    return cookie | {alias: max(txid, cookie.get(alias, 0)) for alias, txid in header.items()} if header else cookie
+    positions = _parse(request.COOKIES.get(NAME))
+    in_header = _parse(request.META.get(META_KEY))
+    for alias, txid in in_header.items():
+        positions[alias] = max(txid, positions.get(alias, 0))
+    return positions
 
 
 def _parse(value: str | None) -> dict[str, int]:
@@ -167,4 +178,6 @@ def _parse(value: str | None) -> dict[str, int]:
         found = signing.loads(value, salt=_SALT, max_age=MAX_AGE)
     except (signing.BadSignature, ValueError):
         return {}
-    return {alias: txid for alias, txid in found.items() if isinstance(txid, int)} if isinstance(found, dict) else {}
+    if not isinstance(found, dict):
+        return {}
+    return {alias: txid for alias, txid in found.items() if isinstance(txid, int)}

@@ -6,7 +6,6 @@ import os
 import shutil
 import socket
 import time
-from contextlib import suppress
 from pathlib import Path
 
 from django.http import HttpResponse
@@ -79,12 +78,14 @@ def _verify(original: OriginalRequest, settings: LiteFSSettings) -> tuple[signin
     signer = signing.get_signer(settings.secrets)
     parts: signing.SignedParts | None = None
     try:
-        if original.envelope is None:  # from an older version
+        # 955c9b4 sends no envelope.
+        if original.envelope is None:
             parts = original.signed_parts()
         else:
             parts = unseal(signer, original.hop, original.envelope, original.received_parts())
         hop = signer.verify(original.hop, parts)
     except ChangedInTransit:
+        # The envelope's signature was valid, and it covers the hop.
         hop = signer.read(original.hop)
     except signing.SignatureError as error:
         raise _as_forged(error) from None
@@ -124,7 +125,10 @@ def refuse(
     """Return a response that tells the sender that nothing was done, so that it can send the request again."""
     assert original.hop is not None
     response = page.response(original.request)
-    response.status_code = DISK_FULL_STATUS if page is error_pages.DISK_FULL else status or page.status
+    if page is error_pages.DISK_FULL:
+        response.status_code = DISK_FULL_STATUS
+    elif status is not None:
+        response.status_code = status
     response[signing.REFUSAL] = signing.get_signer(settings.secrets).sign_refusal(original.hop)
     # Django would log an error, but the sender tries again.
     response._has_been_logged = True  # type: ignore[attr-defined]
@@ -155,7 +159,12 @@ def _create(path: str) -> None:
 
 
 def _remove_expired(directory: Path) -> None:
-    with suppress(FileNotFoundError):
-        for period in directory.iterdir():
-            if (int(period.name) + 1) * PERIOD_LENGTH < time.time():
-                shutil.rmtree(period, ignore_errors=True)
+    try:
+        periods = list(directory.iterdir())
+    except FileNotFoundError:
+        # This node has not recorded any request yet.
+        return
+    for period in periods:
+        end = (int(period.name) + 1) * PERIOD_LENGTH
+        if end < time.time():
+            shutil.rmtree(period, ignore_errors=True)

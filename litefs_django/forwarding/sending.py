@@ -73,7 +73,8 @@ class Forwarder:
             yield from self.receive_body()
         self.wait.start()
         while True:
-            primary = primary or (yield from self._find_primary())
+            if primary is None:
+                primary = yield from self._find_primary()
             if self.is_this_node(primary):
                 return None
             if primary is not None and not self.wait.should_skip(primary.name):
@@ -124,13 +125,15 @@ class Forwarder:
         timeout = self.settings.forwarding_timeout
         patience = self.settings.stop_timeout / 4
         # If all nodes stop, no primary will come, and the server would be killed with its waiting requests.
-        must_stop = timeout - self.wait.left > patience and NodeFile(self.settings.run_path).is_stopping()
+        waited = timeout - self.wait.left
+        must_stop = waited > patience and NodeFile(self.settings.run_path).is_stopping()
         if self.wait.left <= 0 or must_stop:
             reasons = "".join(f"; {reason}" for reason in self.wait.unreachable.values())
-            timeout = patience if must_stop else timeout
-            logger.warning("%s found no primary within %g s%s", describe(self.original.request), timeout, reasons)
+            limit = patience if must_stop else timeout
+            logger.warning("%s found no primary within %g s%s", describe(self.original.request), limit, reasons)
             raise Abort(self.error_page)
-        if not self.wait.join_queue():
+        may_wait = self.wait.join_queue()
+        if not may_wait:
             warn_rarely("%d requests are waiting for a primary, rejecting others", self.settings.max_waiting_requests)
             raise Abort(self.error_page)
         yield Sleep(self.wait.next_pause())
@@ -158,6 +161,7 @@ class Forwarder:
             )
             return None
         signer = signing.get_signer(self.settings.secrets)
+        # Only a signed refusal shows that nothing was done. A view or a proxy may send the same status.
         if response.refusal is None or not signer.is_refusal(response.refusal, hop):
             metrics.observe_duration(metrics.forwarded_requests, began, "answered")
             return response
@@ -189,11 +193,11 @@ class Forwarder:
             ),
             parts,
         )
-        length = (
-            [("Content-Length", str(body.length))]
-            if body.length or parts.method not in read_or_write.SAFE_METHODS
-            else []
-        )
+        headers = [("Host", parts.host), *parts.headers]
+        if body.length or parts.method not in read_or_write.SAFE_METHODS:
+            headers.append(("Content-Length", str(body.length)))
+        headers.append((signing.HOP, hop))
+        headers.extend(envelope.seal(signer, hop, parts, is_whole=primary.name in _changed_on_way))
         # After a failure, connect directly: the primary may be unable to reach its own URL.
         may_tunnel = (
             body.length <= MAX_TUNNELED and primary.name not in self.wait.unreachable and node.is_holder(primary.name)
@@ -203,13 +207,7 @@ class Forwarder:
             url=primary.url.rstrip("/"),
             method=parts.method,
             target=parts.target,
-            headers=[
-                ("Host", parts.host),
-                *parts.headers,
-                *length,
-                (signing.HOP, hop),
-                *envelope.seal(signer, hop, parts, is_whole=primary.name in _changed_on_way),
-            ],
+            headers=headers,
             body=body,
             identity=identity,
             tunnel=find_tunnel(self.settings.run_path, primary.name) if may_tunnel else None,
@@ -223,6 +221,7 @@ class Forwarder:
         )
 
     def _extension(self, url: str, identity: Identity | None) -> Extension | None:
+        """Return what extends the default timeout for a slow view. A timeout that the project has set is exact."""
         if self.settings.is_forwarding_timeout_set:
             return None
         return Extension(url, identity, self.settings.forwarding_timeout, self._began)
@@ -235,6 +234,7 @@ class Forwarder:
         if not is_late:
             self.wait.exclude_time_since(began)
         elif time.monotonic() - began < signing.WINDOW:
+            # The signature cannot have expired in so short a time.
             logger.warning(
                 "Cannot forward requests to %r: its clock and the clock of %r differ by more than %g s",
                 primary.name,

@@ -45,7 +45,7 @@ class SignedParts:
     """The parts of a request that its signature covers. `target` is the path with the query string, still quoted.
 
     `headers` contains each name once, in lower case and sorted. `variables` are other values of the application server,
-    by their names in WSGI. Only the envelope protects them. Older versions do not send them.
+    by their names in WSGI. Only the envelope protects them. 955c9b4 does not send them.
     """
 
     method: str
@@ -87,7 +87,8 @@ class Signer:
     def sign(self, hop: Hop, parts: SignedParts) -> str:
         """Return the value of HOP."""
         claims = json.dumps([getattr(hop, name) for name in Hop.__slots__]).encode()
-        return f"{_encode(claims)}.{_encode(_mac(self._hop_keys[0], claims, parts))}"
+        mac = _mac(self._hop_keys[0], claims, parts)
+        return f"{_encode(claims)}.{_encode(mac)}"
 
     def verify(self, value: str, parts: SignedParts) -> Hop:
         """Return the hop that a value of HOP contains. Raise SignatureError.
@@ -113,14 +114,17 @@ class Signer:
     def is_refusal(self, refusal: str, hop: str) -> bool:
         """Return True if the value of REFUSAL is valid for the request with this value of HOP."""
         given = refusal.encode(errors="surrogatepass")
-        return any(
-            hmac.compare_digest(given, _encode(_mac_of(key, hop.encode())).encode()) for key in self._refusal_keys
-        )
+        for key in self._refusal_keys:
+            expected = _encode(_mac_of(key, hop.encode()))
+            if hmac.compare_digest(given, expected.encode()):
+                return True
+        return False
 
     def encrypt(self, data: bytes, hop: str) -> str:
         """Encrypt and sign data that is sent with this value of HOP, which is never used again."""
         encrypted = _xor(data, self._data_keys[0], hop)
-        return f"{_encode(encrypted)}.{_encode(_data_mac(self._data_keys[0], encrypted, hop))}"
+        mac = _data_mac(self._data_keys[0], encrypted, hop)
+        return f"{_encode(encrypted)}.{_encode(mac)}"
 
     def decrypt(self, value: str, hop: str) -> bytes:
         """Reverse encrypt(). Raise SignatureError."""
@@ -184,7 +188,8 @@ def _encode(data: bytes) -> str:
 
 def _decode(text: str) -> bytes:
     """Reverse _encode(). Raise ValueError if `text` is not exactly what _encode() returns."""
-    data = urlsafe_b64decode(text.encode("ascii") + b"=" * (-len(text) % 4))
+    padding = b"=" * (-len(text) % 4)
+    data = urlsafe_b64decode(text.encode("ascii") + padding)
     if _encode(data) != text:
         raise ValueError(text)
     return data

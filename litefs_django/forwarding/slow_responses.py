@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import threading
 import time
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from http.client import HTTPException
@@ -42,10 +41,13 @@ class _Probe:
 
     def _ask(self, identity: Identity | None, timeout: float) -> None:
         try:
-            with suppress(OSError, HTTPException), health_check(self._url, "liveness", timeout, identity) as response:
+            with health_check(self._url, "liveness", timeout, identity) as response:
                 # A server that calls itself unhealthy still finishes its requests.
                 if response.status not in _PROXY_ERRORS:
                     self.answered_at = time.monotonic()
+        except (OSError, HTTPException):
+            # Without an answer, the timeouts are not extended.
+            pass
         finally:
             self._running.release()
 

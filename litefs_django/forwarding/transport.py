@@ -95,7 +95,8 @@ class PrimaryResponse(StreamingHttpResponse):
     def items(self) -> list[tuple[str, str]]:
         """Return the headers to send, in the order and number in which they were received."""
         names = {name.lower() for name, _ in self.received}
-        return [*self.received, *((name, value) for name, value in super().items() if name.lower() not in names)]
+        added_here = [(name, value) for name, value in super().items() if name.lower() not in names]
+        return self.received + added_here
 
 
 def close_resources(response: HttpResponseBase) -> None:

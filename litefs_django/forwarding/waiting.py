@@ -37,7 +37,9 @@ class Wait:
         self._next_pause = FIRST_PAUSE
 
     def start(self) -> None:
-        self._deadline = self._deadline or time.monotonic() + self._timeout
+        """Start the timeout, unless an earlier attempt has started it."""
+        if self._deadline is None:
+            self._deadline = time.monotonic() + self._timeout
 
     @property
     def left(self) -> float:
@@ -51,7 +53,8 @@ class Wait:
 
     def next_pause(self) -> float:
         """Return the seconds to sleep before the next attempt."""
-        pause, self._next_pause = self._next_pause, min(self._next_pause * PAUSE_GROWTH, MAX_PAUSE)
+        pause = self._next_pause
+        self._next_pause = min(pause * PAUSE_GROWTH, MAX_PAUSE)
         return max(0.0, min(pause, self.left))
 
     def join_queue(self) -> bool:
@@ -61,8 +64,11 @@ class Wait:
         now = time.monotonic()
         waited = self._timeout - self.left
         with _lock:
-            latest = min(_waiting.setdefault(self, now - waited), now - GRACE)
-            return sum(since < latest for since in _waiting.values()) < self._limit
+            began = _waiting.setdefault(self, now - waited)
+            # Only requests before this one count, so that the oldest ones keep waiting.
+            latest = min(began, now - GRACE)
+            ahead = [since for since in _waiting.values() if since < latest]
+        return len(ahead) < self._limit
 
     def should_skip(self, node: str) -> bool:
         """Return True if the node is unreachable for a waiting request, and this request does not wait yet."""
@@ -86,5 +92,6 @@ class OldPrimaryTimeout:
         if not self._has_successor():
             self._since = None
             return False
-        self._since = self._since or time.monotonic()
+        if self._since is None:
+            self._since = time.monotonic()
         return time.monotonic() >= self._since + OLD_PRIMARY_TIMEOUT

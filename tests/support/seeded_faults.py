@@ -76,8 +76,8 @@ FAULTS = [
     ),
     Fault(
         "a response does not wait for what it has read",
-        "while reads.must_wait and not",
-        "while False and not",
+        "while reads.must_wait:\n                are_received = yield",
+        "while False:\n                are_received = yield",
         "unconfirmed_reads",
     ),
     Fault("a guessed TXID needs no proof", "if _matches.get(file.path) == match:", "if True:", "guessed_txids"),

@@ -186,7 +186,7 @@ def test_litefs_stops_after_the_commit(groups: Groups, monkeypatch: pytest.Monke
     before_first_call(monkeypatch, Confirmation, "confirm", groups.supervisor.kill)
     errors = groups.run(*(in_request(states, create(name)) for name in "aab"))
     assert errors == [CommitOutcomeUnknown, ForwardRequest, CommitOutcomeUnknown]
-    assert [bool(each.unknown) for each in states] == [True, False, True]
+    assert [bool(each.unknown_commit_error) for each in states] == [True, False, True]
 
 
 def test_each_caller_waits_for_the_standby(groups: Groups, monkeypatch: pytest.MonkeyPatch) -> None:
