@@ -61,7 +61,7 @@ def make_wheel(directory: Path, name: str, version: str, *requirements: str) -> 
     ("text", "untested"),
     [
         ("uvicorn\nneeds-any", []),
-        ("needs-later", ["gunicorn"]),
+        ("uvicorn\nneeds-later", ["gunicorn"]),
         exhaustive("uvicorn-worker==99", ["uvicorn_worker"]),
         exhaustive("./gunicorn-99-py3-none-any.whl", ["gunicorn"]),
         exhaustive("-c limits.txt", ["uvicorn"]),
@@ -91,3 +91,23 @@ def test_install(tmp_path: Path, text: str, untested: list[str]) -> None:
     for name in SERVERS:
         version = "99" if name in untested else metadata.version(name)
         assert f"{name}-{version}" in installed
+
+
+def test_the_pip_of_debian_12_names_no_constraint_for_an_extra(tmp_path: Path) -> None:
+    """Its message for a package that requires uvicorn[standard]>=99, if a limit excludes that version."""
+    pip = """#!/bin/sh
+        for last; do :; done
+        if grep -qs '^uvicorn<' "$last"; then
+            echo 'ERROR: No matching distribution found for uvicorn[standard]>=99' >&2
+            exit 1
+        fi"""
+    venv = write(tmp_path / "venv", {"bin/pip": pip, "bin/python": "#!/bin/sh"})
+    for program in (venv / "bin").iterdir():
+        program.chmod(0o755)
+    template = '{% extends "install" %}{% block python %}true{% endblock %}'
+    site = write(tmp_path / "site", {"requirements.txt": "needs-later", "litefs_deploy/install": template})
+    values = {"requirements": find_requirements(site), "servers": "gunicorn", "wheel": "own.whl"}
+    write(tmp_path, {"install": render(site, "install", values)})
+    subprocess.run(["sh", tmp_path / "install", venv], check=True)
+    limits = (venv / "server-limits.txt").read_text().split()
+    assert [Requirement(limit).name for limit in limits] == ["gunicorn", "uvicorn-worker"]
