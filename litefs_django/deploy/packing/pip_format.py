@@ -44,13 +44,14 @@ _DECLARED_ENCODING = re.compile(rb"#.*?coding[:=]\s*([-\w.]+)")
 def read_text(path: Path) -> str:
     """Return the text of a user's file, with Unix line ends. Raise DeployError."""
     try:
-        return path.read_text(_find_encoding(path.read_bytes()))
+        return path.read_text(_find_encoding(path))
     except (OSError, UnicodeError, LookupError) as error:
         raise DeployError(f"{path} cannot be read: {getattr(error, 'strerror', error)}.") from error
 
 
-def _find_encoding(data: bytes) -> str:
+def _find_encoding(path: Path) -> str:
     """Follow pip, but never guess from the locale. "pip freeze" in PowerShell writes UTF-16."""
+    data = path.read_bytes()
     # UTF-32 comes first, because its mark can begin with that of UTF-16.
     if data.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
         return "utf-32"
@@ -58,6 +59,9 @@ def _find_encoding(data: bytes) -> str:
         return "utf-16"
     if data.startswith(codecs.BOM_UTF8):
         return "utf-8-sig"
+    if path.suffix in (".cfg", ".lock", ".toml") or path.name == "Pipfile":
+        # These formats cannot declare an encoding, so "# Video encoding: ffmpeg" is only a comment.
+        return "utf-8"
     for line in data.splitlines()[:2]:
         if declared := _DECLARED_ENCODING.match(line):
             return declared[1].decode()

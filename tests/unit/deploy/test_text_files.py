@@ -53,6 +53,12 @@ def test_a_declared_encoding(tmp_path: Path) -> None:
     assert find_requirements(tmp_path).lines == ["a"]
 
 
+@pytest.mark.parametrize("name", ["pyproject.toml", "setup.cfg"])
+def test_formats_without_a_declared_encoding(tmp_path: Path, name: str) -> None:
+    (tmp_path / name).write_text(f"# Geocoding: see the README\n{FILES[name]}", "utf-8")
+    assert find_requirements(tmp_path).lines == ["a==1", "b"]
+
+
 @pytest.mark.parametrize("data", [b"# coding: unknown\na", b"# caf\xe9\na", "# why\na".encode("utf-16-le")])
 def test_an_unknown_encoding(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "requirements.txt").write_bytes(data)
