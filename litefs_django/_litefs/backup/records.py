@@ -60,7 +60,7 @@ class Mark:
     - `history`, `start`, `end`, `takeovers`: the history that it writes; only the takeovers of the last minutes
     - `nodes`: the id of each LiteFS process that it has seen in its cluster, by node; None if it cannot ask them
     - `place`: identifies its DATA_PATH until the machine restarts
-    - `site`: the databases in its settings, which tell two sites with one URL apart; None before format version 4
+    - `site`: the databases in its settings, which tell two sites with one URL apart; None for 5aab46b and older
     - `written_at`: Unix time; None once the process has ended, when nobody needs to wait for it
     - `uploading_at`, `unfinished_at`: Unix times of a running upload in parts, and of the last one that was cut off
     """

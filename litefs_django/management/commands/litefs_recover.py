@@ -85,10 +85,9 @@ class Command(LiteFSCommand):
                 return why_absent(self._open(file), self._moment, self._settings.backup_keep)
 
         added = [file for file in find_added(self._url, configured) if not self._is_done(file)]
-        if added:
-            self.log(f"The primary first restores the databases that are not in DATABASES ({len(added)}).")
         if not added:
             return {}
+        self.log(f"The primary first restores the databases that are not in DATABASES ({len(added)}).")
         for file in configured:
             if self._prepare(file):
                 plan(self._open(file), self._moment)
