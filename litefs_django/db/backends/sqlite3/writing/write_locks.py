@@ -13,6 +13,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 from weakref import WeakSet, ref
@@ -112,9 +113,8 @@ class WriteLocks:
             self._waited = seconds
             return work(*args)
 
-        def reset() -> None:
-            self._waited = 0.0
-
+        # This runs in C. A signal's exception could interrupt a Python function, and shorten all later timeouts.
+        reset = partial(setattr, self, "_waited", 0.0)
         return run_with_cleanup(reset, run)
 
     def release_writer_lock(self) -> None:
