@@ -86,7 +86,10 @@ def handle(request: HttpRequest, *, holds_thread: bool) -> Steps[HttpResponseBas
 
 
 class _Flow:
-    """One request, through all attempts to run its view."""
+    """One request, through all attempts to run its view.
+
+    The methods that forward return None if they have no response. The view then runs on this node.
+    """
 
     # Names the client's last write, so that no node shows it older data. `respond` sets this.
     cookie: PositionCookie
@@ -152,8 +155,8 @@ class _Flow:
             # This node has become the primary while the request waited.
             self.request = self.original.copy()
 
-        # The primary has nothing to wait for. This only finds a cookie that is ahead of it, as after a restore, so that
-        # the response corrects that cookie.
+        # On the primary, this call does not wait. It notices a cookie that names a write which no longer exists, as
+        # after a restore. The response then corrects that cookie.
         yield from self.cookie.catch_up()
         return (yield from self._run_here())
 
@@ -167,10 +170,10 @@ class _Flow:
             writing_view is not None or self.original.is_long_read or read_or_write.may_be_callback(self.request)
         )
 
-        # Wait a moment for the client's last write: the one in its cookie and, because API clients keep no cookies, any
-        # that this node has received but not applied yet.
+        # Wait a moment for the client's last write, which its cookie names.
         has_clients_writes = yield from self.cookie.catch_up()
         if has_clients_writes:
+            # API clients keep no cookies, so they wait for all that this node has received but not applied yet.
             has_clients_writes = yield from self.cookie.apply_received()
 
         if not has_clients_writes:

@@ -22,7 +22,7 @@ GetResponse = Callable[[HttpRequest], Any]
 
 
 def convert_forward_requests() -> None:
-    """Let Django convert ForwardRequest to a response, like other exceptions. `flow.py` discards that response."""
+    """Let Django convert ForwardRequest to a response, like other exceptions. `run_view` discards that response."""
 
     def convert_all_exceptions(get_response: GetResponse) -> GetResponse:
         return convert_exception_to_response(_convert(get_response))

@@ -1,7 +1,9 @@
 """Decides which request of a gunicorn worker runs next, and which one is refused with a 503.
 
 A crowd on one page, or a view that hangs, must not take the other pages down. So each view has its own `Queue`, and the
-views take turns. A `Ticket` stands for one request. The worker moves it through these states with the `Gate`:
+views take turns. Within a queue, the URL paths take turns, because one view may serve a whole site.
+
+A `Ticket` stands for one request. The worker moves it through these states with the `Gate`:
 
     open()      open       The worker receives the body.
     enqueue()   waiting    The gate then either starts the request, or refuses it.
@@ -11,15 +13,15 @@ views take turns. A `Ticket` stands for one request. The worker moves it through
 
 A running request counts against two limits, which `Capacity` applies:
 
-- It is *active* unless a measurement shows that it uses almost no CPU time. This limits the work and the memory, but
-  lets other requests start beside one that waits for another service.
-- It has a *place* until its response begins, unless its view is async. This limits the threads that wait in the site.
+- It is *active* unless a measurement shows that it is *idle*: it uses almost no CPU time, as during a call to another
+  service. This limits the work and the memory, but lets other requests start beside an idle one.
+- It has a *place* until its response begins, unless its view is async. This limits the number of idle threads.
 
 A view that has had a queue for BURST seconds is *overloaded*. Its requests are then refused after PATIENCE seconds.
 A *held* request (`Ticket.held_until`) has already waited for a deploy or a restart, and has a later deadline.
 Health checks and metrics have the view PROBE. They never wait, because a busy node must not look dead.
 
-Each rule comes from a benchmark. DESIGN.md, "Admission", has the figures with and without it.
+Most rules come from a benchmark. DESIGN.md, "Admission", has the figures with and without each of those.
 """
 
 from __future__ import annotations
@@ -45,11 +47,11 @@ _CALM = 10.0  # seconds without a refusal, after which an empty queue ends the o
 # This many active requests of a view count as a queue. Under ASGI, far more can start before the first one waits.
 _MANY_ACTIVE = 16
 # A long computation is a request that is still active after its first measurement, and has not begun its response.
-# A view with this many starts no further request.
+# While a view has this many of them, none of its waiting requests starts.
 _MAX_LONG_COMPUTATIONS = 16
 
 # The load of a request is the share of a processor that its thread uses. Threads share the GIL, so even a busy one may
-# get little. A request only waits if it uses less than this part of an equal share.
+# get little. A request is idle if its load is below this number, divided by the number of threads.
 _IDLE_LOAD = 0.1
 _PERIOD = 1.0  # seconds for one measurement of a request's load
 _REVIEWS_PER_PERIOD = 10
@@ -81,7 +83,7 @@ class Gate:
         self._max_transfers = max_transfers
         self._has_backlog = has_backlog
 
-        # The lock protects this group. Never call `Ticket.decide` with it, because that may call `close`.
+        # Change this group only with the lock. Never call `Ticket.decide` with it, because that may call `close`.
         self._lock = threading.Lock()
         self._queues: defaultdict[View, Queue] = defaultdict(Queue)
         # An ordered set of the queues with waiting requests. The first one has the next turn.
@@ -392,7 +394,7 @@ def _update_averages(queue: Queue, ticket: Ticket, now: float) -> None:
     if ticket.is_timed:
         queue.cost += _AVERAGE_WEIGHT * (ticket.cpu_time() - queue.cost)
     # In a crowd, requests mostly wait for each other. If that raised `duration`, `_has_enough_work` would let the crowd
-    # grow further. That rule itself allows _MANY_ACTIVE + 1 requests, so these still count.
+    # grow further. That function can keep a view at _MANY_ACTIVE + 1 requests, so this number is no crowd yet.
     if queue.active > _MANY_ACTIVE + 1:
         queue.last_crowded = now
     if ticket.began > queue.last_crowded:
@@ -411,7 +413,8 @@ def _has_enough_work(queue: Queue) -> bool:
     # takes 100 ms and computes for 5 ms of them needs 20 requests at once.
     if queue.active > _MANY_ACTIVE and _is_long(queue) and cpu_seconds > queue.duration:
         return True
-    # A request that waits is active for two periods at most. So that much work is enough, however long the page takes.
+    # After two periods, an idle request stops being active and makes room. So the processors need work only for that
+    # long, even if the page takes longer.
     return queue.active >= _PROCESSORS and cpu_seconds > 2 * _PERIOD
 
 

@@ -8,10 +8,11 @@ Terms:
 
 - The *leader* is the node that orders Raft's commands. It need not be the primary. Each *campaign* for that role starts
   a new *term*.
-- A *member* is a node in NODES that may vote. A *peer* is another node that is connected now.
+- A *member* is a node that may vote. Adding a node to NODES does not make it one; `litefs_members` does.
+- A *peer* is another node that is connected now.
 - A *hello* is a message with a node's settings and state. Each node sends one to its peers four times a second.
 - A *step* processes the messages, commands and timers that are due. Only one step runs at a time.
-- The *Raft file* has all that survives a restart: term, vote, member list and LiteFS's cluster id. The log and the
+- The *Raft file* keeps the term, the vote, the member list and LiteFS's cluster id through a restart. The log and the
   state are only in memory.
 
 A node goes through these states:
@@ -186,7 +187,8 @@ class LocalMember:
     def in_sync(self) -> InSync:
         """The newest known record of the nodes that have the data to become the primary.
 
-        Trust it only if there are no `reports.missing_members`. It cannot change while no node holds the lease.
+        Trust it only if there are no `reports.missing_members`. While no node holds the lease, only
+        `litefs_promote --accept-data-loss` can change it.
         """
         return self.reports.newest_record
 
@@ -277,8 +279,8 @@ class LocalMember:
     def _step(self) -> float:
         """Process messages, commands and timers. Return the seconds until the next step is due."""
         self._raft.transport.process_messages()
-        # The nodes of a new cluster vote once all have reported that they have never voted. The tick may let this
-        # node vote, so its hello must leave first.
+        # In a new cluster, each node waits until all others have sent a hello with has_vote_record=False. So send that
+        # hello before `tick`, which runs PySyncObj and may set has_vote_record.
         self._raft.transport.send_due_hello()
         self._propose_due_commands()
         self._raft.tick()

@@ -8,7 +8,7 @@ from litefs_django._litefs.raft.rules.timing import RETRY
 
 
 class Throttle:
-    """Allows one attempt per `interval` seconds. Each message causes a step, which is too often for a retry."""
+    """Allows one attempt per `interval` seconds. Any message can cause a step, which is too often for a retry."""
 
     def __init__(self, interval: float = RETRY) -> None:
         self._interval = interval

@@ -123,7 +123,7 @@ class Supervisor:
         lease = config.lease or config.consul
         if lease is None:
             return None
-        # With shared locks, the end of a switchover would release those that the fence holds.
+        # If the fence used the switchover's CommitLocks, the end of a switchover would release the fence's locks.
         own_locks = CommitLocks(config.run_path, config.databases)
         fence = Fence(lease.ttl, own_locks, self._node_file, self._litefs).start()
         if config.consul:

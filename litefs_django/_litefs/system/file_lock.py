@@ -288,7 +288,7 @@ def _call_blocking(function: Callable[..., None], *args: int) -> None:
 def is_migrating(run_path: Path, databases: Iterable[str]) -> bool:
     """Return True while a litefs_migrate changes one of these databases on this node."""
     for database in databases:
-        with suppress(OSError):  # the file is missing until the first litefs_migrate
+        with suppress(OSError):  # the file may have been removed
             if find_holder(migration_lock_path(run_path, database)) is not None:
                 return True
     return False

@@ -13,9 +13,9 @@ Terms:
 - The *role* of a node is primary or replica. It can change at any time.
 - The *site* is the Django project that uses this backend.
 - To *confirm* a commit is to check that LiteFS has recorded it, and that this node is still the primary.
-- The *standby* is a replica that must have received a commit before the commit returns.
+- The *standby* is a replica that must have received a commit before the commit returns (SYNCHRONOUS_MODE).
 - The *supervisor* is the process of `manage.py litefs_run`, which starts and stops LiteFS.
-- The *watcher* is a thread of this process. It closes idle connections, and cancels reads that block replication.
+- The *watcher* is a thread of this process. It closes stale connections, and cancels reads that block replication.
 - A *group* is one commit for the autocommit statements of several threads. It runs on a connection of its own.
 - The *pool* keeps a connection that Django has closed, for the next request.
 - The *WAL index* is SQLite's -shm file. It tells readers which commits the write-ahead log (WAL) contains.
@@ -26,6 +26,7 @@ and `finally` do not guarantee that. Two functions replace them, which is why ma
 - `run_locked(lock, work, *args)` means `with lock: return work(*args)`.
 - `run_with_cleanup(cleanup, work, *args)` means `try: return work(*args)`, `finally: cleanup()`. It calls `cleanup`
   again after an exception.
+- `run_locked(lock, run_with_cleanup, cleanup, work, *args)` puts that `try` inside the `with`.
 
 DESIGN.md lists all failures. The tests are in tests/mount/backend/ and tests/cluster/test_interrupts.py.
 """
@@ -112,7 +113,7 @@ class GuardedConnection(sqlite3.Connection):
     - The *writer lock* (in `transaction.locks`) keeps other writers on this machine out until the transaction ends.
     - The *commit lock* (also there) keeps the supervisor from changing the role during a commit.
     - `reads.statement_lock` keeps other threads from closing the connection, or rolling it back, while SQLite runs a
-      statement. A plain read takes only this one of the four.
+      statement. A plain read waits only for this one of the four.
 
     `sqlite3.Cursor(self)` is a cursor without any checks, for the backend's own queries.
     """
@@ -480,7 +481,7 @@ class GuardedConnection(sqlite3.Connection):
             if target.is_writable and target.in_transaction:
                 # After a plain BEGIN, SQLite would copy and commit here, without the commit lock and the confirmation.
                 raise sqlite3.OperationalError("destination database is in use")
-            # No second check of this database follows: by then, the target has committed the copy.
+            # This read needs no second check: the copy commits only on the primary, which receives no replacement.
             target.run(StatementKind.WRITE, lambda: self._copy_without_shrinking(target, **kwargs))
         else:
             super().backup(target, **kwargs)
