@@ -260,7 +260,7 @@ def _ask(console: Console, history: History, way: _WayBack, intent: Intent, new:
         f"Migrations to unapply: {', '.join(way.names)}. Data in the tables and columns that they added will remain "
         f"only in a copy of the databases, in {intent.place_of_copy}."
     )
-    if not way.keeps_ids:
+    if not way.keeps_ids:  # 5fa90df5 and older
         console.note(f"Warning: release {way.source} has an earlier version of litefs_django. {MAY_BE_REUSED}")
     for warning in way.warnings:
         console.note(f"Warning: {warning}")
