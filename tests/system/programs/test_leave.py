@@ -138,6 +138,7 @@ CHECK_LINKS = """
 signed, public, deleted = Article.objects.get(pk=2).text.split('"')[1::2]
 unsigned = signed.partition("?")[0]
 assert get(signed) == get(signed + "?v=2") == INVOICE
+assert get(Review.objects.get().file.url) == INVOICE
 assert get(public) == b"small"
 assert get(deleted) == 404
 assert get(unsigned) == get(signed + "x") == 403
@@ -229,6 +230,9 @@ def move_to_sqlite(node: Node, project: Project) -> None:
     project.run(code_after(PAGE, "remove them from the database:"))
     project.append("site_settings.py", code_after(PAGE, "Use Django's own backends:"))
     project.append("site_urls.py", code_after(PAGE, "`urls.py` instead:"))
+    project.append("signed_storage.py", code_after(PAGE, "as `signed_storage.py`:"))
+    project.append("site_settings.py", code_after(PAGE, "the default storage:"))
+    project.append("site_settings.py", code_after(PAGE, "is not atomic:"))
     project.run(code_after(PAGE, "and their locks:"))
     project.append("site_settings.py", code_after(PAGE, "`NAME` on the nodes:"))
 
