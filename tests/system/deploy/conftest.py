@@ -8,10 +8,12 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+import django
 import psutil
 import pytest
 
 from litefs_django.deploy.packing.own_package import make_wheel
+from tests.support.machine import litefs
 from tests.support.requirements import require, require_program
 from tests.system.deploy import saved_site
 from tests.system.deploy.cache import built_today
@@ -131,7 +133,10 @@ def saved_disks(wheels: Path) -> Path:
 
     modules = ("conftest.py", "machines.py", "project.py", "saved_site.py")
     sources = [Path(__file__).with_name(name).read_text() for name in modules]
-    return built_today("site", (make_wheel(), wheels, sources), deploy_and_save) / "disks.tar"
+    # The disks hold only the differences from their images, so they do not fit a rebuilt image.
+    builds = [path.stat().st_mtime_ns for path in (litefs(), image(13), image_with_packages(13))]
+    inputs = (make_wheel(), wheels, sources, builds, sys.version, django.__version__)
+    return built_today("site", inputs, deploy_and_save) / "disks.tar"
 
 
 @pytest.fixture

@@ -38,7 +38,9 @@ T = TypeVar("T")
 Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 PATIENCE = 10.0  # seconds until a visitor gives up
-GAVE_UP, BROKEN = 0, -1  # in place of a status
+# In place of a status.
+GAVE_UP = 0
+BROKEN = -1
 
 _ERRORS = (OSError, asyncio.IncompleteReadError)
 
@@ -151,7 +153,9 @@ class Crowd(CleanedUp):
             began = time.monotonic()
             count = 0
             while time.monotonic() < began + seconds:
-                count += (await self._visit(number, path)).status == 200
+                visit = await self._visit(number, path)
+                if visit.status == 200:
+                    count += 1
             return count / (time.monotonic() - began)
 
         async def total() -> float:

@@ -148,10 +148,11 @@ def interrupt_first(project: Project) -> None:
     with project.start("litefs_deploy", *FIRST, "--copy-data") as process:
         assert process.stdout is not None
         output = ""
-        while not output.endswith("Migrating, and") and (character := process.stdout.read(1)):
+        while not output.endswith("Migrating, and"):
+            character = process.stdout.read(1)
+            assert character, output
             output += character
         process.kill()
-    assert output.endswith("Migrating, and"), output
 
 
 def lose_a_certificate(machines: Machines) -> None:
