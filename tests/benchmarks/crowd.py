@@ -7,6 +7,7 @@ Run it as root, after `tox run -e deploy --notest`: .tox/deploy/bin/python -m te
   multiples in STEPS. A page counts as served if it takes at most 10 s. `first 30 s` is the served share of the capacity
   at the beginning of the overload. The other shares and the times of a 503 leave out those 30 s. At the end, half the
   capacity arrives. The site has recovered when no later page takes 0.5 s longer than at the beginning.
+  The visitors share 4,000 connections. Waiting for a free one counts as part of a page's time.
 - `slow`: the median time of a small page beside 200 slow uploads and 200 slow downloads, and without them.
 """
 
@@ -28,7 +29,7 @@ from typing import Any
 
 from tests.released import unpack
 from tests.support.machine import wait_until
-from tests.system.deploy.crowd import PATIENCE, Crowd, Visit
+from tests.system.deploy.crowd import MAX_CONNECTIONS, PATIENCE, Crowd, Visit
 from tests.system.deploy.crowd_requests import FILL, PLACES, STORE, add_pages
 from tests.system.deploy.machines import Machines, debian_mirror, fill_with_wheels, image
 from tests.system.deploy.memory import GIGABYTE
@@ -98,6 +99,8 @@ def rising_crowd(machines: Machines, server: str, page: str) -> dict[str, Any]:
     # Visitors outlast the burst: they need the most memory then, and no new handshakes.
     with Crowd(machines, patience=BURST + PATIENCE) as crowd:
         capacity = crowd.capacity(1, path, {"waits": PLACES[server], "computes": 2, "reads": 8}[page])
+        if page == "reads":  # at its rates, the handshakes would take a whole core
+            crowd.open_connections(MAX_CONNECTIONS, 1)
         cpu_before = time.process_time()
         with ExitStack() as stack:
             for multiple, seconds in (*STEPS.items(), (0.5, AFTERWARDS)):

@@ -37,6 +37,8 @@ from tests.system.deploy.project import DOMAIN
 T = TypeVar("T")
 Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
+# More than a worker queues. Without a limit, handshakes delay this process, and each delay causes more handshakes.
+MAX_CONNECTIONS = 4000
 PATIENCE = 10.0  # seconds until a visitor gives up
 # In place of a status.
 GAVE_UP = 0
@@ -68,6 +70,7 @@ class Crowd(CleanedUp):
         self._machines = machines
         self._tls = ssl.create_default_context(cafile=machines.directory / "root.pem")
         self._idle: dict[int, list[Connection]] = defaultdict(list)
+        self._free_connections = asyncio.Semaphore(MAX_CONNECTIONS)
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._run_loop, daemon=True)
 
@@ -167,11 +170,11 @@ class Crowd(CleanedUp):
         visit = Visit(number, text)
         idle = self._idle[number]
         writer = None
-        while idle and (idle[-1][0].at_eof() or idle[-1][1].is_closing()):
-            idle.pop()[1].transport.abort()
         body = f"text={text}" if text else ""
         try:
-            async with asyncio.timeout(self._patience):
+            async with asyncio.timeout(self._patience), self._free_connections:
+                while idle and (idle[-1][0].at_eof() or idle[-1][1].is_closing()):
+                    idle.pop()[1].transport.abort()
                 reader, writer = idle.pop() if idle else await self._connect(number)
                 writer.write(
                     request_head(path, len(body), "Content-Type: application/x-www-form-urlencoded\r\n") + body.encode()
