@@ -121,6 +121,6 @@ def fill(path: Path, size: float) -> None:
 
 
 def _command(node: Node, *arguments: str) -> None:
-    process = node.popen([sys.executable, str(node.manage), *arguments])
+    process = node.popen([sys.executable, str(node.manage), *arguments], stdout=sys.stderr)  # stdout is for --json
     if process.wait(TIMEOUT):
         raise SystemExit(f"{arguments[0]} failed\n{node.output()}")

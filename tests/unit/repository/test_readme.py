@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import subprocess
 import sys
@@ -79,3 +80,11 @@ def cells(text: str, label: str) -> list[str]:
 def test_figures_equal_those_of_the_manual(label: str, page: str, source: str, columns: list[int]) -> None:
     measured = cells((ROOT / f"docs/explanation/{page}.md").read_text(), source)
     assert cells(section(README, "What it costs"), label) == [measured[column] for column in columns]
+
+
+def test_ratios_are_the_quotients_of_their_rates() -> None:
+    page = (ROOT / "docs/explanation/performance.md").read_text().replace(",", "")
+    rows = re.findall(r"\| (\d+) \| (\d+) \| ([\d.]+) \|", section(page, "A deployed site"))
+    assert rows
+    for ours, plain, ratio in rows:
+        assert f"{int(ours) / int(plain):.2f}" == ratio
