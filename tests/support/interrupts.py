@@ -72,7 +72,10 @@ class Interrupter:
             self._visit(frame, event, frame.f_lineno)
         return self._trace if frame.f_code.co_filename.startswith(_PACKAGE) else None
 
-    def _profile(self, frame: FrameType, event: str, _: Any) -> None:
+    def _profile(self, frame: FrameType, event: str, function: Any) -> None:
+        # The traceback keeps this frame, and a method would keep its object, such as a cursor with a lock. A signal
+        # handler gets no such reference.
+        del function
         if event in ("call", "c_return"):
             self._visit(frame, event, frame.f_lasti)
 
