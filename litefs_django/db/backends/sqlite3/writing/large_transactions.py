@@ -188,7 +188,7 @@ class SpillGuard:
         shm = self._wal_index.find_index()
         if shm is None:
             return False
-        (page_size,) = sqlite3.Cursor(self._connection).execute("PRAGMA main.page_size").fetchone()
+        page_size = _read_pragma(self._connection, "main.page_size")
         with open(f"{self._role.database_file.path}-wal", "rb", buffering=0) as log:
             # SQLite writes the salt of some frames, and that of a new WAL into the -shm file, only at COMMIT.
             salts = read_salt(shm), wal.read_salt(log.fileno()), bytes(8)
@@ -203,11 +203,11 @@ def extend(connection: sqlite3.Connection, pages: int) -> None:
         return
     execute = sqlite3.Cursor(connection).execute
     execute("CREATE TABLE IF NOT EXISTS main.litefs_padding (x)")
-    (page_size,) = execute("PRAGMA main.page_size").fetchone()
+    page_size = _read_pragma(connection, "main.page_size")
     missing = pages - page_count(connection)
     while missing > 0:
         # SQLite fills the free pages before it adds new ones.
-        (free,) = execute("PRAGMA main.freelist_count").fetchone()
+        free = _read_pragma(connection, "main.freelist_count")
         size = min((missing + free) * page_size, _MAX_ROW_SIZE)
         execute("INSERT INTO main.litefs_padding VALUES (zeroblob(?))", [size])
         missing = pages - page_count(connection)
@@ -218,5 +218,10 @@ def extend(connection: sqlite3.Connection, pages: int) -> None:
 
 
 def page_count(connection: sqlite3.Connection, schema: str = "main") -> int:
-    (pages,) = sqlite3.Cursor(connection).execute(f'PRAGMA "{schema}".page_count').fetchone()
-    return int(pages)
+    return _read_pragma(connection, f'"{schema}".page_count')
+
+
+def _read_pragma(connection: sqlite3.Connection, name: str) -> int:
+    # Keep the cursor out of variables. After a signal's exception, the traceback would keep it, and its read lock.
+    (value,) = sqlite3.Cursor(connection).execute(f"PRAGMA {name}").fetchone()
+    return int(value)
