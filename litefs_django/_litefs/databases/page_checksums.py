@@ -153,7 +153,7 @@ class PageChecksums:
                     return {}
                 number = int.from_bytes(frame[wal.FRAME_PAGE_NUMBER])
                 found[number] = self._checksum_of(number, frame[wal.FRAME_HEADER_SIZE :])
-            # SQLite may have begun to overwrite the WAL meanwhile.
+            # A new salt means that SQLite has begun to overwrite these frames.
             if wal.read_salt(file.fileno()) == last.wal_salts:
                 return found
         return {}

@@ -240,7 +240,7 @@ class LeaseService:
         self._acquiring.discard(session)
         if result is None:
             self._end_for_good(session)
-            # This releases the lease if it was granted nevertheless.
+            # Raft may still have granted the lease. If so, this call leads to its release.
             self.on_change()
             return Outcome.UNKNOWN
         if session in self._ended or not result.is_done or result.state.lease is None:

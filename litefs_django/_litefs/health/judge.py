@@ -120,7 +120,7 @@ def _server_problems(facts: Facts) -> Iterator[Problem]:
         if facts.supervisor(name).held:
             yield Rule.SERVER_HELD.problem(f"{name}: a deploy holds the requests.", name)
         elif name in overloaded_nodes(facts):
-            # Its server is running, and a restart would not help.
+            # An overloaded server is not down, and a restart would not help.
             continue
         elif name in faults:
             yield Rule.SERVER_DOWN.problem(f"The server of {name} {faults[name]}.", name)

@@ -155,7 +155,7 @@ class LocalMember:
 
     @property
     def cluster_id(self) -> str:
-        """The id by which LiteFS tells this cluster's data from another's; "" while this node knows none."""
+        """The cluster's id, or "" if it is not known yet. LiteFS uses it to refuse another cluster's data."""
         return self.state.cluster_id or self._file.record.cluster_id
 
     @property

@@ -155,7 +155,7 @@ class Relay:
 
         `holds` must return False for the node already, because LiteFS reconnects at once.
         """
-        # This node's NODES may lack a new node.
+        # A new node may be missing from the local NODES setting.
         for task in self._streams.get(node, ()):
             task.cancel()
 

@@ -62,8 +62,8 @@ class Probe(Watch, Generic[T]):
         self.interval = interval
         self._ask = ask
         self._on_result = on_result
-        # The occasion, and a list with at most one result. A call that ends after the occasion has changed puts its
-        # result into the old list, which nobody reads.
+        # The current `occasion` of `result()`, and a list for its last result. Each new value gets a new list, so the
+        # late result of an earlier call is discarded.
         self._current: tuple[object, list[T]] = (None, [])
 
     def result(self, occasion: object) -> T | None:

@@ -49,7 +49,7 @@ class AliasGuard:
         self._alias = alias
         self._thread = threading.current_thread()
         self._watch = StatementWatch(self._execute, self._may_write_directly)
-        # The other databases for which this operation runs, too.
+        # The other databases that also run this operation.
         self._rivals = [other for other in _migrated_besides(alias) if self._is_routed_to(other)]
         self._knows_alias = False  # True once the code has used the schema editor's connection
         self._has_written = False

@@ -217,7 +217,7 @@ class GuardedConnection(sqlite3.Connection):
         # The statement may change SQLite's counters, so the pool will have to reset them.
         self.counters.are_zero = False
         try:
-            # It may also read them, so SQLite first needs the values that a group or the pool has left pending.
+            # The statement may also read the counters, so first set the values that a group or the pool has left.
             if self.counters.pending:
                 run_locked(self.reads.statement_lock, self.counters.apply)
             return self.transaction.run(kind, statement, [request])

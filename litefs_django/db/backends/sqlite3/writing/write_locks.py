@@ -97,7 +97,7 @@ class WriteLocks:
     def _wait_as_added_database(self, deadline: float, should_give_up: ShouldGiveUp) -> bool:
         """Wait while the supervisor blocks commits. Return True after a wait.
 
-        It may have listed the commit locks before this database had one. So it also holds a lock for such databases.
+        The supervisor takes each commit lock that exists. It blocks newer databases with the lock ADDED_DATABASES.
         """
         path = commit_lock_path(self._database_file.settings.run_path, ADDED_DATABASES)
         if not os.path.exists(path):
