@@ -47,12 +47,20 @@ HEAVY_FAULTS = (
     "tests/faults/test_large.py",
     "tests/faults/test_soak.py",
 )
+# These must finish before the server's limit of 30 s for a burst, so they need the processor for themselves.
+LONG_COMPUTATIONS = "tests/unit/server/test_oracle.py::test_long_computations"
+GALLERY = "tests/system/third_party/test_gallery.py"
 LONG_UPGRADES = ("test_upgrade.py::test_two_versions_take_turns", "test_upgrade.py::test_files_are_rescued")
 
 PARTS: dict[str, list[Tests | Program]] = {
     "nodes, other programs and the package": [
-        Tests("tests", ["tests/unit", "tests/mount", "tests/cluster", "tests/system/programs"], workers=3),
-        Tests("third_party", ["tests/system/third_party"]),
+        Tests(
+            "tests",
+            ["tests/unit", "tests/mount", "tests/cluster", "tests/system/programs"],
+            without=(LONG_COMPUTATIONS,),
+            workers=3,
+        ),
+        Tests("third_party", ["tests/system/third_party"], without=(GALLERY,)),
         Tests("package", ["tests/system/package"]),
     ],
     "faults": [
@@ -88,7 +96,9 @@ PARTS: dict[str, list[Tests | Program]] = {
     "machines: containers and Wagtail": [
         on_machines("test_containers.py", "test_wagtail.py"),
     ],
-    "machines: crowds": [
+    "bursts and crowds": [
+        Tests("tests", [LONG_COMPUTATIONS]),
+        Tests("third_party", [GALLERY]),
         on_machines("test_crowd.py"),
     ],
 }

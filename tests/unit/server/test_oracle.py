@@ -27,6 +27,12 @@ def compare(ours: Outcome, stock: Outcome) -> None:
     assert not ours.was_replaced, ours.log
 
 
+def compare_in_turn(requests: list[Request], interface: str) -> None:
+    stock = replay(requests, interface, STOCK[interface])
+    ours = replay(requests, interface, OURS[interface])
+    compare(ours, stock)
+
+
 def burst() -> list[Request]:
     return generate("burst", seed=0, seconds=0)
 
@@ -53,16 +59,17 @@ def test_same_responses(interface: str, traffic: Callable[[], list[Request]]) ->
     [
         *((kind, 1, 6) for kind in KINDS),
         *(("mixture", seed, 6) for seed in (2, 3, 4)),
-        # Traffic that computes takes longer beside other tests, so only traffic that waits is close to the limit.
-        ("gallery", 5, 18),
-        ("reports", 5, 18),
+        # Traffic that waits takes no longer beside other tests, so it can be close to the limit.
         ("service", 5, 26),
         ("streams", 5, 26),
         ("upgrades", 5, 27),
     ],
 )
 def test_one_kind(interface: str, kind: str, seed: int, seconds: float) -> None:
-    requests = generate(kind, seed=seed, seconds=seconds)
-    stock = replay(requests, interface, STOCK[interface])
-    ours = replay(requests, interface, OURS[interface])
-    compare(ours, stock)
+    compare_in_turn(generate(kind, seed=seed, seconds=seconds), interface)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("kind", ["gallery", "reports"])
+def test_long_computations(interface: str, kind: str) -> None:
+    compare_in_turn(generate(kind, seed=5, seconds=18), interface)
