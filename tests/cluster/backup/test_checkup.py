@@ -21,6 +21,8 @@ from tests.support.fixtures import MakeCluster
 from tests.support.machine import SECRET, unresponsive_url
 from tests.support.node import DATABASE, Node
 
+NO_RESPONSE = f" did not respond within {backup_checkup._TIMEOUT:g} s."
+
 
 @pytest.fixture
 def node(make_cluster: MakeCluster) -> Node:
@@ -67,9 +69,20 @@ def test_no_server(node: Node) -> None:
         _, message, _ = backup_finding(node, url.format(closed.getsockname()[1]))
     assert message.endswith("cannot list files: connection refused.")
     with unresponsive_url() as address:
-        assert backup_finding(node, url.format(address.rpartition(":")[2]))[1].endswith(
-            f" did not respond within {backup_checkup._TIMEOUT:g} s."
-        )
+        level, message, hint = backup_finding(node, url.format(address.rpartition(":")[2]))
+    assert level == "error"
+    # The client's timeout for connecting equals that of the check, so either can expire first.
+    assert message.endswith((NO_RESPONSE, "cannot list files: cannot connect."))
+    assert "firewall" in hint
+
+
+@pytest.mark.slow
+def test_server_that_never_responds(node: Node) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        url = f"s3://site/x?endpoint=http://127.0.0.1:{listener.getsockname()[1]}&forcePathStyle=true"
+        level, message, _ = backup_finding(node, url)
+    assert level == "error"
+    assert message.endswith(NO_RESPONSE)
 
 
 def test_directories(node: Node, tmp_path: Path) -> None:
