@@ -15,6 +15,7 @@ RELEASES = (
     "5aab46b",  # adds litefs_deploy
     "482b8005",  # the last one whose litefs_deploy stores no intent
     "001e453a",
+    "d11d0409",  # the last one whose standby confirms from memory
 )
 FIRST, SECOND, THIRD, FOURTH = RELEASES[:4]
 LAST = RELEASES[-1]
