@@ -213,7 +213,7 @@ class _Flow:
             if response is not None:
                 # A streaming response reads later, so its read can still be canceled.
                 long_views.watch(self.request, response, began)
-                yield from self.cookie.update(response, state.written, state.commits)
+                yield from self.cookie.update(response, state)
                 return response
 
             self._log_stop(state)

@@ -1,4 +1,4 @@
-"""Read-your-writes: a cookie stores the positions of the databases after a browser's last write.
+"""Read-your-writes: a cookie stores the databases' positions after a browser's last request that may write.
 
 Another node waits until it has reached these positions before it responds to the browser. The cookie is signed with
 SECRET_KEY, which all nodes share, so that clients cannot make a node wait for arbitrary positions.
@@ -11,8 +11,6 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Collection, Mapping
-from typing import Any
 
 from django.conf import settings as django_settings
 from django.core import signing
@@ -21,6 +19,7 @@ from django.http.response import HttpResponseBase
 
 from litefs_django import metrics, node
 from litefs_django._litefs.config.settings import LiteFSSettings
+from litefs_django.current_request import RequestState
 from litefs_django.forwarding.blocking_steps import ReadMount, Sleep, Steps
 
 NAME = "litefs_position"
@@ -92,16 +91,24 @@ class PositionCookie:
             if not is_behind:
                 return True
 
-    def update(self, response: HttpResponseBase, written: Collection[str], commits: Mapping[str, Any]) -> Steps[None]:
-        """Set the cookie and the header if they are stale, or if the request wrote to the aliases in `written`."""
-        if not written and not self._is_stale:
+    def update(self, response: HttpResponseBase, state: RequestState) -> Steps[None]:
+        """Set the cookie and the header if they are stale, or if the response may say "saved".
+
+        A response can say "saved" without a write. After a double click, the second request finds the first one's row,
+        and the browser has dropped the first response with its cookie.
+        """
+        written = state.written
+        seen = {*written, *state.reads}
+        if not seen and not self._is_stale:
             return
         positions = {}
         deadline = time.monotonic() + self._settings.read_your_writes_timeout
-        for alias, txid in {**self._positions, **dict.fromkeys(written, 0)}.items():
+        for alias, txid in {**self._positions, **dict.fromkeys(seen, 0)}.items():
             current = None
-            if alias in commits:
-                current = yield ReadMount(commits[alias].find_newest_txid)
+            if alias in state.reads:
+                current = state.reads[alias].txid
+            if current is None and alias in state.commits:
+                current = yield ReadMount(state.commits[alias].find_newest_txid)
             if current is None:
                 current = yield from self._current_txid(alias)
             while current == 0 and alias in written and time.monotonic() < deadline:
@@ -109,15 +116,18 @@ class PositionCookie:
                 yield Sleep(node.PAUSE)
                 current = yield from self._current_txid(alias)
             if current is not None:
-                # A database that this request has not written keeps its position, unless that is stale.
-                positions[alias] = current if alias in written else min(current, txid)
+                # A database that this request has not used keeps its position, unless that is stale.
+                positions[alias] = current if alias in seen else min(current, txid)
         if history := node.history():
             positions[_HISTORY] = history
-        self._set_on(response, signing.dumps(positions, salt=_SALT))
+        value = signing.dumps(positions, salt=_SALT)
+        self._set_cookie(response, value)
+        # In the response to a GET request, the header also shows a replica that the view writes (writing_views.py).
+        if written or self._is_stale or self._request.method not in ("GET", "HEAD"):
+            response[HEADER] = value
 
-    def _set_on(self, response: HttpResponseBase, value: str) -> None:
+    def _set_cookie(self, response: HttpResponseBase, value: str) -> None:
         same_site = django_settings.SESSION_COOKIE_SAMESITE
-        response[HEADER] = value
         response.set_cookie(
             NAME,
             value,

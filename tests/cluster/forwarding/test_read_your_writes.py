@@ -46,7 +46,7 @@ def test_cookie(site: Cluster) -> None:
     assert (cookie["httponly"], cookie["samesite"], cookie["path"], cookie["max-age"]) == (True, "Lax", "/", "300")
     assert cookie["secure"] == ""
     assert_has_position_of(site.primary, reply)
-    # Requests that do not write set no cookie.
+    # Pages set no cookie, and neither do requests that use no database.
     assert site.replica.fetch("GET", "/authors/").all("Set-Cookie") == []
     assert site.primary.fetch("POST", "/who/", b"").all("Set-Cookie") == []
 
@@ -129,3 +129,13 @@ def test_cookies_that_cause_no_wait(site: Cluster, monkeypatch: pytest.MonkeyPat
     for header in (expired, cookie_ahead("gone"), *(("Cookie", f"litefs_position={value}") for value in values)):
         assert ran_on(site.replica.fetch("GET", "/authors/", headers=[header])) == site.replica.name, header
     assert waits() == before
+
+
+def test_a_repeated_form_sets_the_cookie(site: Cluster) -> None:
+    """After a double click, the browser drops the response that wrote. The second one only finds the row."""
+    assert site.replica.fetch("POST", "/register/?name=a&value=7", b"").status == 200
+    for node in (site.primary, site.replica):
+        reply = node.fetch("POST", "/register/?name=a", b"")
+        assert reply.json["value"] == 7
+        assert_has_position_of(site.primary, reply)
+        assert reply.get("Litefs-Position") == cookie_of(reply).value

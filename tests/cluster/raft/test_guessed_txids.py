@@ -101,5 +101,5 @@ def test_the_cookie_includes_later_commits(reader: Reader, monkeypatch: pytest.M
     file = reader.connection.database_file
     response = HttpResponse()
     cookie = read_your_writes.PositionCookie(HttpRequest(), file.settings)
-    run_steps(cookie.update(response, reader.request.written, reader.request.commits), Mock())
+    run_steps(cookie.update(response, reader.request), Mock())
     assert read_your_writes._parse(response[read_your_writes.HEADER])[file.alias] == reader.txid
