@@ -12,7 +12,10 @@ from tests.support.node import Node
 
 def problems(node: Node) -> str:
     """Return the problems that litefs_status would show on this node, without starting a process."""
-    return " ".join(problem.message for problem in cluster_status(node.settings).problems)
+    # The addresses of simulated hosts mean something else on the machine's own network.
+    with node.on_host():
+        status = cluster_status(node.settings)
+    return " ".join(problem.message for problem in status.problems)
 
 
 def wait_until_healthy(node: Node) -> None:

@@ -49,6 +49,12 @@ def read(request: HttpRequest) -> JsonResponse:
     return _answer(counter.value if counter else 0, request.session.get("value", 0))
 
 
+def page(request: HttpRequest, kind: str) -> JsonResponse:
+    """Keep SQLite's read lock for `seconds`, in one of READS."""
+    READS[kind](float(request.GET["seconds"]))
+    return JsonResponse(_server())
+
+
 @csrf_exempt
 def register(request: HttpRequest) -> JsonResponse:
     """Return a register's value, and replace it by `value` if there is one. A POST request, so the primary runs it."""
@@ -138,5 +144,41 @@ TRANSACTIONS: dict[str, Callable[[str, str, float], None]] = {
     "commit-first": _commit_first,
 }
 
-urlpatterns = [path("tag/", tag), path("visit/<kind>/", visit), path("read/", read), path("register/", register)]
+
+def _slow_query(seconds: float) -> None:
+    """The query sleeps, so that a test's readers do not take the processor from its nodes."""
+    with connection.cursor() as cursor:
+        connection.connection.create_function("sleep", 1, time.sleep)
+        cursor.execute("SELECT sleep(%s) FROM sqlite_master LIMIT 1", [seconds])
+        cursor.fetchall()
+
+
+@transaction.atomic
+def _two_queries(seconds: float) -> None:
+    Tag.objects.exists()
+    time.sleep(seconds)
+    Tag.objects.exists()
+
+
+def _query_in_loop(seconds: float) -> None:
+    """The inner query must not wait for the read around it."""
+    for number, _ in enumerate(Tag.objects.order_by("pk")[:4].iterator(chunk_size=1)):
+        if number == 0:
+            time.sleep(seconds)
+            Counter.objects.exists()
+
+
+READS: dict[str, Callable[[float], None]] = {
+    "autocommit": _slow_query,
+    "atomic": _two_queries,
+    "iterator": _query_in_loop,
+}
+
+urlpatterns = [
+    path("tag/", tag),
+    path("visit/<kind>/", visit),
+    path("read/", read),
+    path("page/<kind>/", page),
+    path("register/", register),
+]
 handler500 = server_error
