@@ -29,7 +29,7 @@ _FILES = {
         "node.json",
         re.compile(
             r"\..+|.+_lock|.+\.writes|backup\.json|backup_status|bin|control|forwarded|lease(\.json)?|metrics|node"
-            r"|health-settings\.json|(litefs|replica)\.yml|overload|received|signals|tmp|unfinished_requests"
+            r"|health-settings\.json|(litefs|replica)\.yml|overload|readers|received|signals|tmp|unfinished_requests"
             r"|lost\+found"
         ),
     ),

@@ -12,9 +12,9 @@ read and written atomically:
     5  lease holder        `name_digest` of the node that holds the lease, or 0
     6  LiteFS's address    IPv4 address and port of its HTTP API, which change with each start (Raft only), or 0
     7  stopping            1 from the beginning of a planned stop
-    8  voting              1 once this node votes, or if it is not a member; 2 is added while its role as the primary
-                           has to be confirmed (Raft only)
-    9  waiting since       time since which a transaction has been waiting for readers, NOT_WAITING, or 0 if unknown
+    8  voting              1 once this node votes, or if it is alone or not a member; 2 is added while its role as the
+                           primary has to be confirmed (Raft only)
+    9  waiting since       time since which LiteFS has been waiting for readers, NOT_WAITING, or 0 if unknown
     10 history             number of the last grant whose history the databases share; 0 if unknown (Raft only)
     11 role changes        grows with each change of LiteFS's role; odd while it is the primary
     12 stalled             1 while this replica applies none of the primary's transactions
@@ -42,7 +42,7 @@ FORMAT = 0x4C46_444A_0007_0050  # "LFDJ", version 7, at least 80 bytes
 HEARTBEAT = 0.25  # seconds between heartbeats
 LEASE_HEARTBEAT = 0.1  # seconds
 STALE_NS = 1_000_000_000  # age of a heartbeat that counts as missing
-NOT_WAITING = 1  # "waiting since" if no transaction is waiting
+NOT_WAITING = 1  # "waiting since" if LiteFS is not waiting
 # An environment variable of --on-primary commands. Its value changes whenever the supervisor has stopped them.
 RUN_ID_VARIABLE = "LITEFS_DJANGO_RUN_ID"
 
@@ -228,7 +228,7 @@ class NodeFileLeaseWriter:
             self._words[_VOTING] |= _IS_UNCONFIRMED
 
     def set_waiting_since(self, since: int) -> None:
-        """Write the time since which a replicated transaction has been waiting for readers, NOT_WAITING or 0."""
+        """Write the time since which LiteFS has been waiting for readers, NOT_WAITING or 0."""
         self._words[_WAITING] = since
 
     def set_history(self, grant: int) -> None:
@@ -277,7 +277,7 @@ class NodeFile:
         return None
 
     def waiting_since(self) -> int:
-        """Return the time since which a transaction has been waiting for readers, NOT_WAITING, or 0 if unknown."""
+        """Return the time since which LiteFS has been waiting for readers, NOT_WAITING, or 0 if unknown."""
         if self._words is None:
             self.generation()  # opens the file
         words = self._words
@@ -320,7 +320,7 @@ class NodeFile:
         return bool(self._read_current(_STOPPING))
 
     def is_voting(self) -> bool:
-        """Return False after a start until this node votes (Raft only)."""
+        """Return False after a start until this node votes, or only lacks a connection to do so (Raft only)."""
         return bool(self._read_current(_VOTING) & _IS_VOTING)
 
     def has_valid_lease(self) -> bool:

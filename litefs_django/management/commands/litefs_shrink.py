@@ -16,7 +16,9 @@ from litefs_django._litefs.config.generate import ConfigGenerator
 from litefs_django._litefs.databases import free_pages
 from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.peers.litefs_api import LiteFSClient
+from litefs_django._litefs.system.readers_file import LONG_READ
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
+from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
 from litefs_django.db.backends.sqlite3.writing.large_transactions import page_count
 from litefs_django.exceptions import CommitOutcomeUnknown
@@ -138,7 +140,7 @@ def _cut_off(database: DatabaseWrapper, page_size: int, used: int, progress: Int
     is_applying = False
     index_size = os.stat(index).st_size
     try:
-        _lock(litefs, name, lock, progress)
+        _lock(litefs, file, lock, progress)
         database.connection.role.require_primary()
         is_applying = True
         litefs.apply_transaction(name, transaction)
@@ -156,11 +158,13 @@ def _cut_off(database: DatabaseWrapper, page_size: int, used: int, progress: Int
             os.truncate(index, index_size)
 
 
-def _lock(litefs: LiteFSClient, name: str, lock: int, progress: InterruptibleProgress) -> None:
+def _lock(litefs: LiteFSClient, file: DatabaseFile, lock: int, progress: InterruptibleProgress) -> None:
+    readers_file = file.readers_file(file.node_file.generation())
     for _ in range(_ATTEMPTS):
         progress.step("Waiting for readers")
         try:
-            litefs.lock_database(name, lock)
+            with readers_file.wanting_lock(LONG_READ):
+                litefs.lock_database(file.path.name, lock)
         except LiteFSApiError as error:
             if error.status is None:
                 raise

@@ -102,7 +102,7 @@ def test_a_snapshot_just_before_a_read(
     steps = [diverge(pair)]
     connection = django_connection(pair.replica)
     assert query(connection, "SELECT * FROM a") == [("a",)]
-    monkeypatch.setattr(GuardedConnection, "prepare_read", lambda _: steps and steps.pop()())
+    monkeypatch.setattr(GuardedConnection, "prepare_read", lambda *_: steps and steps.pop()())
     assert query(connection, "SELECT * FROM a") == [("a",)]
     assert not steps
 

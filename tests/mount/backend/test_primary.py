@@ -254,7 +254,8 @@ def test_transactions_by_hand(connection: DatabaseWrapper, begin: str, end: str,
             assert not is_free(writer_lock(connection))
             assert names_elsewhere(connection) == set()
             execute(ending)
-            assert is_free(writer_lock(connection))
+            # The watcher may take the lock for a moment, to look for stray locks.
+            assert_free(connection)
         execute(begin)
         execute("UPDATE cluster_author SET name = 'newer' WHERE name = 'new'")
         with held(commit_lock(connection)), pytest.raises((OperationalError, sqlite3.OperationalError), match="locked"):

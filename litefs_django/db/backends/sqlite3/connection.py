@@ -54,6 +54,7 @@ from litefs_django.db.backends.sqlite3.error_handling import is_storage_error
 from litefs_django.db.backends.sqlite3.idle_closing import IdleCloser
 from litefs_django.db.backends.sqlite3.reading.announced_rows import wait_until_applied
 from litefs_django.db.backends.sqlite3.reading.long_reads import OpenReads
+from litefs_django.db.backends.sqlite3.reading.making_room import Room
 from litefs_django.db.backends.sqlite3.reading.read_lock import shared_read_lock
 from litefs_django.db.backends.sqlite3.role_tracking import Change, RoleTracker
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
@@ -156,6 +157,8 @@ class GuardedConnection(sqlite3.Connection):
         self.read_lock = shared_read_lock(database_file.path, device, database_file.node_file)
         # Tracks the open cursors and the transaction, so that the watcher can cancel them.
         self.reads = OpenReads(self, database_file)
+        # Makes new reads wait while LiteFS needs its lock.
+        self.room = Room(database_file.node_file, database_file.readers_file(generation), self.reads)
         # Locks, commits and confirms.
         self.transaction = Transaction(self, self.role, kwargs["timeout"])
         # Records the site's PRAGMAs and other changes, which decide if the pool and groups may be used.
@@ -228,23 +231,30 @@ class GuardedConnection(sqlite3.Connection):
 
     def _prepare_transaction(self, kind: StatementKind) -> None:
         """Prepare for a statement that may begin a transaction."""
+        begins_by_reading = not self.is_writable or kind in _DEFERRED_BEGINS
+        if begins_by_reading and self.room.is_needed():
+            self._make_room()
         if not self.is_writable:
-            # LiteFS cannot apply the primary's commits while anybody reads. Let those that are waiting go first.
-            self.read_lock.pause()
+            # The transaction takes a lock of its own, and LiteFS may need that of the process before it ends.
+            self.read_lock.release()
             wait_until_applied(self.database_file)
         # Check now, while Django can still open a new connection. In the other cases, a transaction begins with the
         # writer lock, and `transaction` checks after taking it.
-        if not self.is_writable or kind in _DEFERRED_BEGINS:
+        if begins_by_reading:
             self.raise_if_replaced()
         self.reads.begin_transaction()
 
     # Reading. The cursors run a plain read themselves, and call these methods around it.
 
-    def prepare_read(self) -> None:
+    def prepare_read(self, cursor: GuardedCursor | None = None) -> None:
         """Take the process's read lock, and let waiting commits appear. Call this before a read in autocommit mode."""
         has_renewed_lock = False
-        # Only a supervisor reports when LiteFS is waiting for readers. Without one, the process keeps no lock.
-        if self.role.generation is not None:
+        if self.room.is_needed():
+            if cursor is not None:
+                cursor.end_read()
+            self._make_room()
+        elif self.role.generation is not None:
+            # Only a supervisor reports when LiteFS is waiting for readers. Without one, the process keeps no lock.
             has_renewed_lock = self.read_lock.prepare_read()
 
         if not self.is_writable:
@@ -253,6 +263,10 @@ class GuardedConnection(sqlite3.Connection):
             # A writer that died in its commit may have left that commit out of the WAL index. Until a repair, only the
             # replicas show it. The renewal serves as a timer, so that few reads pay for this check.
             self.transaction.wal_index.try_to_repair()
+
+    def _make_room(self) -> None:
+        self.read_lock.release()
+        self.room.wait()
 
     def raise_if_replaced(self) -> None:
         """Raise the error of a stale connection if LiteFS may have replaced or deleted what SQLite has cached.

@@ -47,6 +47,8 @@ class GuardedCursor(sqlite3.Cursor):
     connection: GuardedConnection
     # True if the watcher has discarded the remaining rows (reading/long_reads.py).
     is_canceled = False
+    # SQLite keeps its read lock until the last row. True in the middle of a loop over the rows, and None if unknown.
+    has_rows_left: bool | None = None
     _is_closed = False
     _rows: deque[Any] | None = None
     _overrides: Mapping[str, Any] = {}
@@ -76,7 +78,7 @@ class GuardedCursor(sqlite3.Cursor):
                 self._execute_guarded(kind, sql, parameters)
                 return self
         if not connection.in_transaction:
-            connection.prepare_read()
+            connection.prepare_read(self)
         try:
             run_locked(reads.statement_lock, self._read, sql, parameters)
             return self
@@ -86,7 +88,7 @@ class GuardedCursor(sqlite3.Cursor):
             raise
         except BaseException:
             # A traceback would keep the cursor alive, and with it SQLite's read lock.
-            run_locked(reads.statement_lock, self._end_statement)
+            self.end_read()
             raise
 
     def _read(self, sql: str, parameters: Any) -> None:
@@ -105,11 +107,16 @@ class GuardedCursor(sqlite3.Cursor):
                 connection.raise_if_replaced()
             raise
         self._overrides = {}
+        self.has_rows_left = None
         try:
             connection.raise_if_replaced()
         except sqlite3.Error:
             self._end_statement()
             raise
+
+    def end_read(self) -> None:
+        """Release the read lock of this cursor's last query, as its next query would."""
+        run_locked(self.connection.reads.statement_lock, self._end_statement)
 
     def _end_statement(self) -> bool:
         """End a statement that has rows to fetch, which commits it outside of a transaction. False if there is none."""
@@ -274,12 +281,19 @@ class GuardedCursor(sqlite3.Cursor):
         self.is_canceled = False
 
     def __next__(self) -> Any:
-        return self._rows.popleft() if self._rows else self._fetch(sqlite3.Cursor.__next__)
+        if self._rows:
+            return self._rows.popleft()
+        # After the last row, the fetch raises StopIteration.
+        self.has_rows_left = False
+        row = self._fetch(sqlite3.Cursor.__next__)
+        self.has_rows_left = True
+        return row
 
     def fetchone(self) -> Any:
         return self._rows.popleft() if self._rows else self._fetch(sqlite3.Cursor.fetchone)
 
     def fetchall(self) -> Any:
+        self.has_rows_left = False
         return self.fetchmany(len(self._rows)) if self._rows else self._fetch(sqlite3.Cursor.fetchall)
 
     def fetchmany(self, size: int | None = None) -> Any:
@@ -288,7 +302,9 @@ class GuardedCursor(sqlite3.Cursor):
             size = self.arraysize
         rows = self._rows
         if not rows:
-            return self._fetch(sqlite3.Cursor.fetchmany, size)
+            fetched: list[Any] = self._fetch(sqlite3.Cursor.fetchmany, size)
+            self.has_rows_left = len(fetched) == size
+            return fetched
         if not 0 < size < len(rows):
             size = len(rows)
         return [rows.popleft() for _ in range(size)]

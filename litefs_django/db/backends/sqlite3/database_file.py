@@ -22,6 +22,7 @@ from litefs_django._litefs.databases.transaction_files import find_last_txid
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.synchronous.received_file import ReceivedFile
 from litefs_django._litefs.system.node_file import NodeFile, is_litefs_up
+from litefs_django._litefs.system.readers_file import ReadersFile
 from litefs_django._litefs.system.write_counters import WriteCounters, writes_path
 from litefs_django.db.backends.sqlite3.error_handling import DiskFull, LiteFSUnavailable
 from litefs_django.exceptions import NotPrimaryError
@@ -42,6 +43,11 @@ def _open_received_file(run_path: Path, generation: int | None) -> ReceivedFile:
 @lru_cache(maxsize=64)
 def _open_writes_file(run_path: Path, database: str, generation: int | None) -> WriteCounters:
     return WriteCounters(writes_path(run_path, database))
+
+
+@lru_cache(maxsize=16)
+def _open_readers_file(run_path: Path, generation: int | None) -> ReadersFile:
+    return ReadersFile(run_path)
 
 
 class Role(Enum):
@@ -134,6 +140,10 @@ class DatabaseFile:
             return _open_received_file(run_path, generation) if is_litefs_up(generation) else ReceivedFile(run_path)
         except OSError as error:
             raise LiteFSUnavailable(f"Nothing was written: cannot read the state of the standby: {error}") from error
+
+    def readers_file(self, generation: int | None) -> ReadersFile:
+        """Return the file that says when new reads wait. The supervisor may replace it between two generations."""
+        return _open_readers_file(self.settings.run_path, generation)
 
     def writes_file(self, generation: int | None) -> WriteCounters:
         """Return the file in which writers report to the supervisor, in this generation of the mount. Raise OSError."""

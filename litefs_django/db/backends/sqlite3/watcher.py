@@ -91,8 +91,16 @@ class Watcher:
             with closing(open_lock(file, writer_lock_path)) as writer_lock:
                 if writer_lock.acquire(_INTERVAL):
                     run_locked(self.mutex, self._release_stray_locks, file, device)
-        self._long_reads.check([each.reads for each in self._open_connections()])
+        self._check_reads()
         run_locked(self.mutex, pool.close_surplus)
+
+    def _check_reads(self) -> None:
+        reads = [each.reads for each in self._open_connections()]
+        until_long = self._long_reads.report(reads)
+        if self._loop is not None:
+            # Other readers wait for a read until it is reported as long.
+            self._loop.interval = min(_INTERVAL, until_long)
+        self._long_reads.check(reads)
 
     def _release_stray_locks(self, file: DatabaseFile, device: int) -> None:
         """Pause all readers of the database, so that none takes a lock meanwhile. If one is busy, do nothing."""

@@ -10,12 +10,12 @@ import os
 import time
 
 from asgiref.sync import SyncToAsync
-from django.db import connections
 
 from litefs_django import current_request
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.system.node_file import NOT_WAITING
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
+from litefs_django.db.backends.sqlite3.reading.making_room import is_caller_reading
 
 _PAUSE = 0.002  # seconds
 _POSITION_INTERVAL = 0.1
@@ -25,7 +25,7 @@ _CANCELLATION = 3.0  # seconds after MAX_REPLICATION_WAIT in which long_reads.py
 
 def wait_until_applied(file: DatabaseFile) -> None:
     """Make a consumer wait until LiteFS has applied what it has received. Call this outside of a transaction."""
-    if file.node_file.waiting_since() <= NOT_WAITING or not _is_consumer() or _is_reading():
+    if file.node_file.waiting_since() <= NOT_WAITING or not _is_consumer() or is_caller_reading():
         return
     deadline = time.monotonic() + min(file.settings.max_replication_wait, _MAX_WAIT) + _CANCELLATION
     first = _position(file)
@@ -46,22 +46,6 @@ def _is_consumer() -> bool:
     """True in sync_to_async(), outside of HTTP. A plain thread could wait for the read of the one that started it."""
     is_async = getattr(SyncToAsync.threadlocal, "main_event_loop_pid", 0) == os.getpid()
     return is_async and not current_request.is_in_response()
-
-
-def _is_reading() -> bool:
-    """True if the caller would wait for a read of its own."""
-    for database in connections.all(initialized_only=True):
-        reads = getattr(database.connection, "reads", None)
-        if reads is None:
-            continue
-        if reads.was_in_transaction:
-            return True
-        for reference in reads.cursors.copy():
-            cursor = reference()
-            # A cursor has a description from its first result until it is closed.
-            if cursor is not None and cursor.description:
-                return True
-    return False
 
 
 def _position(file: DatabaseFile) -> object:

@@ -1,11 +1,11 @@
-"""Cancels reads that block replication for longer than LITEFS["MAX_REPLICATION_WAIT"], or that block a new primary.
+"""Cancels reads that block replication for longer than LITEFS["MAX_REPLICATION_WAIT"], or that block all writes.
 
 LiteFS applies a replicated transaction, connects to a primary and changes its role only while no connection on this
 machine reads from the database (v0.5.14: db.go, TryAcquireWriteLock; store.go, monitorLease). Until then it retries.
 Reads on the primary do not block replication.
 
-The thread of `watcher.py` asks LiteFS once per second if replication is blocked, but only while a read has been open
-for more than a second.
+The thread of `watcher.py` asks LiteFS once per second if replication is blocked, but only while a read is long. It
+also reports such a read to the other readers (`making_room.py`).
 """
 
 from __future__ import annotations
@@ -28,13 +28,16 @@ import django
 
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import LiteFSApiError
-from litefs_django._litefs.system.node_file import NodeFile
+from litefs_django._litefs.system.interrupts import run_if_free
+from litefs_django._litefs.system.readers_file import LONG_READ, ReadersFile
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.exceptions import ReadCanceled
 
 logger = logging.getLogger("litefs_django.db")
 
-_LONG = 1.0  # seconds after which a read counts as long
+# Seconds.
+_REPORT = 1.2  # lifetime of a long read's report, which the watcher repeats each second
+_MIN_URGENCY = 0.25  # shorter waits cancel no reads: in a change of the primary, they briefly wait for each node
 
 # Directories of Django, this app and Python.
 _LIBRARIES = tuple(
@@ -89,24 +92,48 @@ class OpenReads:
         return ReadCanceled(
             f"Canceled a read of database {file.alias!r}: it blocked replication to node "
             f'{settings.cluster.this_name!r} for longer than LITEFS["MAX_REPLICATION_WAIT"] '
-            f"({settings.max_replication_wait:g} seconds), or while the cluster had no primary. Use shorter "
+            f"({settings.max_replication_wait:g} seconds), or while all writes waited for this node. Use shorter "
             "transactions, or read a copy made with litefs_export.",
             file.alias,
         )
 
+    def is_reading(self) -> bool:
+        """True in a transaction, or if a cursor may have rows left."""
+        if self.was_in_transaction:
+            return True
+        # A cursor has a description from its first result until it is closed.
+        return any(cursor.description and cursor.has_rows_left is not False for cursor, _ in self._open_cursors())
+
+    def reading_since(self) -> float:
+        """Return the time at which the oldest read began that is surely running; infinity without one."""
+        if self.was_in_transaction and self.canceled_transaction is not self.last_transaction:
+            began, _ = self.last_transaction
+            return began
+        cursors = self._open_cursors()
+        times = [executed for cursor, executed in cursors if cursor.has_rows_left]
+        is_idle = run_if_free(self.statement_lock, lambda: None)
+        if cursors and not is_idle:
+            times.append(max(executed for _, executed in cursors))
+        return min(times, default=math.inf)
+
+    def _open_cursors(self) -> list[tuple[Any, float]]:
+        """Return the cursors that are not canceled, with the time of their last statement."""
+        found = []
+        # In Python 3.11, garbage collection can change the dictionary during the loop.
+        for reference, executed in self.cursors.copy().items():
+            cursor = reference()
+            if cursor is not None and not cursor.is_canceled:
+                found.append((cursor, executed))
+        return found
+
     def long_read(self) -> str | None:
-        """Return a description of this connection's oldest read, or None if it is younger than a second."""
-        before = time.monotonic() - _LONG
+        """Return a description of this connection's oldest read, or None if it is younger than LONG_READ."""
+        before = time.monotonic() - LONG_READ
         if self.was_in_transaction and self.canceled_transaction is not self.last_transaction:
             began, place = self.last_transaction
             return f"The transaction began at {place}." if began < before else None
-        # In Python 3.11, garbage collection can change the dictionary during the loop.
-        for reference, executed in self.cursors.copy().items():
-            if executed >= before:
-                continue
-            cursor = reference()
-            if cursor is not None and not cursor.is_canceled:
-                return "The query was outside of a transaction."
+        if any(executed < before for _, executed in self._open_cursors()):
+            return "The query was outside of a transaction."
         return None
 
     def cancel_reads(self) -> None:
@@ -161,13 +188,37 @@ def _place(frame: FrameType) -> str:
     return f"{frame.f_code.co_filename}:{frame.f_lineno}"
 
 
+def _readers_file(file: DatabaseFile) -> ReadersFile:
+    return file.readers_file(file.node_file.generation())
+
+
+def _do_writes_wait(file: DatabaseFile) -> bool:
+    """Return True if the cluster can save nothing until this node's LiteFS gets its lock."""
+    readers_file = _readers_file(file)
+    if not readers_file.is_shared:
+        # The litefs_run of d11d0409 and older shows only that no node has the lease.
+        return file.node_file.holder() == 0
+    return readers_file.seconds_urgent() > _MIN_URGENCY
+
+
 class LongReads:
     """Cancels the reads of this process on one node."""
 
     def __init__(self, settings: LiteFSSettings) -> None:
         self._settings = settings
-        self._node_file = NodeFile(settings.run_path)
         self._blocked_since: float | None = None
+
+    def report(self, connections: list[OpenReads]) -> float:
+        """Tell the other readers about a long read. Return the seconds until the next read becomes long."""
+        now = time.monotonic()
+        seconds = math.inf
+        for connection in connections:
+            left = connection.reading_since() + LONG_READ - now
+            if left > 0:
+                seconds = min(seconds, left)
+            else:
+                _readers_file(connection.database_file).report_futile_pause(_REPORT)
+        return seconds
 
     def check(self, connections: list[OpenReads]) -> None:
         if self._settings.max_replication_wait == math.inf:
@@ -184,16 +235,17 @@ class LongReads:
         if self._blocked_since is None:
             self._blocked_since = now
         blocked = now - self._blocked_since
-        # Without a holder of the lease, this node may be the only one that can become the primary.
-        if blocked < self._settings.max_replication_wait and self._node_file.holder() != 0:
+        if blocked >= self._settings.max_replication_wait:
+            reason = f"it blocked replication for {blocked:.1f} s"
+        elif _do_writes_wait(connections[0].database_file):
+            reason = "all writes waited for this node"
+        else:
             return
         for connection, read in reads:
             alias = connection.database_file.alias
             with suppress(sqlite3.Error):  # the connection has just been closed, or LiteFS has stopped
                 connection.cancel_reads()
-                logger.warning(
-                    "Canceled a read of database %r: it blocked replication for %.1f s. %s", alias, blocked, read
-                )
+                logger.warning("Canceled a read of database %r: %s. %s", alias, reason, read)
 
     def _is_replication_blocked(self) -> bool:
         # Most processes never need these modules.

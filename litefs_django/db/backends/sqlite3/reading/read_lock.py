@@ -6,8 +6,7 @@ their own. So each process has an additional connection that is in a read transa
 
 SQLite also shares the -shm file. While the additional connection is open, others open in half of the time.
 
-On a replica, LiteFS applies transactions only while no process reads. So readers release the lock and pause while the
-node file reports a waiting transaction (`_litefs/replication/pending_transactions.py`).
+A process releases the lock while LiteFS needs its own (`making_room.py`).
 
 Once per second, all processes of the machine release the lock for 50 ms. Otherwise SQLite could never reset the WAL on
 the primary: for that, no read transaction may be open during a commit.
@@ -38,10 +37,8 @@ logger = logging.getLogger("litefs_django.db")
 _MAX_AGE_NS = 50_000_000  # of a read transaction
 _GAP_INTERVAL_NS = 1_000_000_000
 _GAP_NS = 50_000_000  # time without the lock at the beginning of each interval
-_MAX_PAUSE_NS = 50_000_000  # after which readers continue, even if the transaction is still waiting
 _UNUSED = 60.0  # seconds without reads after which the thread closes the connection
 _INTERVAL = 0.005  # seconds between the thread's checks while the lock is taken
-_PAUSE = 0.0005  # seconds between a reader's checks while a transaction is waiting
 
 # Held while an additional connection is opened, and during a fork.
 _opening = threading.RLock()
@@ -72,23 +69,13 @@ class ReadLock:
         return self._connection is not None
 
     def prepare_read(self) -> bool:
-        """Take the lock, or pause for a waiting transaction. Call this before a read outside of a transaction.
+        """Take the lock. Call this before a read outside of a transaction, unless LiteFS needs its own lock.
 
         Return True if it was time to take the lock, which happens every 50 ms in a process that serves requests.
         """
-        if self._node_file.waiting_since() > NOT_WAITING:
-            self.pause()
-        elif boottime_ns() >= self._expires_at and is_serving():
+        if boottime_ns() >= self._expires_at and is_serving():
             return run_if_free(self.mutex, lambda: run_with_cleanup(self._wake, self._take))
         return False
-
-    def pause(self) -> None:
-        """Release the lock, and wait until no replicated transaction is waiting, for at most _MAX_PAUSE_NS."""
-        self._release()
-        since = self._node_file.waiting_since()
-        while since > NOT_WAITING and boottime_ns() < since + _MAX_PAUSE_NS:
-            time.sleep(_PAUSE)
-            since = self._node_file.waiting_since()
 
     def _take(self) -> None:
         """Begin the next period. It ends early if a gap begins or ends, in which no process keeps the lock."""
@@ -137,7 +124,7 @@ class ReadLock:
         with suppress(RuntimeError):  # it is released already
             self._asleep.release()
 
-    def _release(self) -> None:
+    def release(self) -> None:
         connection = self._connection
         if connection is None:
             return
@@ -203,7 +190,7 @@ class ReadLock:
                 time.sleep(_INTERVAL if self._node_file.waiting_since() else self._remaining())
                 if boottime_ns() >= self._expires_at or self._node_file.waiting_since() > NOT_WAITING:
                     break
-            self._release()
+            self.release()
 
 
 # Ids of the processes that serve requests. Only they keep the lock: uWSGI forks after importing the project without

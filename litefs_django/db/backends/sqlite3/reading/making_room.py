@@ -1,0 +1,84 @@
+"""Makes new reads wait while LiteFS needs its lock, until the running ones have ended.
+
+LiteFS applies a transaction, connects to a primary and changes its role only at a moment when no connection on this
+machine reads from the database. It has no queue, so reads that overlap would keep it out for as long as they last
+(v0.5.14, db.go: AcquireWriteLock). `_litefs/replication/DESIGN.md` explains the times.
+"""
+
+from __future__ import annotations
+
+import time
+
+from django.db import connections
+
+from litefs_django._litefs.system.node_file import NOT_WAITING, NodeFile, boottime_ns
+from litefs_django._litefs.system.readers_file import LONG_READ, ReadersFile
+from litefs_django.db.backends.sqlite3.reading.long_reads import OpenReads
+
+# Seconds.
+_SHORT_PAUSE = 0.05  # at the beginning of each second; enough for quick queries
+_PATIENCE = 1.0  # in which a single slow read ends without delaying the others
+_LONG_PAUSE = LONG_READ + 1.0  # for the running reads, and for LiteFS to apply what has arrived meanwhile
+_CYCLE = 10.0  # between two long pauses, if a program without this backend keeps reading
+_URGENT_PAUSE = LONG_READ + 1.5  # long reads are canceled within this time
+_FIRST_SLEEP = 0.0005
+_LAST_SLEEP = 0.005
+
+
+def is_pause(waited: float, since_futile: float) -> bool:
+    """Return True if new reads wait now, although no write waits for this node.
+
+    LiteFS has needed its lock for `waited` seconds. `since_futile` is negative while a long pause would not help.
+    """
+    if waited % 1.0 < _SHORT_PAUSE:
+        return True
+    # After a long read, the time counts from its end.
+    elapsed = min(waited, since_futile)
+    return elapsed > 0 and _PATIENCE <= elapsed % _CYCLE < _PATIENCE + _LONG_PAUSE
+
+
+class Room:
+    """The rule for the reads of one connection."""
+
+    def __init__(self, node_file: NodeFile, readers_file: ReadersFile, reads: OpenReads) -> None:
+        self._node_file = node_file
+        self._readers_file = readers_file
+        self._reads = reads
+
+    def is_needed(self) -> bool:
+        """True if LiteFS needs its lock. The process must not keep its read lock then. Each read calls this."""
+        return self._node_file.waiting_since() > NOT_WAITING or self._readers_file.is_lock_wanted()
+
+    def wait(self) -> None:
+        """Wait during a pause. Call this before a read that would take SQLite's read lock."""
+        # A read inside of another one would wait for itself.
+        if not self._is_pause() or self._reads.is_reading() or is_caller_reading():
+            return
+        # The next pause may begin before this thread has seen the end of this one.
+        deadline = time.monotonic() + _URGENT_PAUSE
+        sleep = _FIRST_SLEEP
+        while self._is_pause() and time.monotonic() < deadline:
+            time.sleep(sleep)
+            sleep = min(1.1 * sleep, _LAST_SLEEP)
+
+    def _is_pause(self) -> bool:
+        readers_file = self._readers_file
+        if readers_file.is_lock_wanted():
+            return True
+        since = self._node_file.waiting_since()
+        if since <= NOT_WAITING:
+            return False
+        now = boottime_ns()
+        urgent_since = readers_file.urgent_since
+        if urgent_since and (now - max(since, urgent_since)) / 1e9 < _URGENT_PAUSE:
+            return True
+        return is_pause((now - since) / 1e9, (now - readers_file.futile_until) / 1e9)
+
+
+def is_caller_reading() -> bool:
+    """True if one of the caller's Django connections is in a transaction, or has rows left to fetch."""
+    for database in connections.all(initialized_only=True):
+        reads = getattr(database.connection, "reads", None)
+        if reads is not None and reads.is_reading():
+            return True
+    return False
