@@ -118,7 +118,7 @@ function findPrimary(nodes) {
 function headline({ nodes, sent }) {
   if (!sent) return "The nodes are starting";
   const primary = findPrimary(nodes);
-  if (!primary) return "No primary: the nodes are electing one";
+  if (!primary) return "No primary: two connected nodes can elect one";
   const agree = nodes.every(({ report }) => report && report.expected - report.found <= lost);
   return `${primary.name} is the primary${agree ? ", and all nodes agree" : ""}`;
 }

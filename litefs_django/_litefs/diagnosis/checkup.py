@@ -145,7 +145,7 @@ def _summaries(facts: Facts) -> Iterator[tuple[str, str]]:
             yield "voters", f"connected to all {len(lease.members)} nodes"
     for report in facts.reports:
         if report.name != facts.settings.cluster.this_name:
-            lag = "not connected yet" if report.lag is None else f"last heard from its primary {report.lag:.1f} s ago"
+            lag = "not connected" if report.lag is None else f"last heard from its primary {report.lag:.1f} s ago"
             yield report.name, "primary" if report.is_primary else f"replica, {lag}"
     if facts.answering:
         yield "cluster", "the nodes that answer are in sync"

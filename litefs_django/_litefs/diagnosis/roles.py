@@ -22,6 +22,9 @@ def role_reasons(supervisor: SupervisorStatus) -> dict[str, RoleReason]:
     primary = supervisor.node
     if lease is None or lease.holder != primary or primary not in lease.layout.priorities:
         return {}
+    if lease.left == 0:
+        # Without a majority, the state still names the holder of an expired lease.
+        return {}
     layout = lease.layout
     record = lease.in_sync or NO_RECORD
     reasons = {name: _of_replica(name, primary, layout, record) for name in lease.reachable if name != primary}

@@ -13,7 +13,10 @@ from litefs_django._litefs.peers.peers import NodeReport
 if TYPE_CHECKING:  # each server imports this module, and needs none of Raft's
     from litefs_django._litefs.health.facts import Facts
 
-_NO_MAJORITY = "A majority of nodes must be up and connected on RELAY_PORT, and one of them must have the newest data."
+_NO_MAJORITY = (
+    "A majority of nodes must be up and connected on RELAY_PORT, and one of them must have the newest data. Until "
+    "then, the site is read-only, and pages may show old data."
+)
 _NO_PRIMARY: dict[LeaderElectionMode, tuple[str, str | None]] = {
     "static": ('Start the node in LITEFS["PRIMARY"].', None),
     "raft": (_NO_MAJORITY, REGAIN_MAJORITY),

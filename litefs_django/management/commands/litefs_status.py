@@ -172,7 +172,7 @@ def _rows(node: NodeStatus, this: str) -> Iterator[tuple[str, ...]]:
     if node.role is None:
         yield name, "no answer", "", "", "", ""
         return
-    lag = "not connected yet" if node.lag is None else f"{node.lag:.3f} s"
+    lag = "not connected" if node.lag is None else f"{node.lag:.3f} s"
     first = (name, node.role, "yes" if node.is_candidate else "no", "" if node.is_primary else lag)
     databases = [(database, str(position)) for database, position in sorted(node.positions.items())]
     for index, database in enumerate(databases or [("", "")]):

@@ -162,7 +162,7 @@ def test_a_replica_that_was_never_synchronised(make_cluster: MakeCluster) -> Non
     wait_until(lambda: not reasons(replica)[0].startswith("node2"), "the replica answers")
     assert [node["lag"] for node in answer(replica)["nodes"]] == [None, None]
     _, printed = status(replica)
-    assert re.search(r"^node2 \(here\) +replica +no +not connected yet$", printed, re.M)
+    assert re.search(r"^node2 \(here\) +replica +no +not connected$", printed, re.M)
     primary.start()
     wait_until(lambda: not any("node2" in it for it in reasons(replica)), "the replica has caught up")
 

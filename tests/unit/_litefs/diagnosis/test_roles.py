@@ -37,6 +37,12 @@ def test_reasons(supervisor: dict[str, Any], expected: str) -> None:
     assert [reason.name for _, reason in sorted(role_reasons(status).items())] == expected.split()
 
 
+def test_a_former_primary_gives_no_reasons() -> None:
+    supervisor = answer(layout("A1 A2 A3"), "A1", "A2")
+    supervisor["lease"]["left"] = 0.0
+    assert role_reasons(SupervisorStatus.read(supervisor)) == {}
+
+
 @pytest.mark.parametrize("supervisor", [{}, {"error": "No answer."}, {"node": "web1", "lease": FIRST}])
 def test_nothing_is_known(supervisor: dict[str, Any]) -> None:
     status = SupervisorStatus.read(supervisor)
