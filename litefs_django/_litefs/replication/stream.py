@@ -31,6 +31,9 @@ _LAST_TXID = slice(24, 32)
 _LTX_TRAILER = 16
 _CHECKSUM = slice(0, 8)
 
+# Bytes that LiteFS lets a primary send ahead (Go's HTTP/2 client). While it waits for readers, it reads nothing.
+WINDOW = 4 << 20
+
 # Yields the number of bytes that it needs next.
 _Reader = Generator[int, bytes, None]
 
