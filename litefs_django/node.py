@@ -123,7 +123,7 @@ def timeline() -> tuple[int, int, int] | None:
 
 
 def waiting_since() -> float | None:
-    """Return the time.monotonic() since which this replica has a transaction that it has not applied; None if none.
+    """Return the time.monotonic() since which LiteFS has needed its lock, as for a transaction; otherwise None.
 
     Does not read the mount.
     """

@@ -10,7 +10,7 @@ from contextlib import closing, contextmanager
 import pytest
 
 from litefs_django._litefs.raft.in_sync_tracker import InSyncFile
-from litefs_django._litefs.start.launch import RAFT_DIRECTORY
+from litefs_django._litefs.raft.raft_file import RAFT_DIRECTORY
 from tests.support.cluster import Cluster
 from tests.support.connections import open_connection
 from tests.support.damage import DAMAGE, execute, files, healing, start_with_tables, wait_for_obstacle

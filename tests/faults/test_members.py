@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from litefs_django._litefs.raft.raft_file import RaftFile
+from litefs_django._litefs.raft.raft_file import RAFT_DIRECTORY, RaftFile
 from litefs_django._litefs.raft.rules.member_list import MemberList
-from litefs_django._litefs.start.launch import RAFT_DIRECTORY
 from tests.support.fixtures import MakeCluster
 from tests.support.traffic import Traffic
 

@@ -49,14 +49,13 @@ def test_a_replica_is_ahead_of_the_standby(hosts: Cluster) -> None:
 
 
 def test_the_primary_and_the_standby_fail(hosts: Cluster) -> None:
-    """A restarted standby does not know what it has confirmed, so writes continue only when the primary is back."""
+    """The restarted standby takes over."""
     primary, standby = hosts.primary, hosts.standby
     with Traffic(hosts.nodes) as traffic, traffic.disturbed():
         primary.kill("all")
         standby.kill_remaining()
         standby.start()
-        standby.wait_for_line(f"may lack the last transactions that {primary.name} has written. Start {primary.name}.")
-        assert not any(node.is_primary() for node in hosts.answering)
+        assert traffic.wait_for_writes(hosts.others(primary)).by == standby.name
         hosts.start()
     traffic.check(hosts)
 

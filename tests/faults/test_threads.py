@@ -12,6 +12,7 @@ from tests.support.fixtures import MakeCluster
 
 LOOPS = {
     "api-probe",
+    "blocking-reads",
     "cluster-probe",
     "control",
     "cycle",
@@ -20,6 +21,7 @@ LOOPS = {
     "disk-probe",
     "fence",
     "healing",
+    "lock-watch",
     "observer",
     "output",
     "own-events",
@@ -31,11 +33,11 @@ LOOPS = {
 }
 TASKS = {
     "Candidacy._announce",
+    "InSyncTracker.keep_storing",
     "InSyncTracker.run",
     "LeaseService._propose_renewal",
     "NodeConnections.run",
     "LocalMember.run",
-    "ReceiptSender._start",
     "Relay._accept",
     "Standby.run",
     "UnreplicatedSaver._follow",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Mapping
 from dataclasses import dataclass
 
@@ -33,6 +34,22 @@ class Position:
 # By database name.
 Positions = Mapping[str, Position]
 Txids = Mapping[str, int]
+
+
+class RecentPositions:
+    """The positions after the last transactions of all databases. One thread adds them, and others may look."""
+
+    def __init__(self, limit: int = 4096) -> None:
+        self._limit = limit
+        self._positions: OrderedDict[tuple[str, Position], None] = OrderedDict()
+
+    def add(self, database: str, position: Position) -> None:
+        self._positions[database, position] = None
+        if len(self._positions) > self._limit:
+            self._positions.popitem(last=False)
+
+    def has(self, database: str, position: Position) -> bool:
+        return (database, position) in self._positions
 
 
 def parse_positions(texts: Mapping[str, str]) -> dict[str, Position]:

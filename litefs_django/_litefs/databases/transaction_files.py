@@ -219,6 +219,12 @@ def checksum_before(path: Path) -> str:
         return file.read(_CHECKSUM_SIZE).hex()
 
 
+def continues(content: bytes, position: Position) -> bool:
+    """Return True if this LTX file can be applied to a database at this position."""
+    _, _, _, _, first, _, _, before, *_ = HEADER.unpack_from(content)
+    return Position(first - 1, f"{before:016x}") == position
+
+
 def read_header(path: Path) -> Header:
     """Return the header, with the checksum at the end of the file. Raise OSError, with EIO if the file is damaged."""
     with path.open("rb") as file:

@@ -7,8 +7,17 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Protocol
 
-from litefs_django._litefs.databases.positions import Positions, Txids, is_behind, parse_positions
+from litefs_django._litefs.databases.positions import (
+    Position,
+    Positions,
+    Txids,
+    has_reached,
+    is_behind,
+    parse_positions,
+)
+from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.raft.links.hello import NOT_ANNOUNCED, Hello
 from litefs_django._litefs.raft.local_member import LocalMember, now
 from litefs_django._litefs.raft.proposals import propose
@@ -27,6 +36,8 @@ _PATIENCE = 1.0
 _PATIENCE_TRIPS = 4
 # Seconds that a node with a full disk waits before it takes the free lease.
 FULL_DISK_WAIT = 2.0
+# Seconds that a restarted standby waits for the former primary, if that is running.
+RESTART_WAIT = 10.0
 
 _INCOMPLETE = (
     "it has not copied all databases yet. Start a node that has them. If there is none, restart litefs_run with "
@@ -38,12 +49,20 @@ _INCOMPLETE = (
 class Refusal:
     """The reason why this node could not become the primary when State.grants was `grants`.
 
-    `has_old_data` is True if other nodes may have newer data.
+    `has_old_data` is True if only nodes that are down may have the newest data.
     """
 
     reason: str
     grants: int
     has_old_data: bool
+
+
+class Receipts(Protocol):
+    """The attributes of `ReceiptSender` that matter in an election."""
+
+    received: Receipt
+    arrived: dict[str, Position]
+    has_followed: bool
 
 
 class Candidacy:
@@ -52,10 +71,11 @@ class Candidacy:
     - `read_positions`: returns the positions of this node's databases, None if LiteFS does not answer
     - `is_incomplete`: returns True if this node has not copied all databases yet, and must not become the primary
     - `is_stopping`: returns True during a planned stop of this node
-    - `received`: returns what this node has received
+    - `receipts`: what this node has received
+    - `replay`: `synchronous.replay.replay`, from its fourth argument on
     - `fetch`: `last_transactions.fetch`, from its third argument on
 
-    The first two are called in a thread.
+    The first two and `replay` are called in a thread.
     """
 
     def __init__(
@@ -65,7 +85,8 @@ class Candidacy:
         read_positions: Callable[[], Positions | None],
         is_incomplete: Callable[[], bool],
         is_stopping: Callable[[], bool],
-        received: Callable[[], Receipt | None] = lambda: None,
+        receipts: Receipts | None = None,
+        replay: Callable[[Positions, Positions], bool] = lambda applied, target: False,
         fetch: Callable[..., Awaitable[None]] | None = None,
     ) -> None:
         self.positions: Positions | None = None  # of this node's databases, when they were last read
@@ -75,7 +96,8 @@ class Candidacy:
         self._is_incomplete = is_incomplete
         self._is_stopping = is_stopping
         self._fetch = fetch
-        self._received = received
+        self._receipts = receipts
+        self._replay = replay
         self._refusal: Refusal | None = None
         self._announced_grants = NOT_ANNOUNCED
         # An election begins when LiteFS first asks for the free lease. State.grants tells one from the next.
@@ -97,14 +119,16 @@ class Candidacy:
         """Call this after each change of the replicated state or the peers."""
         self._wake()
         state = self._member.state
-        if state.lease is None and self._announced_grants != state.grants:
+        if state.lease is not None:
+            self._member.tell(lacks_data=False)
+        elif self._announced_grants != state.grants:
             self._tasks.start(self._announce())
 
     def _wake(self) -> None:
         self._changed.set()
         self._changed = asyncio.Event()
 
-    async def _wait_for_change(self, timeout: float) -> None:
+    async def wait_for_change(self, timeout: float) -> None:
         with suppress(TimeoutError):
             await asyncio.wait_for(self._changed.wait(), timeout)
 
@@ -125,8 +149,11 @@ class Candidacy:
         """The TXIDs that this node has, or is about to apply."""
         if self.positions is None:
             return None
-        received = self._received()
-        return _last_txids(self.positions, received.positions if received else {})
+        return _last_txids(self.positions, self._receipts.arrived if self._receipts else {})
+
+    @property
+    def _received(self) -> Receipt | None:
+        return self._receipts.received if self._receipts else None
 
     def _seconds_free(self) -> float:
         """Return the seconds since LiteFS first asked for the free lease. The first call begins the election."""
@@ -138,12 +165,34 @@ class Candidacy:
         return now() - self._election_began
 
     def declines_lease(self) -> bool:
-        """Return True while this node leaves the free lease to one with space on its disk.
+        """Return True while this node leaves the free lease to one with space on its disk, or to the former primary.
 
-        If no such node takes the lease in time, this node takes it, and its supervisor switches over.
+        If no such node takes the lease in time, this node takes it. With a full disk, its supervisor switches over.
         """
         seconds_free = self._seconds_free()
-        return seconds_free < FULL_DISK_WAIT and self._member.reports.declines_standby_role
+        if seconds_free < FULL_DISK_WAIT and self._member.reports.declines_standby_role:
+            return True
+        return seconds_free < RESTART_WAIT and self._awaits_former_primary()
+
+    def _awaits_former_primary(self) -> bool:
+        """Return True if this standby has restarted, and the former primary may return with more than it has.
+
+        The node cannot detect that its disk was restored from an image that is only seconds old.
+        """
+        record = self._member.in_sync
+        if self._receipts is None or self._receipts.has_followed or self._member.name not in record.receivers:
+            return False
+        return any(name not in record.receivers for name in self._find_hopeful(record))
+
+    def _find_hopeful(self, record: InSync) -> list[str]:
+        """Return the connected nodes that may have the newest data."""
+        hopeful = []
+        for name, hello in self._member.peers.items():
+            # After an orderly stop, any node that can be the primary may have the final positions.
+            may_have_final = record.final is not None and hello.copies is not None
+            if (name in record.nodes or may_have_final) and not hello.lacks_data:
+                hopeful.append(name)
+        return hopeful
 
     async def wait_for_better(self) -> bool:
         """Wait for a moment while another node should get the free lease. Return True if it should still get it.
@@ -165,7 +214,7 @@ class Candidacy:
                     return False
             if now() >= until:
                 return has_better
-            await self._wait_for_change(until - now())
+            await self.wait_for_change(until - now())
         return True
 
     def _may_be_behind(self, layout: Layout) -> bool:
@@ -229,23 +278,52 @@ class Candidacy:
         LiteFS may still be applying the last transactions, so check again for a moment.
         """
         if await asyncio.to_thread(self._is_incomplete):
+            self._member.tell(lacks_data=True)
             await self._refuse(_INCOMPLETE, has_old_data=False)
+            return None
+        try:
+            await self._apply_spool()
+        except (OSError, LiteFSApiError) as error:
+            await self._refuse(
+                f"it cannot apply the transactions in its spool: {str(error).rstrip('.')}", has_old_data=False
+            )
             return None
         until = now() + ANSWER / 2
         while True:
             await self._announce()
             record, reason = self._compare_data()
-            if record is not None or self._member.state.lease is not None:
+            if self._member.state.lease is not None:
                 return record
+            if record is not None:
+                self._member.tell(lacks_data=False)
+                return record.in_term(self._member.term)
             if now() > until:
                 break
             # Respond promptly: the new primary cannot acknowledge writes until a replica connects.
-            await self._wait_for_change(RETRY)
+            await self.wait_for_change(RETRY)
             if self._member.state.lease is not None:
                 return None
         if reason:
-            await self._refuse(reason)
+            is_known = not self._member.reports.missing_members
+            self._member.tell(lacks_data=is_known)
+            await self._refuse(reason, has_old_data=not is_known or not self._find_hopeful(self._member.in_sync))
         return None
+
+    async def _apply_spool(self) -> None:
+        """Let LiteFS apply what this node has confirmed, if that can make it the primary. Raise as `replay` does."""
+        record = self._member.in_sync
+        received = self._received
+        if received is None or (self._member.name not in record.receivers and record.final is None):
+            return
+        # The spool may have transactions of an earlier primary beyond the final positions.
+        target = received.positions if record.final is None else parse_positions(record.final)
+        while True:
+            await self.read_positions()
+            if self.positions is None or has_reached(self.positions, target):
+                return
+            has_replayed = await asyncio.to_thread(self._replay, self.positions, target)
+            if not has_replayed:
+                return
 
     def _compare_data(self) -> tuple[InSync | None, str]:
         """Return the record that allows this node to become the primary, or why there is none.
@@ -262,16 +340,16 @@ class Candidacy:
             return None, ""
         if missing := self._member.reports.missing_members:
             return None, refusal_without_record(missing)
-        if record.allows(name, self.positions, self._received()):
+        if record.allows(name, self.positions, self._received):
             return record, ""
         if self.positions is None:
             return None, ""
-        return None, record.refusal(name, self._member.peers, self._received())
+        return None, record.refusal(name, self._member.peers, self._find_hopeful(record), self._received)
 
-    async def _refuse(self, reason: str, *, has_old_data: bool = True) -> None:
+    async def _refuse(self, reason: str, *, has_old_data: bool) -> None:
         """Log why this node cannot become the primary, once. Delay the answer the next times: LiteFS logs each."""
         if self.refusal is not None:
-            await self._wait_for_change(ANSWER)
+            await self.wait_for_change(ANSWER)
         refusal = Refusal(reason, self._member.state.grants, has_old_data)
         if refusal != self._refusal:
             self._refusal = refusal

@@ -10,6 +10,7 @@ There are more requests, for this node's supervisor:
   until the response has "done" or "error".
 - PUT /litefs_django/accept_data_loss?node=NODE lets NODE become the primary although it lacks the newest data. The
   response is as for `members`.
+- PUT /litefs_django/successor?node=NODE tells NODE for a few seconds that commits are blocked until it is the primary.
 - PUT /litefs_django/left?until=NS releases the lease after LiteFS has ended. It has no effect after that time
   (CLOCK_BOOTTIME in ns), because then the supervisor may have started the next LiteFS.
 """
@@ -20,7 +21,7 @@ import asyncio
 import json
 import uuid
 from base64 import b64encode
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from litefs_django._litefs.election.candidacy import Candidacy, accept_data_loss
@@ -30,15 +31,22 @@ from litefs_django._litefs.raft import add_or_remove
 from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.raft.local_member import LocalMember
 from litefs_django._litefs.raft.rules.state import HeldLease
-from litefs_django._litefs.raft.rules.timing import RETRY
+from litefs_django._litefs.raft.rules.timing import ANSWER, RETRY
 from litefs_django._litefs.system.json_records import field_values, to_json
 
 # Attempts of LiteFS to find a primary that are answered at once. A change of primary needs several.
 _FAST_ATTEMPTS = 10
+# Seconds until `may_follow` is retried. Saving unreplicated transactions takes a few milliseconds.
+_FIRST_PAUSE = 0.002
+# The hello names a successor for this many seconds.
+_SWITCHOVER = 5.0
 
 
 class ConsulApi:
-    """Answers the requests. `key` is the lease's key in Consul, `relays` the local addresses of the other nodes."""
+    """Answers the requests. `key` is the lease's key in Consul, `relays` the local addresses of the other nodes.
+
+    `may_follow` returns True if LiteFS could replicate from this holder of the lease now.
+    """
 
     def __init__(
         self,
@@ -48,13 +56,16 @@ class ConsulApi:
         *,
         key: str,
         relays: Mapping[str, tuple[str, int]],
+        may_follow: Callable[[str], bool] = lambda holder: True,
     ) -> None:
         self._member = member
         self._candidacy = candidacy
         self._lease = lease
         self._key = key
         self._relays = relays
+        self._may_follow = may_follow
         self._next_attempt = 0.0
+        self._end_of_switchover: asyncio.TimerHandle | None = None
 
     async def handle(self, request: Request) -> Response:
         match request.method, request.path:
@@ -64,6 +75,9 @@ class ConsulApi:
                 return _as_json(add_or_remove.request(self._member, **request.query))
             case "PUT", "/litefs_django/accept_data_loss":
                 return _as_json(await accept_data_loss(self._member, request.query["node"]))
+            case "PUT", "/litefs_django/successor":
+                self._name_successor(request.query["node"])
+                return _as_response(Outcome.DONE)
             case "PUT", "/litefs_django/left":
                 until = int(request.query["until"]) / 1e9
                 return _as_response(await self._lease.on_litefs_exit(until))
@@ -71,6 +85,13 @@ class ConsulApi:
         if answer is None:
             return Response(status=400, text=f"Unknown request: {request.method} {request.path}")
         return answer
+
+    def _name_successor(self, node: str) -> None:
+        self._member.tell(successor=node)
+        if self._end_of_switchover is not None:
+            self._end_of_switchover.cancel()
+        loop = asyncio.get_running_loop()
+        self._end_of_switchover = loop.call_later(_SWITCHOVER, lambda: self._member.tell(successor=""))
 
     async def _answer(self, method: str, path: str, query: Mapping[str, str], body: bytes) -> Response | None:
         """Return None for requests that LiteFS does not send."""
@@ -95,15 +116,28 @@ class ConsulApi:
         if method == "GET":
             if not await self._lease.ensure_current():
                 return _as_response(Outcome.UNKNOWN)
-            lease = self._member.state.lease
-            if lease is None:
-                return Response(status=404)
-            return _entry(self._key, self._as_seen_here(lease), lease.session)
+            return await self._read_lease()
         if method == "PUT" and "acquire" in query:
             return _as_response(await self._lease.acquire(query["acquire"], value))
         if method == "PUT" and "release" in query:
             return _as_response(await self._lease.release(query["release"]))
         return None
+
+    async def _read_lease(self) -> Response:
+        """Name the holder only once LiteFS can follow it: after each failed attempt, it needs its lock again."""
+        loop = asyncio.get_running_loop()
+        until = loop.time() + ANSWER
+        pause = _FIRST_PAUSE
+        while True:
+            lease = self._member.state.lease
+            if lease is None:
+                return Response(status=404)
+            if self._may_follow(lease.node):
+                return _entry(self._key, self._as_seen_here(lease), lease.session)
+            if loop.time() >= until:
+                return Response(status=500, text=f"Cannot replicate from {lease.node}, which had the lease last.")
+            await self._candidacy.wait_for_change(min(pause, until - loop.time()))
+            pause *= 1.5
 
     async def _answer_cluster_id(self, method: str, value: str) -> Response | None:
         if method == "GET":

@@ -31,18 +31,24 @@ from litefs_django._litefs.raft.in_sync_tracker import InSyncTracker
 from litefs_django._litefs.raft.local_member import LocalMember
 from litefs_django._litefs.raft.proposals import hand_over_leadership
 from litefs_django._litefs.raft.rules.layout import FAR
+from litefs_django._litefs.raft.rules.timing import VoteReason
 from litefs_django._litefs.replication import last_transactions
+from litefs_django._litefs.replication.lock_watch import LockWatch, Need
 from litefs_django._litefs.replication.pending_transactions import PendingTransactions
 from litefs_django._litefs.replication.relay import Relay
 from litefs_django._litefs.replication.tunnel import TunnelEntrance, serve_tunnel
 from litefs_django._litefs.replication.unreplicated_saver import OWN_START, UnreplicatedSaver
 from litefs_django._litefs.synchronous.receipts import MESSAGE, ReceiptSender
 from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter
+from litefs_django._litefs.synchronous.replay import replay
+from litefs_django._litefs.synchronous.safekeeping import Safekeeper
+from litefs_django._litefs.synchronous.spool import Spool
 from litefs_django._litefs.synchronous.standby import Standby
 from litefs_django._litefs.system.async_tasks import BackgroundTasks, on_task_error
 from litefs_django._litefs.system.log_format import LevelFormatter
 from litefs_django._litefs.system.node_file import LEASE_HEARTBEAT, NodeFileLeaseWriter
 from litefs_django._litefs.system.priority import add_niceness
+from litefs_django._litefs.system.readers_file import ReadersFile
 
 logger = logging.getLogger(__name__)
 
@@ -111,17 +117,23 @@ class _Services:
         self._is_saver_active = False
         # The last grant whose holder has all transactions of this node; -1 while that is unknown.
         self._history = -1
+        self._readers_file = ReadersFile(config.run_path)
+        self._spool = Spool(config.directory)
+        self._need = Need.ORDINARY
         self._receipts = self._make_receipts(config.litefs_url) if config.litefs_url else None
+        self._lock_watch = self._make_lock_watch()
         self._relay = self._make_relay()
         self._tunnel = TunnelEntrance(config.run_path, partial(self._relay.spares.take, protocol=TUNNEL))
         connect = partial(self._relay.spares.take, protocol=LAST_TRANSACTIONS)
+        litefs_url = config.litefs_url or ""
         candidacy = Candidacy(
             self._member,
             read_positions=self._read_positions,
             is_incomplete=self._is_incomplete,
             is_stopping=self._node_file.is_stopping,
-            received=lambda: self._receipts.received if self._receipts else None,
-            fetch=partial(last_transactions.fetch, connect, config.litefs_url or ""),
+            receipts=self._receipts,
+            replay=partial(replay, self._spool, litefs_url, self._readers_file),
+            fetch=partial(last_transactions.fetch, connect, litefs_url, self._readers_file, self._saver.last_followed),
         )
         self._lease = LeaseService(
             self._member,
@@ -131,7 +143,14 @@ class _Services:
             publish_deadline=self._publish_deadline,
             cut_replication=self._relay.cut,
         )
-        self._api = ConsulApi(self._member, candidacy, self._lease, key=config.key, relays=self._relay.addresses)
+        self._api = ConsulApi(
+            self._member,
+            candidacy,
+            self._lease,
+            key=config.key,
+            relays=self._relay.addresses,
+            may_follow=self._may_follow,
+        )
         self._pause_guard = PauseGuard(self._member, self._lease)
         self._standby = self._make_standby() if config.litefs_url else None
         self._in_sync = InSyncTracker(
@@ -144,7 +163,7 @@ class _Services:
             update=self._lease.update_in_sync,
             is_synchronous=bool(synchronous_mode),
             reserved=[OWN_START],
-            on_lags=self._standby.on_change if self._standby else lambda: None,
+            on_report=self._standby.on_change if self._standby else lambda: None,
         )
 
     def _make_relay(self) -> Relay:
@@ -158,14 +177,28 @@ class _Services:
             serve_raft=self._member.connections.serve,
             services={
                 TUNNEL: partial(serve_tunnel, self._options.application, self._options.https_identity),
-                LAST_TRANSACTIONS: partial(last_transactions.serve, self._config.data_path, lambda: self._history),
+                LAST_TRANSACTIONS: partial(
+                    last_transactions.serve, self._config.data_path, lambda: self._history, self._saver.last_followed
+                ),
             },
             observe=self._receipts.open_connection if self._receipts else None,
         )
 
     def _make_receipts(self, litefs_url: str) -> ReceiptSender:
-        incoming = PendingTransactions(self._node_file.set_waiting_since, litefs_url)
-        return ReceiptSender(self._member, incoming, self._config.data_path, self._read_positions)
+        incoming = PendingTransactions(
+            self._node_file.set_waiting_since, litefs_url, read_positions=lambda: self._read_positions() or {}
+        )
+        keeper = Safekeeper(self._spool, self._read_positions, incoming.has_applied)
+        return ReceiptSender(self._member, incoming, keeper)
+
+    def _make_lock_watch(self) -> LockWatch | None:
+        if self._litefs is None or self._receipts is None:
+            return None
+
+        def tell(is_waiting: bool) -> None:
+            self._call_in_loop(partial(self._member.tell, waits_for_readers=is_waiting))
+
+        return LockWatch(self._litefs, self._receipts.incoming, self._config.run_path, lambda: self._need, tell)
 
     def _make_standby(self) -> Standby | None:
         """Return None without SYNCHRONOUS_MODE. Then no commit waits."""
@@ -183,6 +216,7 @@ class _Services:
             read_positions=self._read_positions,
             # The tracker does not exist yet.
             lag=lambda name: self._in_sync.lag(name),
+            is_stored=self._member.reports.is_stored,
         )
         self._member.connections.handlers[MESSAGE] = standby.on_message
         return standby
@@ -200,11 +234,14 @@ class _Services:
             self._start(stack, serve_http(socket.socket(fileno=self._config.listener), self._api.handle))
             self._start(stack, self._member.run())
             self._start(stack, self._in_sync.run())
+            self._start(stack, self._in_sync.keep_storing())
             stack.callback(self._tunnel.lead_to, None)
             if self._standby is not None:
                 self._start(stack, self._standby.run())
             if self._litefs is not None:
                 self._start(stack, self._activate_saver())
+            if self._lock_watch is not None:
+                self._lock_watch.start()
             # Beat even if a task has failed: the supervisor restarts this process only after a heartbeat.
             self._beat()
             await asyncio.wait([self._ended])
@@ -238,9 +275,36 @@ class _Services:
         self._node_file.set_confirmed(self._pause_guard.is_confirmed)
         # Also without a change of the state: without a majority the lease expires, and nothing is applied.
         self._node_file.set_holder(self._member.holder)
-        self._node_file.set_voting(self._member.is_voting or not self._member.is_member)
+        self._node_file.set_voting(self._member.is_voting or self._has_no_vote_to_await())
         if self._litefs is not None:
             self._stay_connected_to_far_nodes()
+        self._update_need()
+
+    def _has_no_vote_to_await(self) -> bool:
+        """Return True if readiness must not depend on a vote. A lone member votes as soon as another one connects."""
+        member = self._member
+        if not member.is_member:
+            return True
+        return not member.peers and member.membership.vote_status().reason is VoteReason.NOT_CONNECTED
+
+    def _update_need(self) -> None:
+        need = Need.URGENT if self._do_writes_wait() else Need.ORDINARY
+        if need is not self._need and self._lock_watch is not None:
+            self._need = need
+            self._lock_watch.wake()
+
+    def _do_writes_wait(self) -> bool:
+        """Return True if the cluster's writes may be waiting for this node's LiteFS."""
+        member = self._member
+        holder = member.holder
+        if holder is None:
+            # Without a majority, no node can take over anyway.
+            is_candidate = member.is_member and self._options.priority > 0
+            return is_candidate and member.raft_leader is not None
+        primary = member.peers.get(holder)
+        if primary is None or self._receipts is None:
+            return False
+        return member.name in (*primary.awaited, primary.successor) or self._receipts.do_commits_wait
 
     def _beat_early(self) -> None:
         """Update the node file if that is due soon. Raft has woken the process anyway, so this saves a wake-up."""
@@ -281,6 +345,7 @@ class _Services:
         self._pause_guard.on_change()
         self._node_file.set_confirmed(self._pause_guard.is_confirmed)
         self._node_file.set_holder(self._member.holder)
+        self._update_need()
         if self._is_saver_active:
             self._saver.on_change(self._member.state)
 
@@ -289,6 +354,12 @@ class _Services:
         await self._lease.wait_until_current()
         self._is_saver_active = True
         self._saver.on_change(self._member.state)
+
+    def _may_follow(self, holder: str) -> bool:
+        if self._litefs is None:
+            return True
+        # If this node is the holder, its lease is about to be released or to expire.
+        return holder in self._member.peers and self._try_to_replicate_from(holder)
 
     def _try_to_replicate_from(self, node: str) -> bool:
         lease = self._member.state.lease

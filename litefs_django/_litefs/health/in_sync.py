@@ -64,7 +64,7 @@ def in_sync_problems(facts: Facts) -> Iterator[Problem]:
         yield Rule.WRITES_REFUSED.problem(message, refusing)
     elif refusals:
         for name, status in refusals.items():
-            fix = _advise(facts, record) if status.has_old_data else ""
+            fix = _advise(facts, record) if status.has_old_data or _are_all_damaged(facts, record) else ""
             yield Rule.NO_CANDIDATE.problem(f"{name} cannot become the primary: {status.refusal}.", name, fix)
     elif lease is None or not record.nodes:
         return
@@ -79,10 +79,16 @@ def in_sync_problems(facts: Facts) -> Iterator[Problem]:
         )
 
 
+def _are_all_damaged(facts: Facts, record: InSync) -> bool:
+    """Return True if each running node that had the newest data has a damaged database, and there is such a node."""
+    running = [name for name in record.nodes if facts.lease and name in facts.lease.reachable]
+    rules = [{problem.rule for problem in facts.supervisor(name).problems} for name in running]
+    return bool(rules) and all(Rule.DATABASE_DAMAGED in each for each in rules)
+
+
 def _advise(facts: Facts, record: InSync) -> str:
     """Return the fix if no node that runs is known to have the newest data."""
-    # A standby that has restarted cannot become the primary.
-    needed = [name for name in record.nodes if name not in record.receivers and name not in facts.answering]
+    needed = [name for name in record.nodes if name not in facts.answering]
     start = " or ".join(needed) or "all nodes with their own disks"
     best = _most_advanced(facts, record)
     chosen = f"{best}, the most advanced node that answers" if best else "that node"
@@ -94,7 +100,7 @@ def _advise(facts: Facts, record: InSync) -> str:
 
 
 def _most_advanced(facts: Facts, record: InSync) -> str | None:
-    """Return the best node to continue with. A standby confirms from memory, so a power cut can leave it behind."""
+    """Return the best node to continue with."""
     able = _possible_primaries(facts, facts.lease) if facts.lease else []
 
     def rank(report: NodeReport) -> tuple[bool, int, bool]:

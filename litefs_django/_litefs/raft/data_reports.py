@@ -48,11 +48,23 @@ class DataReports:
                 return []
             return sorted(set(member.member_list.names) - connected)
 
-        on_disks = {name: hello.in_sync for name, hello in member.peers.items()}
-        on_disks[member.name] = self.stored_record
+        on_disks = self._records_on_disks()
         with_record = {name for name, record in on_disks.items() if record is not None and record.version}
         is_majority_known = 2 * len(stored_by & with_record) > len(stored_by)
         return [] if is_majority_known else sorted(stored_by - with_record)
+
+    def is_stored(self, version: int) -> bool:
+        """Return True if each majority of the members has a disk with this version of the record, or a newer one."""
+        members = self._member.member_list.names
+        on_disks = self._records_on_disks()
+        # The first release stores no record, and ignores it in an election.
+        storing = [name for name, record in on_disks.items() if record is None or record.version >= version]
+        return 2 * len(set(storing).intersection(members)) >= len(members)
+
+    def _records_on_disks(self) -> dict[str, InSync | None]:
+        on_disks = {name: hello.in_sync for name, hello in self._member.peers.items()}
+        on_disks[self._member.name] = self.stored_record
+        return on_disks
 
     @property
     def declines_standby_role(self) -> bool:

@@ -7,7 +7,6 @@ import json
 import logging
 import time
 from collections.abc import Awaitable, Callable, Collection
-from contextlib import suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 
@@ -63,8 +62,8 @@ class InSyncTracker:
     `read_positions` returns the positions of a node's databases; None if LiteFS does not answer, and for nodes that
     cannot become the primary. `update` proposes a record while this node is the primary, and returns True once it is
     valid. If `is_synchronous`, only `synchronous/standby.py` adds and removes nodes. `reserved` are the names of
-    other files in `directory` that an election writes: they get space for a full disk, too. `on_lags` is called
-    after each measurement of the lags.
+    other files in `directory` that an election writes: they get space for a full disk, too. `on_report` is called
+    after each measurement of the lags, and after this node has stored a record.
     """
 
     def __init__(
@@ -79,7 +78,7 @@ class InSyncTracker:
         update: Callable[[InSync], Awaitable[bool]],
         is_synchronous: bool = False,
         reserved: Collection[str] = (),
-        on_lags: Callable[[], None] = lambda: None,
+        on_report: Callable[[], None] = lambda: None,
     ) -> None:
         self._member = member
         self._is_synchronous = is_synchronous
@@ -89,7 +88,7 @@ class InSyncTracker:
         self._reserved = [self._file.path, *(directory / name for name in (RAFT_FILE, *reserved))]
         self._read_positions = read_positions
         self._own_positions = OwnPositions(data_path, lambda: read_positions(member.name))
-        self._on_lags = on_lags
+        self._on_report = on_report
         self._is_primary = is_primary
         self._update = update
         self._has_changed = asyncio.Event()
@@ -103,17 +102,20 @@ class InSyncTracker:
         if self._member.state.in_sync.version > self._file.record.version:
             self._has_changed.set()
 
-    async def run(self) -> None:
-        next_report = 0.0
+    async def keep_storing(self) -> None:
+        """Run this beside `run`, which can wait for LiteFS. Commits wait for the record."""
         while True:
             await self._store()
-            if time.monotonic() >= next_report:
-                next_report = time.monotonic() + INTERVAL
-                await self._report()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(next_report - time.monotonic()):
-                    await self._has_changed.wait()
+            await self._has_changed.wait()
             self._has_changed.clear()
+
+    async def run(self) -> None:
+        while True:
+            next_report = time.monotonic() + INTERVAL
+            await self._report()
+            # Retry a write that has failed.
+            self._has_changed.set()
+            await asyncio.sleep(next_report - time.monotonic())
 
     def _check_disk(self) -> None:
         """Note whether the disk is full. Reserve space that is missing: it may have been full before. Blocks."""
@@ -145,6 +147,9 @@ class InSyncTracker:
                     self._problem = problem
                     logger.error("Cannot write %s: %s", self._file.path, problem)
             self._member.reports.stored_record = self._file.record
+            # The primary's commits may be waiting for this.
+            self._member.send_hello_soon()
+            self._on_report()
 
     async def _report(self) -> None:
         """Update this node's report. On the primary, also measure the lags and update the record."""
@@ -168,10 +173,10 @@ class InSyncTracker:
         else:
             await asyncio.to_thread(watch.observe, own, reports, now)
         self._watch = watch
-        self._on_lags()
+        self._on_report()
         if waiting := self._lagging_candidates(watch):
             await asyncio.to_thread(self._ask_candidates, watch, waiting)
-            self._on_lags()
+            self._on_report()
         await self._update_record(watch)
 
     def lag(self, name: str) -> float:

@@ -30,7 +30,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from pathlib import Path
 from time import monotonic
-from typing import NamedTuple
+from typing import NamedTuple, Unpack
 
 from litefs_django._litefs.databases.positions import Txids
 from litefs_django._litefs.raft.data_reports import DataReports
@@ -38,7 +38,7 @@ from litefs_django._litefs.raft.leader_placement import LeaderPlacement
 from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.raft.links.connections import NodeConnections
 from litefs_django._litefs.raft.links.distances import DistanceMeter
-from litefs_django._litefs.raft.links.hello import NOT_ANNOUNCED, Hello, HelloTimes
+from litefs_django._litefs.raft.links.hello import NOT_ANNOUNCED, Hello, HelloTimes, Notices
 from litefs_django._litefs.raft.membership import Membership
 from litefs_django._litefs.raft.pysyncobj_adapter.replicated_log import AppliedState, ReplicatedLog, ResultCallback
 from litefs_django._litefs.raft.raft_file import RaftFile
@@ -118,7 +118,7 @@ class LocalMember:
         self._is_synchronous = is_synchronous
         self._priority = priority
         self._announcement = _Announcement()
-        self._unawaited: tuple[str, ...] = ()
+        self._notices: Notices = {}
         self._distances = DistanceMeter(name)
 
         others = self.nodes - {name}
@@ -167,6 +167,10 @@ class LocalMember:
         return None
 
     @property
+    def term(self) -> int:
+        return self._raft.term
+
+    @property
     def member_list(self) -> MemberList:
         """The newest member list that this node has received."""
         return self._file.record.member_list
@@ -208,7 +212,7 @@ class LocalMember:
         vote_status = self.membership.vote_status()
         return LeaseStatus(
             leader=self.raft_leader,
-            term=self._raft.term,
+            term=self.term,
             members=self.member_list.names,
             reachable=sorted({self.name, *self.peers}),
             left=self._expiry_timer.seconds_left(self.state, steady_time()),
@@ -243,19 +247,20 @@ class LocalMember:
         announcement = _Announcement(txids, grants, is_allowed)
         if announcement != self._announcement:
             self._announcement = announcement
-            self._send_hello_soon()
+            self.send_hello_soon()
 
-    def set_unawaited(self, names: tuple[str, ...]) -> None:
-        """Tell these replicas that this primary's commits do not wait for their confirmations."""
-        if names != self._unawaited:
-            self._unawaited = names
-            self._send_hello_soon()
+    def tell(self, **fields: Unpack[Notices]) -> None:
+        """Set fields of this node's hello, and send it if they have changed. Call this only in the event loop."""
+        notices: Notices = {**self._notices, **fields}
+        if notices != self._notices:
+            self._notices = notices
+            self.send_hello_soon()
 
     def step_soon(self) -> None:
         """Run a step after the caller has returned."""
         self._steps.step_soon()
 
-    def _send_hello_soon(self) -> None:
+    def send_hello_soon(self) -> None:
         self._raft.transport.say_hello()
         self.step_soon()
 
@@ -384,12 +389,12 @@ class LocalMember:
             copies=None if self.reports.declines_standby_role else self.reports.copies,
             is_disk_full=self.reports.is_disk_full,
             is_synchronous=self._is_synchronous,
-            unawaited=self._unawaited,
             lease_left=max(0.0, self.own_deadline - now()),
             priority=self._priority,
             distances=self._distances.measured,
             sent=sent,
             echoes=self._distances.echoes(sent),
+            **self._notices,
         )
 
     def on_hello(self, name: str, hello: Hello) -> None:

@@ -13,7 +13,9 @@ from litefs_django._litefs.raft.rules.member_list import NO_MEMBERS, MemberList
 from litefs_django._litefs.system.atomic_file import reserve_space, write_atomically
 from litefs_django._litefs.system.json_records import from_json
 
+RAFT_DIRECTORY = "raft"  # in DATA_PATH
 NAME = "raft.json"
+INCOMPLETE = "incomplete"  # exists beside it until a new node has copied all databases
 VERSION = 1
 
 

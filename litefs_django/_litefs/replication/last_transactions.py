@@ -12,6 +12,7 @@ import secrets
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
 from litefs_django._litefs.databases.positions import Position, Positions, Txids, format_positions, parse_positions
@@ -20,6 +21,7 @@ from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.peers.litefs_api import LiteFSClient
 from litefs_django._litefs.replication.connection import Connection
 from litefs_django._litefs.system.paths import exists
+from litefs_django._litefs.system.readers_file import LONG_READ, ReadersFile
 
 logger = logging.getLogger(__name__)
 
@@ -30,17 +32,26 @@ _STORE_TIMEOUT = 0.3
 _PAUSE = 0.01
 # Seconds to send the files, to wait for readers, and for LiteFS to apply one file.
 _SEND_TIMEOUT = 5.0
-_LOCK_TIMEOUT = 0.5
+_LOCK_TIMEOUT = LONG_READ
 _APPLY_TIMEOUT = 10.0
+# Seconds in which LiteFS notices that a request for its lock was given up.
+_LOCK_DELAY = 0.25
 
 
-async def serve(data_path: Path, history: Callable[[], int], peer: Connection) -> None:
-    """Answer `fetch`. `history` returns the number of the last grant whose history this node's databases share."""
+async def serve(data_path: Path, history: Callable[[], int], followed: Callable[[], str], peer: Connection) -> None:
+    """Answer `fetch`.
+
+    `history` returns the number of the last grant whose history this node's databases share. After a restart of all
+    nodes there is none, so they compare `UnreplicatedSaver.last_followed` instead.
+    """
     async with asyncio.timeout(_SEND_TIMEOUT):
         request = json.loads(await peer.reader.readuntil(b"\n"))
         positions = parse_positions(request["positions"])
         # Transactions of an earlier primary have been given up, even if nothing was written since.
-        if request["grant"] == history():
+        is_same_primary = request["grant"] == history()
+        if request["grant"] == 0 and request.get("followed"):
+            is_same_primary = request["followed"] == await asyncio.to_thread(followed)
+        if is_same_primary:
             files = await asyncio.to_thread(_read_files, data_path, positions, request["txids"])
             for database, content in files:
                 peer.writer.write(json.dumps([database, len(content)]).encode() + b"\n" + content)
@@ -82,6 +93,8 @@ def _following_files(directory: Path, position: Position, last: int, until: floa
 async def fetch(
     connect: Callable[[str], Awaitable[Connection]],
     litefs_url: str,
+    readers_file: ReadersFile,
+    followed: Callable[[], str],
     node: str,
     *,
     grant: int,
@@ -97,9 +110,12 @@ async def fetch(
     until = time.monotonic() + timeout
     try:
         async with asyncio.timeout(timeout):
+            if grant == 0:
+                request["followed"] = await asyncio.to_thread(followed)
             files = await _download(await connect(node), request)
         for database in positions.keys() & files.keys():
-            count = await asyncio.to_thread(_apply, litefs_url, database, files[database], until + timeout)
+            apply = partial(apply_files, litefs_url, readers_file, database, files[database], until + timeout)
+            count = await asyncio.to_thread(apply)
             logger.info("Fetched %d missing transaction(s) of %s from %s before taking over", count, database, node)
     except (OSError, EOFError, ValueError, TypeError, LiteFSApiError) as error:
         logger.warning("Cannot fetch missing transactions from %s: %r", node, error)
@@ -120,14 +136,21 @@ async def _download(peer: Connection, request: Mapping[str, object]) -> dict[str
     return files
 
 
-def _apply(litefs_url: str, database: str, files: Sequence[bytes], until: float) -> int:
-    """Apply these files, or as many as time allows, and return their number. Raise LiteFSApiError."""
+def apply_files(litefs_url: str, readers_file: ReadersFile, database: str, files: Sequence[bytes], until: float) -> int:
+    """Apply these files, or as many as time allows, and return their number. Raise LiteFSApiError.
+
+    Call this only while LiteFS waits for the lease.
+    """
     litefs = LiteFSClient(litefs_url, _APPLY_TIMEOUT)
     lock_id = 1 + secrets.randbits(62)
+    began = time.monotonic()
     count = 0
     is_applying = False
     try:
-        LiteFSClient(litefs_url, _LOCK_TIMEOUT).lock_database(database, lock_id)
+        with readers_file.wanting_lock(_LOCK_TIMEOUT):
+            LiteFSClient(litefs_url, _LOCK_TIMEOUT).lock_database(database, lock_id)
+        # The wait for the readers must not use up the time.
+        until += time.monotonic() - began
         while count < len(files) and time.monotonic() < until:
             is_applying = True
             litefs.apply_transaction(database, files[count])
@@ -138,7 +161,7 @@ def _apply(litefs_url: str, database: str, files: Sequence[bytes], until: float)
             # LiteFS has answered, so it has stopped writing.
             is_applying = False
         # LiteFS may be taking the lock just now.
-        time.sleep(_LOCK_TIMEOUT / 2)
+        time.sleep(_LOCK_DELAY)
         raise
     finally:
         # If LiteFS may still be writing, the lock has to expire instead.

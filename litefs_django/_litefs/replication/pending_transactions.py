@@ -1,25 +1,25 @@
-"""Reports replicated transactions that wait for this machine's readers.
-
-LiteFS applies a transaction only while no connection on this machine reads from the database. With several busy
-processes that may never happen, so readers pause while the node file reports a waiting transaction.
-"""
+"""Reports in the node file since when a replica's LiteFS has needed its lock, so that readers make room (DESIGN.md)."""
 
 from __future__ import annotations
 
 import json
 import socket
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 from urllib.parse import urlsplit
 
-from litefs_django._litefs.databases.positions import Positions
+from litefs_django._litefs.databases.positions import Position, Positions, RecentPositions
 from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.system.node_file import NOT_WAITING, boottime_ns
 from litefs_django._litefs.system.threads import Loop
 
-_MAX_WAIT_NS = 1_000_000_000  # after which a new transaction makes readers pause again
+# The wait begins again, and with it the readers' pauses:
+_MAX_WAIT_NS = 10_000_000_000  # after this time, with the next transaction that arrives
+_BACKLOG_NS = 3_000_000_000  # after this time, with the next one that LiteFS applies
+_STEADY_NS = 800_000_000  # after this time, if LiteFS applies one that has arrived within _PROMPT_NS
+_PROMPT_NS = 100_000_000
 _RETRY = 0.5  # seconds
 _KEEPALIVE = 5  # seconds; LiteFS sends nothing without transactions
 
@@ -29,7 +29,10 @@ class PendingTransactions:
 
     `publish` writes `waiting_since`, `litefs` is the URL of this node's LiteFS. With Raft, the relay's observer calls
     `set_connected` and `add`. Otherwise, `find_primary` returns the URL of the primary's LiteFS, or None on the
-    primary, and `read_positions` the positions of this node's LiteFS.
+    primary. `read_positions` returns the positions of this node's LiteFS.
+
+    `is_between_primaries` is True while LiteFS is neither the primary nor following one. `on_role` is called after
+    that may have changed, and `on_wait` with each event during a wait. Both run in any thread.
     """
 
     def __init__(
@@ -39,9 +42,16 @@ class PendingTransactions:
         find_primary: Callable[[], str | None] | None = None,
         read_positions: Callable[[], Positions] = lambda: {},
     ) -> None:
+        self.is_between_primaries = False
+        self.on_role: Callable[[], None] = lambda: None
+        self.on_wait: Callable[[], None] = lambda: None
+        self.applied_count = 0
         self._read_positions = read_positions
         self._publish = publish
         self._is_connected = False
+        self._is_blocked = False
+        self._recent = RecentPositions()
+        self._arrivals: dict[tuple[str, int], int] = {}  # the time of each waiting transaction
         self._waiting: dict[str, int] = {}  # the last TXID of each database
         self._applied: dict[str, int] = {}
         self._since = 0
@@ -55,70 +65,110 @@ class PendingTransactions:
     def set_primary(self, is_primary: bool) -> None:
         """With True, stop reading LiteFS's events: a primary receives no transactions, and each commit is an event."""
         if is_primary:
+            self.is_between_primaries = False
             self._is_replica.clear()
         else:
             self._is_replica.set()
 
     def set_connected(self, is_connected: bool) -> None:
-        """Publish NOT_WAITING with a connection to the primary, and 0 without.
-
-        With 0, readers do not keep their lock: LiteFS also waits for them before it reconnects or becomes the primary
-        (v0.5.14, store.go: Recover).
-        """
+        """Note if the primary's transactions are reported here. Readers keep their lock only while they are."""
         if is_connected == self._is_connected:
             return
         with self._lock:
             self._is_connected = is_connected
             self._waiting.clear()
-            self._publish(NOT_WAITING if is_connected else 0)
+            self._update()
+
+    def set_blocked(self, is_blocked: bool) -> None:
+        """Note if LiteFS waits for its lock, whatever it needs the lock for (lock_watch.py)."""
+        with self._lock:
+            self._is_blocked = is_blocked
+            self._update()
 
     def add(self, database: str, txid: int) -> None:
         """Record a transaction that LiteFS is about to receive."""
-        now = boottime_ns()
         with self._lock:
             if txid == self._applied.get(database):
                 # The event of this node's LiteFS came before the primary's.
                 self._remove(database, txid)
                 return
-            if now > self._since + _MAX_WAIT_NS:
+            if self._is_older(_MAX_WAIT_NS):
+                # An event may have been missed.
                 self._waiting.clear()
-            if not self._waiting:
-                self._since = now
-                self._publish(now)
+                self._arrivals.clear()
+                self._since = 0
             self._waiting[database] = txid
+            self._arrivals[database, txid] = boottime_ns()
+            self._update()
+
+    def has_applied(self, database: str, position: Position) -> bool:
+        """Return True if LiteFS has just reported this transaction of its current stream. It is on the disk then."""
+        return self._recent.has(database, position)
+
+    def seconds_waited(self) -> float:
+        """Return how long LiteFS has needed its lock; 0.0 if it does not."""
+        since = self._since
+        return (boottime_ns() - since) / 1e9 if since else 0.0
+
+    def _is_older(self, age: int) -> bool:
+        return self._since != 0 and boottime_ns() > self._since + age
+
+    def _update(self) -> None:
+        """Publish the state. The caller holds the lock."""
+        if self._waiting or self._is_blocked:
+            self._since = self._since or boottime_ns()
+            self._publish(self._since)
+            self.on_wait()
+        else:
+            self._since = 0
+            self._arrivals.clear()
+            self._publish(NOT_WAITING if self._is_connected else 0)
 
     def _remove(self, database: str, txid: int) -> None:
         with self._lock:
             self._applied[database] = txid
+            self._is_blocked = False
             if database in self._waiting and txid >= self._waiting[database]:
                 del self._waiting[database]
-                if not self._waiting:
-                    self._publish(NOT_WAITING)
+            # Under steady writes, some transaction is always waiting, although LiteFS keeps up.
+            is_prompt = boottime_ns() < self._arrivals.pop((database, txid), 0) + _PROMPT_NS
+            if self._is_older(_STEADY_NS if is_prompt else _BACKLOG_NS):
+                self._since = 0
+            self._update()
 
-    def _forget(self) -> None:
+    def _on_transaction(self, database: str, position: Position) -> None:
+        self._recent.add(database, position)
+        self.applied_count += 1
+        self._remove(database, position.txid)
+
+    def _on_role(self, data: Mapping[str, Any]) -> None:
         """Begin again with what LiteFS has applied: the primary's events about that may still arrive."""
+        self._recent = RecentPositions()
+        self.is_between_primaries = not data.get("isPrimary") and not data.get("hostname")
+        self.on_role()
         try:
             positions = self._read_positions()
         except LiteFSApiError:
             positions = {}
         with self._lock:
             self._applied = {name: position.txid for name, position in positions.items()}
-            if self._waiting:
-                self._waiting.clear()
-                self._publish(NOT_WAITING)
+            # A new stream can bring its first transactions before this event is read.
+            self._waiting = {name: txid for name, txid in self._waiting.items() if txid > self._applied.get(name, txid)}
+            self._update()
 
     def _follow_litefs(self, url: str) -> None:
         self._is_replica.wait()
         for event in litefs_events(url):
+            data = event["data"]
+            if event["type"] == "tx":
+                self._on_transaction(event["db"], Position.parse(f"{data['txID']}/{data['postApplyChecksum']}"))
+            else:
+                # There is a new primary, or a new connection, before which events may be lost.
+                self._on_role(data)
             if not self._is_replica.is_set():
                 # Skip the pause before the next call: the role may change again at once.
                 self._own_events.wake()
                 return
-            if event["type"] == "tx":
-                self._remove(event["db"], int(event["data"]["txID"], 16))
-            else:
-                # There is a new primary, or a new connection, before which events may be lost.
-                self._forget()
 
     def _follow_primary(self, url: str | None) -> None:
         if url is None:

@@ -20,13 +20,14 @@ _MAX_BODIES = 4
 _TRANSACTION = 1
 _READY = 2
 _END = 3
-_DELETED_DATABASE = 4
+_MISSING_DATABASE = 4
 _HANDOFF = 5
 _BACKED_UP = 6
 _HEARTBEAT = 7
 
 # The first bytes of an LTX file end with its last TXID. Its trailer begins with the database's checksum.
 _LTX_HEAD = 32
+_FIRST_TXID = slice(16, 24)
 _LAST_TXID = slice(24, 32)
 _LTX_TRAILER = 16
 _CHECKSUM = slice(0, 8)
@@ -44,8 +45,14 @@ class ResponseObserver(Protocol):
     def on_begin(self, database: str, txid: int) -> None:
         """Called when a part of the transaction with this last TXID has arrived."""
 
-    def on_transaction(self, database: str, position: Position) -> None:
-        """Called when the whole transaction has arrived. `position` is the database's after it."""
+    def on_transaction(self, database: str, position: Position, content: bytes | None) -> None:
+        """Called when the whole transaction has arrived. `position` is the database's after it.
+
+        `content` is the LTX file. It is None for a snapshot, and for a file that is larger than WINDOW.
+        """
+
+    def on_missing(self, database: str) -> None:
+        """Called for a database that the replica has, and the primary lacks."""
 
     def on_ready(self) -> None:
         """Called once the replica has been sent everything that the primary had when it connected."""
@@ -127,7 +134,11 @@ class _Body:
                 yield from self._read_transaction(name.decode())
             elif frame_type == _READY:
                 self._observer.on_ready()
-            elif frame_type in (_DELETED_DATABASE, _HANDOFF):
+            elif frame_type == _MISSING_DATABASE:
+                length = int.from_bytes((yield 4))
+                name = yield length
+                self._observer.on_missing(name.decode())
+            elif frame_type == _HANDOFF:
                 yield from self._skip_text()
             elif frame_type == _BACKED_UP:
                 yield 8
@@ -142,15 +153,22 @@ class _Body:
         yield length
 
     def _read_transaction(self, database: str) -> _Reader:
-        """Read the chunks of an LTX file, and keep only its first and last bytes. An empty chunk ends the file."""
+        """Read the chunks of an LTX file. An empty chunk ends it."""
         head = b""
         tail = b""
+        parts: list[bytes] = []
+        total = 0
         while size := int.from_bytes((yield 2)):
             part = yield size
+            total += size
+            if total <= WINDOW:
+                parts.append(part)
             tail = (tail + part[-_LTX_TRAILER:])[-_LTX_TRAILER:]
             if len(head) < _LTX_HEAD:
                 head = (head + part)[:_LTX_HEAD]
                 if len(head) == _LTX_HEAD:
                     self._observer.on_begin(database, int.from_bytes(head[_LAST_TXID]))
         position = Position(int.from_bytes(head[_LAST_TXID]), tail[_CHECKSUM].hex())
-        self._observer.on_transaction(database, position)
+        is_snapshot = int.from_bytes(head[_FIRST_TXID]) == 1
+        content = None if is_snapshot or total > WINDOW else b"".join(parts)
+        self._observer.on_transaction(database, position, content)

@@ -26,6 +26,7 @@ from litefs_django._litefs.databases.positions import Position, Positions, forma
 from litefs_django._litefs.databases.transaction_files import all_ltx_files, history_contains
 from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.peers.peers import Peers
+from litefs_django._litefs.raft.raft_file import INCOMPLETE
 from litefs_django._litefs.raft.rules.state import HeldLease, StartPositions, State
 from litefs_django._litefs.replication import unreplicated
 from litefs_django._litefs.system.async_tasks import BackgroundTasks
@@ -38,7 +39,6 @@ T = TypeVar("T")
 
 OWN_START = "own_start.json"
 FOLLOWED = "followed.json"
-INCOMPLETE = "incomplete"
 VERSION = 1
 # Seconds between two attempts, at first and at most.
 _RETRY = 0.1
@@ -85,6 +85,13 @@ class UnreplicatedSaver:
     def is_incomplete(self) -> bool:
         """Return True until the node has all databases of the first primary that it followed."""
         return exists(self._incomplete)
+
+    def last_followed(self) -> str:
+        """Return a name for the last grant that this node has followed; "" if it has written since. Blocks."""
+        followed = self._read_followed()
+        if not followed or exists(self._own_start):
+            return ""
+        return f"{followed.get('session')}/{followed.get('grant')}"
 
     def store_own_start(self, grants: int, positions: Positions) -> None:
         """Store the positions at which this node becomes the primary, and State.grants. Blocks. Raise OSError.

@@ -24,7 +24,7 @@ from litefs_django._litefs.install.requirements import missing_requirements
 from litefs_django._litefs.peers.applications import https_identity
 from litefs_django._litefs.peers.control import ProgressCallback
 from litefs_django._litefs.peers.peers import peers_from_settings
-from litefs_django._litefs.raft.raft_file import RaftFile
+from litefs_django._litefs.raft.raft_file import RAFT_DIRECTORY, RaftFile
 from litefs_django._litefs.start import health_settings
 from litefs_django._litefs.start.application_files import create_application_files
 from litefs_django._litefs.start.directory_locks import lock_directory, lock_mount_path
@@ -40,7 +40,6 @@ _REPLICA_CONFIG = "replica.yml"
 LEASE_CONFIG = "lease.json"
 _LEASE_OPTIONS = "lease-options.json"
 LEASE_SOCKET = "lease"
-RAFT_DIRECTORY = "raft"
 BACKUP_CONFIG = "backup.json"
 SUPERVISOR_CONFIG = "node.json"
 

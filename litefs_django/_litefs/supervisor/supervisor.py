@@ -15,7 +15,6 @@ from functools import partial
 from litefs_django._litefs.config.settings import endpoint
 from litefs_django._litefs.errors import LiteFSError, SupervisorError
 from litefs_django._litefs.peers.control import ControlServer
-from litefs_django._litefs.replication.pending_transactions import PendingTransactions
 from litefs_django._litefs.supervisor.commit_locks import CommitLocks
 from litefs_django._litefs.supervisor.control_requests import ControlRequests
 from litefs_django._litefs.supervisor.os_signals import FORWARDED, STOP, SignalQueue
@@ -39,11 +38,12 @@ from litefs_django._litefs.supervisor.watch import restart_dead_watches
 from litefs_django._litefs.supervisor.watches.alerts import start_alerts
 from litefs_django._litefs.supervisor.watches.backup_delays import watch_backup_delays
 from litefs_django._litefs.supervisor.watches.fence import ConsulLease, Fence
+from litefs_django._litefs.supervisor.watches.lock_need import watch_lock
 from litefs_django._litefs.supervisor.watches.node_health import NodeHealth
 from litefs_django._litefs.supervisor.watches.readiness import ReadinessWatch
 from litefs_django._litefs.synchronous.received_file import NAME as RECEIVED_FILE
 from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter
-from litefs_django._litefs.system import host_names, write_counters
+from litefs_django._litefs.system import host_names, readers_file, write_counters
 from litefs_django._litefs.system.node_file import HEARTBEAT, NodeFileWriter
 
 logger = logging.getLogger(__name__)
@@ -67,14 +67,12 @@ class Supervisor:
         children = ProcessManager(self._output)
         self._children = children
         self._node_file = NodeFileWriter(config.run_path, config.litefs_address)
+        readers_file.reset(config.run_path)
         commit_locks = CommitLocks(config.run_path, config.databases)
         self._lease = LeaseProcess(config.lease, children, self._node_file, wake) if config.lease else None
         self._litefs = LiteFSProcess(config, children, self._node_file, commit_locks, wake, self._lease)
         if config.lease is None and config.others:
-            # Without Raft, there is no lease process that reports the transactions which wait for readers.
-            url = config.urls[config.name]
-            client = config.peers.client(config.name, timeout=1.0)
-            PendingTransactions(self._node_file.set_waiting_since, url, self._primary_url, client.positions)
+            watch_lock(config, self._litefs, self._node_file)
         self._fence = self._start_fence()
         self._backup = RestartedProcess("backup", config.backup, children, signal.SIGTERM) if config.backup else None
         self._app = ApplicationProcess(config, children, self._litefs)
@@ -130,9 +128,6 @@ class Supervisor:
             ConsulLease(config.consul, config.name, self._node_file, self._litefs).start()
         return fence
 
-    def _primary_url(self) -> str | None:
-        return self._config.urls.get(self._litefs.mount_report.primary or "")
-
     def _make_run_files(self) -> RunFiles:
         """Return RunFiles that restart LiteFS after replacing a shared file: only then do connections map it again."""
 
@@ -145,7 +140,10 @@ class Supervisor:
 
             return create_and_restart
 
-        shared: dict[str, Callable[[], None]] = {self._node_file.path.name: self._node_file.create_again}
+        shared: dict[str, Callable[[], None]] = {
+            self._node_file.path.name: self._node_file.create_again,
+            readers_file.NAME: partial(readers_file.reset, self._config.run_path),
+        }
         for database in self._config.databases:
             path = write_counters.writes_path(self._config.run_path, database)
             shared[path.name] = partial(write_counters.reset, path)

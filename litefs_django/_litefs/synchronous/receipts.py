@@ -1,21 +1,26 @@
-"""Confirms transactions to the primary once this node has received them."""
+"""Confirms transactions to the primary once they are on this node's disk."""
 
 from __future__ import annotations
 
 import asyncio
-import secrets
+import logging
+import threading
 from collections.abc import Callable
-from pathlib import Path
+from contextlib import suppress
+from functools import partial
+from queue import SimpleQueue
 from time import monotonic
+from typing import Any
 
-from litefs_django._litefs.databases.positions import Position, Positions, format_positions
-from litefs_django._litefs.databases.transaction_files import history_contains
+from litefs_django._litefs.databases.positions import Position, Positions, RecentPositions, format_positions
 from litefs_django._litefs.raft.local_member import LocalMember
 from litefs_django._litefs.raft.rules.in_sync import Receipt
 from litefs_django._litefs.raft.rules.state import HeldLease
 from litefs_django._litefs.replication.pending_transactions import PendingTransactions
 from litefs_django._litefs.replication.stream import StreamParser
-from litefs_django._litefs.system.async_tasks import BackgroundTasks
+from litefs_django._litefs.synchronous.safekeeping import Batch, Safekeeper
+
+logger = logging.getLogger(__name__)
 
 MESSAGE = "received"
 
@@ -25,38 +30,41 @@ _PROGRESS_INTERVAL = 0.5
 _COLLECT = 0.02
 # The same while the primary has the standbys that it wants (Hello.unawaited).
 _COLLECT_UNAWAITED = 0.2
-# Seconds until LiteFS's positions are read again: at first, and at most.
-_RETRY = 0.01
-_MAX_RETRY = 0.5
+# Seconds after which a write to the spool counts as hanging. The primary's next heartbeat comes after one second.
+_HANGING = 0.9
+# Seconds after which a standby's wait for LiteFS makes readers give way.
+_PATIENCE = 1.0
 
 
 class ReceiptSender:
     """Runs on replicas, in the event loop.
 
-    `received` is what LiteFS has applied or will apply. The primary counts on it if this node confirms transactions.
-    `read_positions` returns LiteFS's positions; None if it does not answer.
+    `received` is what this node has confirmed, or would. It is on the disk: LiteFS has applied it, or it is in the
+    spool. `arrived` are the positions that LiteFS is about to reach. `has_followed` is False until a primary has
+    brought this process up to date.
     """
 
-    def __init__(
-        self,
-        member: LocalMember,
-        incoming: PendingTransactions,
-        data_path: Path,
-        read_positions: Callable[[], Positions | None],
-    ) -> None:
-        self.received = Receipt(secrets.token_hex(8), {})
+    def __init__(self, member: LocalMember, incoming: PendingTransactions, keeper: Safekeeper) -> None:
+        self.received = _read_spool(keeper)
+        self.arrived: dict[str, Position] = {}
+        self.has_followed = False
         self.incoming = incoming
         self._member = member
-        self._data_path = data_path
-        self._read_positions = read_positions
+        self._keeper = keeper
         self._stream: Stream | None = None  # the newest one
         self._next_message = 0.0
         self._collecting: asyncio.TimerHandle | None = None
-        self._tasks = BackgroundTasks()
+        self._disk = _DiskThread()
 
     @property
     def lease(self) -> HeldLease | None:
         return self._member.state.lease
+
+    @property
+    def do_commits_wait(self) -> bool:
+        """True if this standby has been unable to confirm a transaction for a while, because LiteFS has to apply it."""
+        is_standby = self._member.name in self._member.state.in_sync.receivers
+        return is_standby and monotonic() > self._keeper.awaiting_since + _PATIENCE
 
     def open_connection(self) -> ConnectionWatch:
         """Return the observer of a new connection to the primary's LiteFS."""
@@ -69,65 +77,48 @@ class ReceiptSender:
             self._stream = stream
 
     def start(self, stream: Stream) -> None:
-        """Confirm what this stream brings, once LiteFS has applied what it lacked. With a full disk it never does."""
-        self._tasks.start(self._start(stream, lacked=dict(stream.received)))
+        """Confirm what this stream brings, once LiteFS has applied what it lacked."""
+        lacked = stream.take_batch().positions
+        self._disk.run(partial(self._keeper.begin, lacked, stream), partial(self._on_started, stream, lacked))
 
-    async def _start(self, stream: Stream, lacked: Positions) -> None:
-        pause = _RETRY
-        applied = await asyncio.to_thread(self._read_applied, lacked)
-        while applied is None and stream is self._stream:
-            await asyncio.sleep(pause)
-            pause = min(2 * pause, _MAX_RETRY)
-            applied = await asyncio.to_thread(self._read_applied, lacked)
-        if applied is None or stream is not self._stream:
-            return
-        # LiteFS may have lost what it had not read from the last stream. That kept this node from becoming the primary.
-        self.received = Receipt(self.received.id, {**applied, **stream.received})
-        stream.is_confirmed = True
-        self._send(self.received.id)
+    def is_current(self, stream: Stream) -> bool:
+        return stream is self._stream
 
-    def _read_applied(self, lacked: Positions) -> Positions | None:
-        """Return LiteFS's positions once it has applied these; None before.
-
-        A higher TXID is not enough: it can be from another history, which the primary is about to replace.
-        """
-        applied = self._read_positions()
+    def _on_started(self, stream: Stream, lacked: Positions, applied: Positions | None) -> None:
         if applied is None:
-            return None
-        has_applied = all(
-            name in applied and (applied[name] == position or history_contains(self._data_path, name, position))
-            for name, position in lacked.items()
-        )
-        return applied if has_applied else None
+            return
+        # If the primary creates a database that only this node has, the local TXIDs belong to another history.
+        shared = {name: position for name, position in applied.items() if name not in stream.missing}
+        shared.update(lacked)
+        self.received = Receipt(self._keeper.spool.id, shared)
+        if stream is self._stream:
+            self.has_followed = True
+            self.arrived = {**shared, **stream.batch.positions}
+            stream.is_confirmed = True
+            self._send()
+            self._keep()
 
     def stop(self, connection: ConnectionWatch | None = None) -> None:
         """Tell the primary not to wait for confirmations: LiteFS has lost its stream, or this connection."""
         if self._stream is not None and connection in (None, self._stream.connection):
-            self._send("")
+            self._cancel_collecting()
+            self._send(is_last=True)
             self._stream = None
 
     def confirm(self, connection: ConnectionWatch) -> None:
-        """Send the primary what has arrived. While a large transaction arrives, repeat that regularly."""
+        """Store and confirm what has arrived. While that takes long, repeat the last message regularly."""
         stream = self._stream
         if stream is None or stream.connection is not connection or not stream.is_confirmed:
             return
-        has_new = stream.has_new
-        if not has_new and monotonic() <= self._next_message:
-            return
-        stream.has_new = False
-        self.received = Receipt(self.received.id, {**self.received.positions, **stream.received})
-        standbys = self._member.state.in_sync.receivers
-        may_be_awaited = not standbys or self._member.name in standbys
-        if may_be_awaited or not has_new:
-            self._send(self.received.id)
-        elif self._collecting is None:
-            delay = _COLLECT_UNAWAITED if self._is_unawaited() else _COLLECT
-            self._collecting = asyncio.get_running_loop().call_later(delay, self._send, self.received.id)
+        self.arrived.update(stream.batch.positions)
+        self._keep_soon()
+        if monotonic() > self._next_message:
+            self._send()
 
     def on_change(self) -> None:
         """Call this after each change of the peers. The primary may need this node as a standby now."""
         if self._collecting is not None and not self._is_unawaited():
-            self._send(self.received.id)
+            self._keep()
 
     def _is_unawaited(self) -> bool:
         if self._stream is None:
@@ -135,20 +126,100 @@ class ReceiptSender:
         primary = self._member.peers.get(self._stream.primary)
         return primary is not None and self._member.name in primary.unawaited
 
-    def _send(self, id: str) -> None:
-        """Send all positions, because messages can get lost. An empty `id` means that no more confirmations follow."""
+    def _keep_soon(self) -> None:
+        """Store the batch at once if commits may be waiting for it."""
+        if self._stream is None or not self._stream.batch.positions:
+            return
+        standbys = self._member.state.in_sync.receivers
+        if not standbys or self._member.name in standbys:
+            self._keep()
+        elif self._collecting is None:
+            delay = _COLLECT_UNAWAITED if self._is_unawaited() else _COLLECT
+            self._collecting = asyncio.get_running_loop().call_later(delay, self._keep)
+
+    def _keep(self) -> None:
+        """Begin to store the batch. What arrives meanwhile forms the next one."""
+        self._cancel_collecting()
+        stream = self._stream
+        if stream is None or stream.is_keeping or not stream.batch.positions:
+            return
+        primary = self._member.peers.get(stream.primary)
+        if primary is not None and not primary.is_synchronous:
+            # Keep only the positions, in case the primary needs confirmations after all.
+            stream.batch.transactions = None
+            return
+        batch = stream.take_batch()
+        stream.is_keeping = True
+        self._disk.run(partial(self._keeper.keep, batch, stream), partial(self._on_kept, stream, batch))
+
+    def _on_kept(self, stream: Stream, batch: Batch, is_kept: bool) -> None:
+        stream.is_keeping = False
+        if is_kept and stream is self._stream:
+            self.received = Receipt(self.received.id, {**self.received.positions, **batch.positions})
+            self._send()
+            self._keep_soon()
+
+    def _cancel_collecting(self) -> None:
         if self._collecting is not None:
             self._collecting.cancel()
             self._collecting = None
+
+    def _send(self, *, is_last: bool = False) -> None:
+        """Send all positions, because messages can get lost. An empty id tells the primary not to wait for more."""
         stream = self._stream
         if stream is None or not stream.is_confirmed:
             return
         primary = self._member.peers.get(stream.primary)
-        if primary is not None and primary.is_synchronous:
-            self._next_message = monotonic() + _PROGRESS_INTERVAL
-            positions = format_positions(self.received.positions)
-            message = {"type": MESSAGE, "id": id, "grant": stream.grant, "positions": positions}
-            self._member.connections.send_now(stream.primary, message)
+        if primary is None or not primary.is_synchronous:
+            return
+        now = monotonic()
+        self._next_message = now + _PROGRESS_INTERVAL
+        is_hanging = now > self._keeper.writing_since + _HANGING
+        message = {
+            "type": MESSAGE,
+            "id": "" if is_last or is_hanging else self.received.id,
+            "grant": stream.grant,
+            "positions": format_positions(self.received.positions),
+            "is_slow": now < self._keeper.slow_until,
+        }
+        self._member.connections.send_now(stream.primary, message)
+
+
+def _read_spool(keeper: Safekeeper) -> Receipt:
+    """Return what an earlier process may have confirmed, apart from what LiteFS had applied by then."""
+    try:
+        transactions = keeper.spool.read()
+    except OSError as error:
+        logger.error("Cannot read %s, continuing without it: %s", keeper.spool.path, error)
+        return Receipt("", {})
+    return Receipt(keeper.spool.id, {each.database: each.position for each in transactions})
+
+
+class _DiskThread:
+    """Runs one call at a time. Each commit waits for one, and asyncio's executor takes three more turns of the loop."""
+
+    def __init__(self) -> None:
+        self._calls: SimpleQueue[tuple[Callable[[], Any], Callable[[Any], None], asyncio.AbstractEventLoop]]
+        self._calls = SimpleQueue()
+        threading.Thread(target=self._run_calls, name="litefs-spool", daemon=True).start()
+
+    def run(self, work: Callable[[], Any], on_result: Callable[[Any], None]) -> None:
+        """Call `on_result` in the event loop. An error of `work` is raised there instead, which ends the process."""
+        self._calls.put((work, on_result, asyncio.get_running_loop()))
+
+    def _run_calls(self) -> None:
+        while True:
+            work, on_result, loop = self._calls.get()
+            try:
+                finish = partial(on_result, work())
+            except BaseException as error:
+                finish = partial(_raise, error)
+            with suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(finish)
+
+
+def _raise(error: BaseException) -> None:
+    raise error
 
 
 class ConnectionWatch:
@@ -169,25 +240,41 @@ class ConnectionWatch:
 
 
 class Stream:
-    """The transactions of one response, which LiteFS reads until the primary changes or the connection is lost."""
+    """The transactions of one response, which LiteFS reads until the primary changes or the connection is lost.
+
+    `batch` has arrived, and is not being stored yet. `missing` are the databases that the primary lacked at first.
+    """
 
     def __init__(self, receipts: ReceiptSender, connection: ConnectionWatch) -> None:
         lease = receipts.lease
         self.primary = lease.node if lease else ""
         self.grant = lease.grant if lease else 0
         self.connection = connection
-        self.received: dict[str, Position] = {}
-        self.has_new = False
+        self.batch = Batch()
+        self.delivered = RecentPositions()
+        self.missing: set[str] = set()
         self.is_confirmed = False
+        self.is_keeping = False
         self._receipts = receipts
+
+    def is_current(self) -> bool:
+        return self._receipts.is_current(self)
+
+    def take_batch(self) -> Batch:
+        batch = self.batch
+        self.batch = Batch()
+        return batch
 
     def on_begin(self, database: str, txid: int) -> None:
         self._receipts.begin(self)
         self._receipts.incoming.add(database, txid)
 
-    def on_transaction(self, database: str, position: Position) -> None:
-        self.received[database] = position
-        self.has_new = True
+    def on_transaction(self, database: str, position: Position, content: bytes | None) -> None:
+        self.delivered.add(database, position)
+        self.batch.add(database, position, content)
+
+    def on_missing(self, database: str) -> None:
+        self.missing.add(database)
 
     def on_ready(self) -> None:
         self._receipts.begin(self)

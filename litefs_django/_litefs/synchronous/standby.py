@@ -13,8 +13,9 @@ from time import monotonic
 from typing import Any
 
 from litefs_django._litefs.databases.positions import Positions, format_positions, has_reached, parse_positions
+from litefs_django._litefs.raft.links.hello import Hello
 from litefs_django._litefs.raft.local_member import LocalMember
-from litefs_django._litefs.raft.rules.in_sync import InSync, Receipt
+from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync, Receipt
 from litefs_django._litefs.raft.rules.layout import FAR, Layout, is_clearly_less
 from litefs_django._litefs.synchronous.received_file import ReceivedFileWriter, State
 
@@ -32,6 +33,8 @@ _MIN_SILENCE = 2.5
 _ENTRY_TIMEOUT = 0.5
 # A node replaces a working standby only after it has been the better choice for this many seconds.
 _LASTING = 2.0
+# Seconds that a primary with too few standbys waits for readers on further nodes. They are ended by then, if allowed.
+_READERS_TIMEOUT = 15.0
 
 
 def required_nodes(primary: str, others: Collection[str], records: Iterable[InSync]) -> set[tuple[str, str]]:
@@ -82,6 +85,7 @@ class Standby:
     - `update`: proposes a record, and returns True once it is valid
     - `read_positions`: returns this node's positions; None if LiteFS does not answer
     - `lag`: returns how many seconds LiteFS on a node is behind
+    - `is_stored`: returns True if a power cut cannot bring back a record below this version
     """
 
     def __init__(
@@ -95,6 +99,7 @@ class Standby:
         update: Callable[[InSync], Awaitable[bool]],
         read_positions: Callable[[], Positions | None],
         lag: Callable[[str], float],
+        is_stored: Callable[[int], bool],
     ) -> None:
         self._member = member
         self._others = set(nodes) - {member.name}
@@ -104,7 +109,14 @@ class Standby:
         self._update = update
         self._read_positions = read_positions
         self._lag = lag
+        self._is_stored = is_stored
         self._grant = 0
+        self._first_record = NO_RECORD  # of this grant, with the present standbys
+        self._is_record_stored = False
+        self._warn_at = math.inf  # if the record is not stored by then
+        self._short_since = math.inf  # the time since which there have been too few candidates
+        self._slow: set[str] = set()  # the nodes with a slow disk
+        self._awaited: tuple[str, ...] = ()
         self._reports: dict[str, Receipt] = {}
         self._heard: dict[str, float] = {}  # the time of each node's last message
         self._better_since = math.inf  # the time since which a node has been better than a standby
@@ -122,7 +134,9 @@ class Standby:
             return
         self._grant = grant
         self._reports.clear()
-        self._member.set_unawaited(())
+        self._member.tell(unawaited=(), awaited=())
+        self._first_record = NO_RECORD
+        self._is_record_stored = False
         self._missing_since = None
         self._is_refusing = False
         if grant:
@@ -130,9 +144,11 @@ class Standby:
         self.on_change()
 
     def on_change(self) -> None:
-        """Call this after each change of the replicated state, the peers or their lags."""
+        """Call this after each change of the replicated state, the peers, their lags or the stored record."""
         for name in self._reports.keys() - self._member.peers.keys():
             del self._reports[name]
+        if self._grant and not self._is_record_stored:
+            self._publish_all()
         if self._grant or self._is_waiting:
             self._changed.set()
 
@@ -145,6 +161,11 @@ class Standby:
             report = Receipt(message["id"], parse_positions(message["positions"]))
             self._reports[name] = report
             self._heard[name] = monotonic()
+            # d11d0409 and older do not send this field.
+            if message.get("is_slow"):
+                self._slow.add(name)
+            else:
+                self._slow.discard(name)
             self._publish(report.positions)
         if self._is_waiting or known is None or known.id != message["id"]:
             self._changed.set()
@@ -154,8 +175,26 @@ class Standby:
     def _required(self) -> set[tuple[str, str]]:
         return self._entering.items() | required_nodes(self._member.name, self._others, self._records())
 
+    def _is_record_safe(self) -> bool:
+        """Return True once a power cut cannot bring back a record with other nodes, which lack the next writes."""
+        record = self._records()[0]
+        if (record.nodes, record.receivers) != (self._first_record.nodes, self._first_record.receivers):
+            self._first_record = record
+            self._is_record_stored = False
+            self._warn_at = monotonic() + self._member.times.ttl
+        if not self._is_record_stored:
+            self._is_record_stored = self._is_stored(self._first_record.version)
+        if not self._is_record_stored and monotonic() > self._warn_at:
+            self._warn_at = math.inf
+            logger.error(
+                "Commits wait until a majority of nodes has stored which ones receive writes. Check the disks."
+            )
+        return self._is_record_stored
+
     def _publish(self, databases: Collection[str]) -> None:
         """Publish the last TXID of each of these databases that all required nodes have received."""
+        if not self._is_record_safe():
+            return
         reports = []
         for name, id in self._required():
             report = self._reports.get(name)
@@ -169,7 +208,7 @@ class Standby:
             self._file.set_received(database, txid)
 
     def _publish_all(self) -> None:
-        if not self._required() and not self._is_strict:
+        if not self._required() and not self._is_strict and self._is_record_safe():
             self._file.set_state(State.ALONE)
         elif self._is_refusing:
             self._file.set_state(State.REFUSING)
@@ -189,7 +228,7 @@ class Standby:
                 self._publish_all()
                 await self._check()
                 self._publish_all()
-                self._member.set_unawaited(self._find_unawaited())
+                self._member.tell(unawaited=self._find_unawaited(), awaited=self._awaited if self._grant else ())
 
     def _find_unawaited(self) -> tuple[str, ...]:
         """Return the replicas that may confirm rarely. Far ones may not: asking them to hurry takes too long."""
@@ -215,7 +254,10 @@ class Standby:
         names = list(candidates)
         count = self._member.layout.standby_count
         self._has_best_standbys = False
+        self._awaited = ()
         while names:
+            if self._awaits_further_standby(names, candidates):
+                break
             failed = await self._enter({name: candidates[name] for name in names[:count]})
             if not failed:
                 self._missing_since = None
@@ -225,15 +267,36 @@ class Standby:
                 self._has_best_standbys = is_first_choice and self._records()[0] is record
                 return
             names = [name for name in names if name not in failed]
-        await self._handle_missing_standby(has_candidates=bool(candidates))
+        await self._handle_missing_standby(candidates, besides=names)
 
-    async def _handle_missing_standby(self, *, has_candidates: bool) -> None:
-        """Continue alone, or refuse writes. If a node may soon become the standby, first give it LEASE_TTL."""
+    def _find_reading(self, besides: Collection[str]) -> list[str]:
+        """Return the other nodes that could be standbys as soon as their readers have made room."""
+        peers = self._member.peers
+        able = [name for name in self._find_expected(peers) if self._member.may_get_lease(name)]
+        return [name for name in able if name not in besides and peers[name].waits_for_readers]
+
+    def _awaits_further_standby(self, names: Collection[str], candidates: Mapping[str, str]) -> bool:
+        """Return True if these nodes are too few, commits wait anyway, and another node only waits for its readers."""
+        do_commits_wait = not self._required() <= candidates.items()
+        if len(names) >= self._member.layout.standby_count or not do_commits_wait or not self._find_reading(names):
+            self._short_since = math.inf
+            return False
+        self._short_since = min(self._short_since, monotonic())
+        return monotonic() < self._short_since + _READERS_TIMEOUT
+
+    async def _handle_missing_standby(self, candidates: Mapping[str, str], besides: Collection[str]) -> None:
+        """Continue alone, or refuse writes. If a node may soon become the standby, first give it LEASE_TTL.
+
+        The time does not count while such a node waits for its readers. They are canceled if they take long.
+        """
         now = monotonic()
         records = self._records()
-        if self._missing_since is None:
+        expected = self._find_expected(self._member.peers)
+        if self._is_strict or self._required():
+            self._awaited = tuple(expected)
+        if self._missing_since is None or (self._find_reading(besides) and self._required()):
             self._missing_since = now
-        if (has_candidates or self._is_expected()) and now < self._missing_since + self._member.times.ttl:
+        if (candidates or expected) and now < self._missing_since + self._member.times.ttl:
             return
         if self._is_strict:
             if not self._is_refusing:
@@ -242,18 +305,21 @@ class Standby:
         elif any(record.nodes != (self._member.name,) or not record.alone_since for record in records):
             await self._replace({})
 
-    def _is_expected(self) -> bool:
-        """Return True if a node is connected that may soon receive writes."""
-        waiting = self._others - self._reports.keys()
-        peers = self._member.peers.items()
-        # 955c9b4 sends no `in_sync`, and confirms no writes.
-        return any(name in waiting and hello.in_sync is not None and hello.priority != 0 for name, hello in peers)
+    def _find_expected(self, peers: Mapping[str, Hello]) -> list[str]:
+        """Return the connected nodes that may soon receive writes."""
+        expected = []
+        for name, hello in sorted(peers.items()):
+            # 955c9b4 sends no `in_sync`, and confirms no writes.
+            if name in self._others and hello.in_sync is not None and hello.priority != 0:
+                expected.append(name)
+        return expected
 
     def _candidates(self, record: InSync) -> dict[str, str]:
         """Return the `Receipt.id` of each node that is receiving, the best standby first.
 
-        A long read on a node delays a failover, and LiteFS lets the primary send only 4 MB ahead. So nodes without one
-        come first. Of these, the standbys remain until another node has been clearly better for a while.
+        A long read on a node delays a failover, and LiteFS lets the primary send only 4 MB ahead. A slow disk delays
+        each commit. So nodes with neither come first. Of these, the standbys remain until another node has been clearly
+        better for a while.
         """
         now = monotonic()
         layout = self._member.layout
@@ -276,7 +342,7 @@ class Standby:
             return is_current, layout.priority(name), nearness, txids, name
 
         names.sort(key=rank, reverse=True)
-        prompt = [name for name in names if self._lag(name) < _MAX_LAG]
+        prompt = [name for name in names if self._lag(name) < _MAX_LAG and name not in self._slow]
         better = replace_worse(layout, this, prompt)
         self._better_since = math.inf if better == prompt else min(self._better_since, now)
         first = better if now >= self._better_since + _LASTING else prompt
@@ -292,7 +358,7 @@ class Standby:
         nodes = {self._member.name, *standbys}
         if all(set(record.nodes) == nodes and record.receivers == standbys for record in records):
             return ()
-        self._member.set_unawaited(())
+        self._member.tell(unawaited=())
         # A standby that is in each record already need not catch up.
         new = {}
         for name, id in standbys.items():

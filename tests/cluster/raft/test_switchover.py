@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager
 from pathlib import Path
@@ -12,7 +13,7 @@ from django.db import transaction
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.peers.control import ask
 from litefs_django._litefs.system.file_lock import commit_lock_path
-from litefs_django.exceptions import NotPrimaryError
+from litefs_django.exceptions import NotPrimaryError, ReadCanceled
 from tests.support.cluster import Cluster
 from tests.support.commands import Running, succeed
 from tests.support.connections import open_connection
@@ -66,9 +67,10 @@ def hanging_target(primary: Node, target: Node) -> AbstractContextManager[None]:
 
 @contextmanager
 def lagging_target(primary: Node, target: Node) -> Iterator[None]:
-    """Keep a read transaction open: LiteFS applies no transactions meanwhile."""
-    with closing(open_connection(target)) as connection, transaction.atomic(using=connection.alias):
-        assert not Tag.objects.using(connection.alias).exists()
+    """Keep a read transaction open that the backend cannot cancel: LiteFS applies no transactions meanwhile."""
+    with closing(sqlite3.connect(target.settings.mount_path / DATABASE)) as connection:
+        connection.execute("BEGIN")
+        connection.execute("SELECT * FROM sqlite_master").fetchall()
         create_tags(primary, "before")
         yield
 
@@ -91,6 +93,23 @@ def test_refusal(cluster: Cluster, obstacle: Obstacle, reason: str) -> None:
         create_tags(primary, *meanwhile)
     assert primary.is_primary()
     assert_unharmed(cluster, "before", *meanwhile)
+
+
+def test_a_long_read_on_the_target_is_canceled(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+    primary, target = cluster.primary, cluster.replica
+    with closing(open_connection(target)) as connection:
+        tags = Tag.objects.using(connection.alias)
+
+        @transaction.atomic(connection.alias)
+        def read_during_switchover() -> None:
+            assert not tags.exists()
+            cluster.promote(target)
+            tags.exists()
+
+        with pytest.raises(ReadCanceled):
+            read_during_switchover()
+    assert "all writes waited for this node" in caplog.text
+    assert_unharmed(cluster)
 
 
 @pytest.mark.slow

@@ -25,7 +25,8 @@ from litefs_django._litefs.raft import in_sync_tracker, raft_file
 from litefs_django._litefs.replication import unreplicated, unreplicated_saver
 from litefs_django._litefs.start import launch
 from litefs_django._litefs.supervisor.processes import on_primary
-from litefs_django._litefs.system import file_lock
+from litefs_django._litefs.synchronous import spool
+from litefs_django._litefs.system import file_lock, readers_file
 from litefs_django._litefs.system.node_file import NodeFileWriter
 from tests.released import FIRST, RELEASES, SECOND, THIRD, since, unpack
 from tests.support.machine import ROOT, SECRET, CleanedUp, free_ports, wait_until
@@ -235,8 +236,9 @@ def test_names_of_shared_files(tmp_path: Path) -> None:
     assert [lock(tmp_path, "db").name for lock in locks] == ["db.writer_lock", "db.commit_lock", "db.migration_lock"]
     assert unfinished_requests.NAME == "unfinished_requests"
     assert on_primary._LOCK == "on_primary_lock"
-    assert (launch.SUPERVISOR_CONFIG, launch.RAFT_DIRECTORY) == ("node.json", "raft")
+    assert (launch.SUPERVISOR_CONFIG, raft_file.RAFT_DIRECTORY) == ("node.json", "raft")
     assert (raft_file.NAME, in_sync_tracker.NAME) == ("raft.json", "in_sync.json")
     saver = unreplicated_saver
-    assert (saver.OWN_START, saver.FOLLOWED, saver.INCOMPLETE) == ("own_start.json", "followed.json", "incomplete")
+    assert (saver.OWN_START, saver.FOLLOWED, raft_file.INCOMPLETE) == ("own_start.json", "followed.json", "incomplete")
+    assert (spool.NAME, readers_file.NAME) == ("spool", "readers")
     assert unreplicated.DIRECTORY == "unreplicated"

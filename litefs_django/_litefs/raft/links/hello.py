@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypedDict
 
 from litefs_django._litefs.databases.positions import Txids
 from litefs_django._litefs.raft.links.messages import Message
@@ -37,6 +37,16 @@ class HelloTimes(NamedTuple):
         )
 
 
+class Notices(TypedDict, total=False):
+    """The fields of `Hello` that other parts of the lease process set."""
+
+    unawaited: tuple[str, ...]
+    awaited: tuple[str, ...]
+    successor: str
+    waits_for_readers: bool
+    lacks_data: bool
+
+
 def _read_seconds(content: Any) -> dict[str, float]:
     return {name: float(value) for name, value in dict(content).items()}
 
@@ -60,6 +70,10 @@ class Hello:
       the primary, or leaves that to another one (DataReports.declines_standby_role)
     - `is_synchronous`: True if it needs confirmations while it is the primary (synchronous/receipts.py)
     - `unawaited`: the replicas whose confirmations it does not wait for; 050d4e30 and older name none
+    - `awaited`: the replicas for which its commits wait, because it has too few standbys
+    - `successor`: the node to which it is handing its role, while its commits are blocked
+    - `waits_for_readers`: True if its LiteFS can do nothing until the reads on its machine have ended
+    - `lacks_data`: True if it has found that it may not take the free lease with its data
     - `is_disk_full`: True if it has no space for transactions
     - `lease_left`: seconds until the deadline of its last lease
     - `is_allowed`: True if it may take the free lease with these `positions`
@@ -80,6 +94,10 @@ class Hello:
     copies: Mapping[str, str] | None = None
     is_synchronous: bool = False
     unawaited: tuple[str, ...] = ()
+    awaited: tuple[str, ...] = ()
+    successor: str = ""
+    waits_for_readers: bool = False
+    lacks_data: bool = False
     is_disk_full: bool = False
     lease_left: float = field(default=0.0, compare=False)
     is_allowed: bool = False

@@ -18,7 +18,7 @@ from litefs_django._litefs.databases.positions import Positions, has_reached, pa
 class Receipt:
     """The transactions that a node has received from primaries (synchronous/receipts.py).
 
-    LiteFS may not have applied it yet. `id` is that of the lease process: another one does not know what was received.
+    They are on its disk, but LiteFS may not have applied them yet. `id` is that of its spool, and "" without one.
     """
 
     id: str
@@ -82,6 +82,14 @@ class InSync:
             receivers={name: id for name, id in self.receivers.items() if name != node},
         )
 
+    def in_term(self, term: int) -> InSync:
+        """Return the record with a version above all versions of earlier Raft terms.
+
+        A node that has lost power may have stored versions that no other node has. They must not become valid again.
+        """
+        recoveries = self.version - self.version % VERSIONS_OF_OTHERS
+        return replace(self, version=max(self.version, recoveries + term * _VERSIONS_OF_TERM)) if self.nodes else self
+
     def stopped(self, node: str, final: dict[str, str]) -> InSync:
         """Return the record after this primary has stopped at these positions."""
         return replace(self, version=self.version + 1, nodes=(node,), settled=final, final=final, receivers={})
@@ -95,7 +103,7 @@ class InSync:
         if node not in self.nodes:
             return self._are_final(positions)
         if node in self.receivers:
-            # A standby confirms transactions before it applies them, and forgets which ones when it restarts.
+            # A standby confirms transactions before it applies them. Only its spool shows which ones.
             if received is None or received.id != self.receivers[node]:
                 return False
             if not has_reached(positions, received.positions):
@@ -108,26 +116,29 @@ class InSync:
             return False
         return all(str(positions.get(name)) == final for name, final in self.final.items())
 
-    def refusal(self, node: str, connected: Collection[str] = (), received: Receipt | None = None) -> str:
-        """Return why `allows` has returned False, and the fix. A `connected` node need not be started."""
+    def refusal(
+        self, node: str, connected: Collection[str] = (), hopeful: Collection[str] = (), received: Receipt | None = None
+    ) -> str:
+        """Return why `allows` has returned False, and the fix.
+
+        A `connected` node need not be started. The `hopeful` ones among them may have the newest data.
+        """
         others = [name for name in self.nodes if name != node]
+        reason = self._describe_data(node, " or ".join(others), received)
+        if hopeful:
+            names = " or ".join(sorted(hopeful))
+            return f"{reason}. Wait for {names} to take over. If that does not happen, see the log there"
         if not others:
-            return f"its disk lacks data that it had before. Restore the disk, or run {accept_data_loss(node)}"
-        # Starting a standby does not help: it has lost the record of what it confirmed.
-        needed = [name for name in others if name not in self.receivers] or others
-        absent = [name for name in needed if name not in connected]
-        names = " or ".join(needed)
-        fix = f"Start {' or '.join(absent)}" if absent else f"Wait for {names}, which is running, or see its log"
-        reason = self._describe_data(node, names, received)
+            return f"{reason}. Restore the disk, or run {accept_data_loss(node)}"
+        absent = [name for name in others if name not in connected]
+        fix = f"Start {' or '.join(absent)}" if absent else f"Restore the disk of {' or '.join(others)}"
         return f"{reason}. {fix}. If that data is lost for good, run {accept_data_loss('NODE')}"
 
     def _describe_data(self, node: str, writer: str, received: Receipt | None) -> str:
         """Only `final` and `settled` prove that a node lacks anything. Otherwise, it often has all transactions."""
         doubt = f"may lack the last transactions that {writer} has written"
-        if node in self.receivers:
-            if received is not None and received.id == self.receivers[node]:
-                return "it has not applied all transactions that it has received"
-            return f"it has restarted, and {doubt}"
+        if node in self.receivers and (received is None or received.id != self.receivers[node]):
+            return f"it has lost its spool, and {doubt}"
         if node in self.nodes:
             return "its disk lacks data that it had before"
         if self.final is not None:
@@ -138,8 +149,9 @@ class InSync:
 
 
 NO_RECORD = InSync()
-# More than a cluster writes in years.
-VERSIONS_OF_OTHERS = 10**9
+# Upper bounds for the number of versions in one Raft term, and in all terms.
+_VERSIONS_OF_TERM = 10**10
+VERSIONS_OF_OTHERS = 10**20
 
 
 def refusal_without_record(lost: Sequence[str]) -> str:

@@ -117,7 +117,9 @@ class SwitchoverCoordinator:
             raise SupervisorError("Another switchover is in progress.")
         timeouts = WITH_CONSUL if self._config.lease is None else SwitchoverTimeouts()
         timeouts = replace(timeouts, catch_up=catch_up).at_distance(self._distance(name))
-        switchover = Switchover(self._config, self._commit_locks, timeouts, report, lambda: self.is_stopping)
+        switchover = Switchover(
+            self._config, self._commit_locks, timeouts, report, lambda: self.is_stopping, self._hurry
+        )
         try:
             if self._config.on_primary:
                 switchover.wait_until_ready(name)
@@ -128,6 +130,12 @@ class SwitchoverCoordinator:
             self._commands.resume()
             self._switchover_lock.release()
         return f"{name} is the primary now."
+
+    def _hurry(self, name: str) -> None:
+        """Make the readers on that node give way to its LiteFS at once."""
+        lease = self._survey.litefs.lease
+        if lease is not None:
+            lease.name_successor(name)
 
     def _stop_commands(self, switchover: Switchover, report: Callable[[str], None]) -> None:
         """Stop the --on-primary commands while they can still write. Raise SupervisorError if that fails."""
@@ -164,7 +172,7 @@ class SwitchoverCoordinator:
         timeouts = SwitchoverTimeouts().at_distance(self._distance(name))
         timeouts = replace(timeouts, catch_up=left, arrive=left)
         switchover = Switchover(
-            self._config, self._commit_locks, timeouts, logger.info, lambda: time.monotonic() > deadline
+            self._config, self._commit_locks, timeouts, logger.info, lambda: time.monotonic() > deadline, self._hurry
         )
         try:
             switchover.to(name)

@@ -115,7 +115,7 @@ class Cycle(Watch):
             deadlocked_for=health.deadlocked_for(),
             disk_fails=bool(health.disk.problem),
             write_fault=write_fault,
-            stall=health.stall.fault,
+            stall=health.stall.fault or health.reads.fault,
             has_successor=has_successor,
             is_undamaged=self._databases.result(reason_to_check),
             own=cluster.own,

@@ -21,6 +21,7 @@ from litefs_django._litefs.peers.litefs_api import LiteFSClient, NodeInfo
 from litefs_django._litefs.supervisor.commit_locks import CommitLocks
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.synchronous.received_file import ReceivedFile, ReceivedFileWriter
+from litefs_django._litefs.system.readers_file import LONG_READ
 
 T = TypeVar("T")
 
@@ -41,10 +42,11 @@ class SwitchoverTimeouts:
     catch_up: float = CATCH_UP_TIMEOUT
     commit_locks: float = 1.0
     requests: float = 2.0
-    rest: float = 1.0
+    # Without Raft, the target's readers make room only after a second.
+    rest: float = 1.5 + LONG_READ
     # LiteFS first renews its lease, then takes up to 5 s (store.go, processHandoff).
     leave: float = 6.0
-    arrive: float = 2.0
+    arrive: float = 2.0 + LONG_READ
     delay: float = 0.25  # of replication, with which the target counts as nearly caught up
 
     def at_distance(self, distance: float) -> SwitchoverTimeouts:
@@ -63,8 +65,9 @@ class SwitchoverTimeouts:
 class Switchover:
     """One attempt. It blocks, so run it in a thread.
 
-    `report` receives progress messages. `is_canceled` is checked until LiteFS hands over. The caller must release the
-    commit locks; while `is_undecided`, LiteFS may still hand over.
+    `report` receives progress messages. `is_canceled` is checked until LiteFS hands over. `hurry` gets the target's
+    name before commits are blocked. The caller must release the commit locks; while `is_undecided`, LiteFS may still
+    hand over.
     """
 
     def __init__(
@@ -74,6 +77,7 @@ class Switchover:
         timeouts: SwitchoverTimeouts,
         report: Callable[[str], None],
         is_canceled: Callable[[], bool],
+        hurry: Callable[[str], None] = lambda name: None,
     ) -> None:
         self.is_undecided = False
         self._config = config
@@ -81,6 +85,7 @@ class Switchover:
         self._timeouts = timeouts
         self._report = report
         self._is_canceled = is_canceled
+        self._hurry = hurry
         self._this = config.name
         self._unchanged = f"{config.name} is still the primary."
 
@@ -93,6 +98,7 @@ class Switchover:
         """Return when node `name` is the primary. Raise SupervisorError with the reason and the resulting state."""
         self.wait_until_ready(name)
         node_id = self._info(name).node_id
+        self._hurry(name)
         self._block_commits()
         self._wait_until_caught_up(name)
         with self._complete_grant():

@@ -117,6 +117,10 @@ class LeaseProcess(RestartedProcess):
         answer = self._request("GET", "/litefs_django/status")
         return {} if answer is None else json.loads(answer)
 
+    def name_successor(self, node: str) -> None:
+        """Tell that node that commits are about to wait for its LiteFS. Ignore errors: this only saves time."""
+        self._request("PUT", f"/litefs_django/successor?{urlencode({'node': node})}")
+
     def change_members(self, request: Mapping[str, Any], report: ProgressCallback) -> str:
         """Add the node `request["add"]`, or remove `request["remove"]`. Raise SupervisorError on failure."""
         query = urlencode({key: request[key] for key in ("add", "remove") if request.get(key)})

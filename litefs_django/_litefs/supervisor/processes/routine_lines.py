@@ -60,7 +60,8 @@ _PEER_IS_GONE = (
     r"|client conn(ection)? (lost|is closed|not usable|could not be established)|invalid response: code=503)"
 )
 _NO_ELECTION_YET = (
-    r"(.*: )?(no primary|Unexpected response code: 500( \(Unknown result: no majority of the nodes has answered\.\))?)"
+    r"(.*: )?(no primary|Unexpected response code: 500"
+    r"( \((Unknown result: no majority of the nodes has answered|Cannot replicate from .*)\.\))?)"
 )
 _RETRY = _any_of(
     r"disconnected from primary, retrying",

@@ -26,6 +26,8 @@ from litefs_django._litefs.system.threads import run_in_thread
 
 logger = logging.getLogger(__name__)
 
+CONSUL_ERRORS = (OSError, HTTPException, ValueError, LookupError, TypeError)
+
 # Seconds.
 _HEARTBEAT_TIMEOUT = 0.5  # after which the lease process, which contains the relay, counts as hung
 _INTERVAL = 0.1  # between two checks
@@ -127,6 +129,29 @@ class Fence(Watch):
         self._enforced_deadline = deadline
 
 
+def read_holder(config: ConsulConfig) -> str | None:
+    """Return the name of the node that holds the lease in Consul, or None. Raise one of CONSUL_ERRORS."""
+    url = urlsplit(config.url)
+    address = url.netloc.rpartition("@")[2]
+    # LiteFS looks for the token in the same places.
+    token = unquote(url.password or "") or os.environ.get("CONSUL_HTTP_TOKEN", "")
+    request = Request(
+        f"{url.scheme}://{address}/v1/kv/{quote(config.key)}", headers={"X-Consul-Token": token} if token else {}
+    )
+    try:
+        with urlopen(request, timeout=config.ttl / 4) as response:
+            (entry,) = json.load(response)
+    except HTTPError as error:
+        error.close()
+        if error.code == 404:
+            return None
+        raise
+    if "Session" not in entry:
+        return None
+    holder: str = json.loads(b64decode(entry["Value"] or ""))["hostname"]
+    return holder
+
+
 class ConsulLease(Watch):
     """Reads the lease while `node` is the primary, and writes its deadline into the node file.
 
@@ -143,13 +168,7 @@ class ConsulLease(Watch):
         self.interval = self._times.margin
         self._node_file = node_file
         self._litefs = litefs
-        url = urlsplit(config.url)
-        address = url.netloc.rpartition("@")[2]
-        # LiteFS looks for the token in the same places.
-        token = unquote(url.password or "") or os.environ.get("CONSUL_HTTP_TOKEN", "")
-        self._request = Request(
-            f"{url.scheme}://{address}/v1/kv/{quote(config.key)}", headers={"X-Consul-Token": token} if token else {}
-        )
+        self._config = config
         self._logged = ""
 
     def check(self) -> None:
@@ -160,10 +179,10 @@ class ConsulLease(Watch):
             return
         asked = boottime_ns() / 1e9
         try:
-            if self._holds_lease():
+            if read_holder(self._config) == self._node:
                 self._node_file.set_deadline(asked + self._valid_for)
             self._logged = ""
-        except (OSError, HTTPException, ValueError, LookupError, TypeError) as error:
+        except CONSUL_ERRORS as error:
             if str(error) != self._logged:
                 self._logged = str(error)
                 logger.warning("cannot read the lease in Consul: %s", error)
@@ -178,17 +197,3 @@ class ConsulLease(Watch):
         must not be earlier.
         """
         return self._times.ttl + 3 * self._times.margin
-
-    def _holds_lease(self) -> bool:
-        try:
-            with urlopen(self._request, timeout=self._times.ttl / 4) as response:
-                (entry,) = json.load(response)
-        except HTTPError as error:
-            error.close()
-            if error.code == 404:  # no node holds it
-                return False
-            raise
-        if "Session" not in entry:
-            return False
-        holder: str = json.loads(b64decode(entry["Value"] or ""))["hostname"]
-        return holder == self._node

@@ -11,6 +11,7 @@ from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProc
 from litefs_django._litefs.supervisor.reports import Reports
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watch import Probe, thread_problems
+from litefs_django._litefs.supervisor.watches.blocking_reads import BlockingReadsWatch
 from litefs_django._litefs.supervisor.watches.damaged_database import DamageWatch
 from litefs_django._litefs.supervisor.watches.failing_disk import FailingDiskWatch
 from litefs_django._litefs.supervisor.watches.failing_writes import FailingWritesWatch
@@ -47,6 +48,7 @@ class NodeHealth:
         self.disk = FailingDiskWatch(config.data_path)
         self.writes = [FailingWritesWatch(config, name, litefs, self.disk) for name in config.databases]
         self.stall = StalledReplicaWatch(config, litefs, node_file.set_stalled)
+        self.reads = BlockingReadsWatch(config, litefs)
         self.servers = {name: ServerProbe(config, name, litefs) for name in config.applications}
         self.server: OwnServerProbe | None = None
         if config.name in config.applications:
@@ -54,7 +56,8 @@ class NodeHealth:
             self.servers[config.name] = self.server
 
     def start(self) -> None:
-        for watch in (self._damage, self._api, self.disk.probe, self.stall, *self.writes, *self.servers.values()):
+        probes = self._damage, self._api, self.disk.probe, self.stall, self.reads
+        for watch in (*probes, *self.writes, *self.servers.values()):
             watch.start()
 
     @property
@@ -67,6 +70,7 @@ class NodeHealth:
         return [
             *self.disk.problems(),
             *self._litefs.repair.problems(),
+            *self.reads.problems(),
             *(problem for watch in self.writes for problem in watch.problems()),
             *thread_problems(),
         ]

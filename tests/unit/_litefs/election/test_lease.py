@@ -60,6 +60,8 @@ class FakeMember:
         self.is_disk_full = False
         self.layout = Layout()
         self.commit_time = 0.0
+        self.term = 0
+        self.notices: dict[str, object] = {}
         self.is_incomplete = False
         self.is_stopping = False
         self.positions: dict[str, Position] = {}
@@ -92,6 +94,9 @@ class FakeMember:
 
     def announce(self, positions: Txids | None, grants: int, *, is_allowed: bool) -> None:
         pass
+
+    def tell(self, **fields: object) -> None:
+        self.notices.update(fields)
 
 
 @pytest.fixture

@@ -18,6 +18,7 @@ from litefs_django._litefs.health.in_sync import (
     out_of_sync_times,
 )
 from litefs_django._litefs.health.supervisor_status import SupervisorStatus
+from litefs_django._litefs.peers.litefs_api import NodeInfo
 from litefs_django._litefs.peers.peers import NodeReport
 from litefs_django._litefs.raft.rules.in_sync import InSync
 from tests.support.machine import SECRET
@@ -133,11 +134,12 @@ def test_a_node_that_only_reads_is_not_reported() -> None:
     ("txid", "away", "best"), [(4, {}, "web2"), (5, {}, "web2"), (6, {}, "web1"), (6, {"web1": SINCE}, "web2")]
 )
 def test_advice_after_a_power_cut(txid: int, away: dict[str, float], best: str) -> None:
-    """The primary web3 does not return. Its standby web2 has 5 transactions on its disk."""
+    """The primary web3 does not return. Its standby web2 has lost its spool, and has 5 transactions on its disk."""
     found = supervisors(InSync(nodes=("web2", "web3"), receivers={"web2": "07"}, out_of_sync_since=away), holder=None)
     found["web1"]["lease"] |= {"refusal": "it may lack transactions", "has_old_data": True}
     txids = {"web1": txid, "web2": 5}
-    reports = [NodeReport(name=name, positions={"db": Position(last, "a" * 16)}) for name, last in txids.items()]
+    info = NodeInfo(is_primary=False, candidate=True, primary=None, cluster_id="c", path="")
+    reports = [NodeReport(name=name, info=info, positions={"db": Position(txids[name], "a" * 16)}) for name in txids]
     (problem,) = in_sync_problems(replace(facts(3, found), reports=reports))
     assert problem.hint.startswith("Start web3. ")
     assert f"litefs_promote {best} --accept-data-loss" in problem.hint

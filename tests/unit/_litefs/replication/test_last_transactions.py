@@ -14,13 +14,13 @@ from litefs_django._litefs.replication.connection import accept
 from tests.unit._litefs.replication.test_unreplicated import ltx_file, position, write_ltx
 
 
-def download(data_path: Path, own: Position, *, grant: int = 7) -> list[bytes]:
+def download(data_path: Path, own: Position, *, grant: int = 7, followed: str = "") -> list[bytes]:
     """Ask a replica that has followed grant 7."""
 
     async def run() -> dict[str, list[bytes]]:
         asking, answering = [await accept(end) for end in socket.socketpair()]
-        request = {"grant": grant, "positions": {"a": str(own)}, "txids": {"a": 5}}
-        serving = asyncio.create_task(last_transactions.serve(data_path, lambda: 7, answering))
+        request = {"grant": grant, "positions": {"a": str(own)}, "txids": {"a": 5}, "followed": followed}
+        serving = asyncio.create_task(last_transactions.serve(data_path, lambda: 7, lambda: "s/7", answering))
         files = await last_transactions._download(asking, request)
         await serving
         answering.cut()
@@ -46,6 +46,11 @@ def test_nothing_of_another_history(data_path: Path) -> None:
 
 def test_nothing_of_an_earlier_primary(data_path: Path) -> None:
     assert download(data_path, position(3), grant=8) == []
+
+
+@pytest.mark.parametrize(("followed", "count"), [("s/7", 2), ("s/8", 0), ("", 0)])
+def test_after_a_restart_of_all_nodes(data_path: Path, followed: str, count: int) -> None:
+    assert len(download(data_path, position(3), grant=0, followed=followed)) == count
 
 
 def test_nothing_after_a_gap(data_path: Path) -> None:

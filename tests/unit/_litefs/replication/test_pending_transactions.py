@@ -9,6 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from litefs_django._litefs.databases.positions import Position
+from litefs_django._litefs.replication import pending_transactions
 from litefs_django._litefs.replication.pending_transactions import PendingTransactions
 from litefs_django._litefs.system.node_file import NOT_WAITING
 from tests.support.machine import wait_until
@@ -39,7 +40,7 @@ class FakeEvents:
         assert self._connection.recv(1) == b""
 
     def transaction(self, txid: int) -> None:
-        self._send({"type": "tx", "db": "db.sqlite3", "data": {"txID": f"{txid:016x}"}})
+        self._send({"type": "tx", "db": "db.sqlite3", "data": {"txID": f"{txid:016x}", "postApplyChecksum": "a" * 16}})
 
     def _send(self, event: object) -> None:
         assert self._connection is not None
@@ -122,6 +123,37 @@ def test_the_primary_does_not_answer() -> None:
     assert NOT_WAITING not in published
     replica.close()
     primary.close()
+
+
+def test_litefs_waits_without_a_transaction(cluster: FakeCluster) -> None:
+    """A new connection to the primary does not end that wait."""
+    cluster.pending.set_blocked(True)
+    since = cluster.published[-1]
+    cluster.pending.set_connected(False)
+    assert cluster.published[-1] == since > NOT_WAITING
+    cluster.pending.set_blocked(False)
+    assert cluster.published[-1] == 0
+
+
+def test_what_litefs_has_applied_counts_only_for_its_stream(cluster: FakeCluster) -> None:
+    assert cluster.pending.has_applied("db.sqlite3", Position(1, "a" * 16))
+    assert not cluster.pending.has_applied("db.sqlite3", Position(1, "b" * 16))
+    cluster.replica.connect()
+    wait_until(lambda: not cluster.pending.has_applied("db.sqlite3", Position(1, "a" * 16)), "it is forgotten")
+
+
+@pytest.mark.parametrize(("behind", "is_long"), [(1, False), (50, True)])
+def test_steady_writes(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, behind: int, is_long: bool) -> None:
+    """Some transaction is always waiting. Readers make a long pause after a second, but only if LiteFS lags."""
+    now = 10**9
+    monkeypatch.setattr(pending_transactions, "boottime_ns", lambda: now)
+    waits = []
+    for txid in range(100, 1100):
+        now += 5_000_000
+        cluster.pending.add("db.sqlite3", txid)
+        cluster.pending._remove("db.sqlite3", txid - behind)
+        waits.append(cluster.pending.seconds_waited())
+    assert (max(waits) >= 1) is is_long
 
 
 def test_a_primary_reads_no_events(cluster: FakeCluster) -> None:

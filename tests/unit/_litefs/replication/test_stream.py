@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import random
 
+import pytest
+
 from litefs_django._litefs.databases.positions import Position
-from litefs_django._litefs.replication.stream import StreamParser
-from tests.unit._litefs.replication.frames import HANDOFF, HEARTBEAT, READY, frame, transaction
+from litefs_django._litefs.replication.stream import WINDOW, StreamParser
+from tests.unit._litefs.replication.frames import HANDOFF, HEARTBEAT, READY, frame, ltx, missing, transaction
 
 
 class Recorder:
@@ -18,8 +20,12 @@ class Recorder:
     def on_begin(self, database: str, txid: int) -> None:
         self.events.append((database, txid))
 
-    def on_transaction(self, database: str, position: Position) -> None:
+    def on_transaction(self, database: str, position: Position, content: bytes | None) -> None:
         self.events.append((database, position))
+        self.content = content
+
+    def on_missing(self, database: str) -> None:
+        self.events.append(f"no {database}")
 
     def on_ready(self) -> None:
         self.events.append("ready")
@@ -27,10 +33,11 @@ class Recorder:
 
 def test_all_kinds_of_frames_in_any_parts() -> None:
     first, second = Position(7, "a" * 16), Position(8, "b" * 16)
-    body = transaction("db.sqlite3", 7, "a" * 16) + READY + HEARTBEAT + transaction("é", 8, "b" * 16, 1) + HANDOFF
+    body = transaction("db.sqlite3", 7, "a" * 16) + missing("old") + READY + HEARTBEAT
+    body += transaction("é", 8, "b" * 16, 1) + HANDOFF
     data = frame(0, b"settings", kind=4) + frame(1, b"headers", kind=1)
     data += b"".join(frame(1, body[at : at + 16384]) for at in range(0, len(body), 16384))
-    expected = [("db.sqlite3", 7), ("db.sqlite3", first), "ready", ("é", 8), ("é", second)]
+    expected = [("db.sqlite3", 7), ("db.sqlite3", first), "no old", "ready", ("é", 8), ("é", second)]
     chance = random.Random(1)
     for most in (1, 9, 1000, len(data)):
         events: list[object] = []
@@ -40,6 +47,13 @@ def test_all_kinds_of_frames_in_any_parts() -> None:
             parser.feed(data[at : at + size])
             at += size
         assert events == expected
+
+
+@pytest.mark.parametrize(("txid", "size", "is_kept"), [(7, 100_000, True), (7, WINDOW, False), (1, 100, False)])
+def test_the_content_of_all_but_snapshots_and_large_files(txid: int, size: int, is_kept: bool) -> None:
+    recorder = Recorder([])
+    StreamParser(lambda: recorder).feed(frame(1, transaction("db", txid, "a" * 16, size)))
+    assert recorder.content == (ltx(txid, "a" * 16, size) if is_kept else None)
 
 
 def test_each_response_has_an_observer() -> None:

@@ -1,9 +1,10 @@
 """Every order of events in a small cluster with SYNCHRONOUS_MODE. Run `python -m tests.unit._litefs.synchronous.model`.
 
-No primary may lack an acknowledged transaction. The model writes, sends, applies and acknowledges transactions, changes
-the standbys, ends processes and machines, cuts the primary off, and lets each node win the lease that InSync.allows,
-also with transactions that it fetches from another one. And once a primary has all its standbys, any minority may fail.
-Option --mistake breaks one rule, which the search must notice.
+No primary may lack an acknowledged transaction. The model writes, sends, spools, applies and acknowledges transactions,
+changes the standbys, stores the record on each disk, ends processes and machines, cuts the power of all, restores an
+old image of a disk, and cuts the primary off. It lets each node win the lease that InSync.allows, also with
+transactions that it fetches from another one. And at any moment, each majority must be able to continue after a power
+cut, unless the primary lacks standbys. Option --mistake breaks one rule, which the search must notice.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from __future__ import annotations
 import argparse
 import random
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from itertools import combinations
 from typing import NamedTuple
@@ -26,15 +27,19 @@ NAMES = "abcde"
 MISTAKES = (
     "anybody wins",
     "confirms another history",
+    "confirms from memory",
+    "counts versions across terms",
     "enters early",
     "forgets proposals",
+    "ignores the settled positions",
     "ignores what was received",
-    "keeps the id after a restart",
+    "no replay",
+    "no wait for the record",
     "no wait while a node enters",
 )
 MISTAKES_OF_FIVE = ("one standby", "the first confirmation counts")
 
-_MAX_STEPS = 80
+_MAX_STEPS = 150
 
 
 class Limits(NamedTuple):
@@ -42,7 +47,10 @@ class Limits(NamedTuple):
 
     transactions: int = 2
     grants: int = 2
-    failures: int = 2  # processes and machines that end
+    failures: int = 2  # processes and machines that end, and power cuts
+    changes: int = 2  # of the record, by a primary
+    images: int = 0  # 1 lets a node start from an old image of its disk
+    is_new: bool = False  # True begins without a primary, and False with one that has its standbys
     nodes: int = 3
     witnesses: int = 0
 
@@ -61,52 +69,67 @@ def _standby_count(limits: Limits, mistake: str) -> int:
 
 
 class Record(NamedTuple):
-    """InSync without its version, and hashable. `final` is where the last primary stopped."""
+    """InSync, but hashable. `final` is where the last primary stopped."""
 
+    version: int = 0
     nodes: tuple[str, ...] = ()
     receivers: tuple[tuple[str, int], ...] = ()
+    settled: History = ()
     final: History | None = None
 
     def in_sync(self) -> InSync:
         return _in_sync(self)
 
-    def granted(self, name: str) -> Record:
-        new = self.in_sync().granted(name)
-        return self._replace(
-            nodes=new.nodes, receivers=tuple((name, int(id)) for name, id in new.receivers.items()), final=None
-        )
+    def granted(self, name: str, term: int) -> Record:
+        new = self.in_sync().in_term(term).granted(name)
+        receivers = tuple((name, int(id)) for name, id in new.receivers.items())
+        return self._replace(version=new.version, nodes=new.nodes, receivers=receivers, final=None)
 
 
 @cache
 def _in_sync(record: Record) -> InSync:
-    final = None if record.final is None else positions(record.final)
-    receivers = {name: str(id) for name, id in record.receivers}
-    return InSync(nodes=record.nodes, settled=final or {}, final=final, receivers=receivers)
+    return InSync(
+        version=record.version,
+        nodes=record.nodes,
+        settled=positions(record.settled),
+        final=None if record.final is None else positions(record.final),
+        receivers={name: str(id) for name, id in record.receivers},
+    )
+
+
+def _newest(records: Iterable[Record]) -> Record:
+    return max(records, key=lambda record: record.version)
 
 
 class Node(NamedTuple):
-    """One node.
+    """One node. It restarts at once: a node that stays down only takes no steps, and is in no majority.
 
-    `applied` is on LiteFS's disk. `arrived` is on the way there, and will reach it if `has_data`. `received` is what
-    the node has confirmed, or would. `follows` is the grant whose primary it reads from, 0 without one. It confirms
-    nothing until LiteFS has applied what it lacked when it connected (`lacked`, then None).
+    Its disk has `applied` (LiteFS's files), `received` (with the spool) and `stored` (the record). `arrived` is on the
+    way to LiteFS, and will reach it if `has_data`. `follows` is the grant whose primary the node reads from, 0 without
+    one. It confirms nothing until LiteFS has applied what it lacked when it connected (`lacked`, then None).
     """
 
     applied: History = ()
     arrived: History = ()
     received: History = ()
+    stored: Record = Record()
     lacked: History | None = ()
     has_data: bool = True
     id: int = 0
     follows: int = 0
-    is_up: bool = True
+
+    def restarted(self) -> Node:
+        return self._replace(follows=0, arrived=self.applied, lacked=(), has_data=True)
+
+    def replayed(self) -> History:
+        return self.received if is_prefix(self.applied, self.received) else self.applied
 
 
 class Primary(NamedTuple):
     """The primary as it sees itself, also after others have replaced it.
 
     `reports` are the last messages of the other nodes: id and transactions. `entering` are the next standbys with their
-    ids, and `target` is what the new ones must have first.
+    ids, and `target` is what the new ones must have first. `since` is the first version with the valid record's nodes.
     """
 
     name: str
@@ -115,10 +138,14 @@ class Primary(NamedTuple):
     reports: tuple[tuple[str, int, History], ...] = ()
     entering: tuple[tuple[str, int], ...] = ()
     target: History = ()
+    since: int = 0
 
 
 class Cluster(NamedTuple):
-    """One state. `record` is the valid one, `primary` holds the lease, `old` has lost it and does not know that."""
+    """One state. `primary` holds the lease, `old` has lost it and does not know that.
+
+    `record` is the one in Raft's state, which a power cut empties. `image` is a copy of a node's disk, with its name.
+    """
 
     nodes: tuple[Node, ...] = ()
     record: Record = Record()
@@ -128,6 +155,10 @@ class Cluster(NamedTuple):
     transactions: int = 0
     grants: int = 0
     failures: int = 0
+    changes: int = 0
+    term: int = 0
+    image: tuple[str, Node] | None = None
+    is_restored: bool = False
 
     def node(self, name: str) -> Node:
         return self.nodes[NAMES.index(name)]
@@ -143,18 +174,25 @@ def is_prefix(one: History, other: History) -> bool:
 
 
 def following_states(cluster: Cluster, limits: Limits, mistake: str) -> Iterator[Cluster]:
-    for role in ("primary", "old"):
-        primary: Primary | None = getattr(cluster, role)
-        if primary is not None:
-            yield from _work(cluster, role, primary, limits, mistake)
+    if cluster.old is not None:
+        yield from _work(cluster, "old", cluster.old, limits, mistake)
     for name in limits.data_nodes:
         yield from _apply(cluster, name)
+    if cluster.grants == limits.grants:
+        # No election follows, so only a former primary can still break a promise.
+        return
+    if cluster.primary is not None:
+        yield from _work(cluster, "primary", cluster.primary, limits, mistake)
+    yield from _store_record(cluster, limits)
+    if limits.images and not cluster.is_restored:
+        yield from _use_image(cluster, limits)
     if cluster.primary is not None:
         yield from _follow(cluster, cluster.primary, limits)
         yield from _change_standby(cluster, cluster.primary, limits, mistake)
         yield from _lose_lease(cluster, cluster.primary)
     else:
-        yield from _elect(cluster, limits, mistake)
+        for majority in combinations(limits.names, limits.nodes // 2 + 1):
+            yield from _elect(cluster, majority, limits, mistake)
     yield from _fail(cluster, limits, mistake)
 
 
@@ -170,9 +208,15 @@ def _work(cluster: Cluster, role: str, primary: Primary, limits: Limits, mistake
         if node.follows == primary.grant and node.arrived != own:
             new = own[: len(node.arrived) + 1] if is_prefix(node.arrived, own) else own
             after = cluster.changed(name, arrived=new)
-            yield after if node.lacked is not None else _report(after.changed(name, received=new), role, name)
+            is_early = mistake == "confirms from memory" and node.lacked is None
+            yield _report(after, role, name, new) if is_early else after
+        if node.follows == primary.grant and node.lacked is None and node.received != node.arrived:
+            yield _report(cluster.changed(name, received=node.arrived), role, name, node.arrived)
         if node.follows == primary.grant and node.lacked is not None and _has_applied(node, node.lacked, mistake):
-            yield _report(cluster.changed(name, received=node.arrived, lacked=None), role, name)
+            yield _report(cluster.changed(name, received=node.applied, lacked=None), role, name, node.applied)
+    storing = sum(node.stored.version >= primary.since for node in cluster.nodes)
+    if 2 * storing < limits.nodes and mistake != "no wait for the record":
+        return
     records = primary.records[:1] if mistake == "forgets proposals" else primary.records
     required = required_nodes(primary.name, set(limits.data_nodes) - {primary.name}, map(_in_sync, records))
     if mistake != "no wait while a node enters":
@@ -191,19 +235,42 @@ def _has_applied(node: Node, lacked: History, mistake: str) -> bool:
     return is_prefix(lacked, node.applied)
 
 
-def _report(cluster: Cluster, role: str, name: str) -> Cluster:
+def _report(cluster: Cluster, role: str, name: str, received: History) -> Cluster:
     """Tell the primary what this node has received."""
     primary, node = getattr(cluster, role), cluster.node(name)
     others = [each for each in primary.reports if each[0] != name]
-    reports = tuple(sorted([*others, (name, node.id, node.received)]))
+    reports = tuple(sorted([*others, (name, node.id, received)]))
     return cluster._replace(**{role: primary._replace(reports=reports)})
 
 
 def _apply(cluster: Cluster, name: str) -> Iterator[Cluster]:
     """LiteFS reads what has arrived."""
     node = cluster.node(name)
-    if node.is_up and node.has_data and node.applied != node.arrived and not _leads(cluster, name):
+    if node.has_data and node.applied != node.arrived and not _leads(cluster, name):
         yield cluster.changed(name, applied=node.arrived)
+
+
+def _store_record(cluster: Cluster, limits: Limits) -> Iterator[Cluster]:
+    for name in limits.names:
+        node = cluster.node(name)
+        if cluster.record.version > node.stored.version:
+            yield cluster.changed(name, stored=cluster.record)
+
+
+def _use_image(cluster: Cluster, limits: Limits) -> Iterator[Cluster]:
+    """Copy a disk, or restore the copy. It is old: each node has stored settled positions that the copy lacks.
+
+    The disk may have had the only other copy of later transactions, so only those settled ones must survive.
+    """
+    if cluster.image is None:
+        for name in limits.data_nodes:
+            yield cluster._replace(image=(name, cluster.node(name).restarted()))
+        return
+    name, image = cluster.image
+    settled = min((node.stored.settled for node in cluster.nodes), key=len)
+    if not _leads(cluster, name) and len(image.replayed()) < len(settled):
+        restored = cluster.changed(name, **image._asdict())
+        yield restored._replace(is_restored=True, acknowledged=cluster.acknowledged & set(settled))
 
 
 def _leads(cluster: Cluster, name: str) -> bool:
@@ -215,7 +282,7 @@ def _follow(cluster: Cluster, primary: Primary, limits: Limits) -> Iterator[Clus
     own = cluster.node(primary.name).applied
     for name in limits.data_nodes:
         node = cluster.node(name)
-        if not node.is_up or node.follows == primary.grant or name == primary.name:
+        if node.follows == primary.grant or name == primary.name:
             continue
         if node.has_data and node.applied != node.arrived:
             continue
@@ -228,78 +295,93 @@ def _follow(cluster: Cluster, primary: Primary, limits: Limits) -> Iterator[Clus
 def _change_standby(cluster: Cluster, primary: Primary, limits: Limits, mistake: str) -> Iterator[Cluster]:
     own = cluster.node(primary.name).applied
     valid = primary.records[0]
-    if not primary.entering:
+    may_change = cluster.changes < limits.changes and len(primary.records) == 1
+    changing = cluster._replace(changes=cluster.changes + 1)
+    following = valid._replace(version=valid.version + 1)
+    if may_change and not primary.entering:
         able = [(name, id) for name, id, received in primary.reports if is_prefix(received, own)]
         target = () if mistake == "enters early" else own
         for count in range(_standby_count(limits, mistake)):
             for standbys in combinations(able, count + 1):
                 yield cluster._replace(primary=primary._replace(entering=standbys, target=target))
-        if valid.nodes != (primary.name,) and len(primary.records) == 1:
-            new = Record(nodes=(primary.name,))
-            yield cluster._replace(primary=primary._replace(records=(*primary.records, new)))
-    elif len(primary.records) == 1:
+        if valid.nodes != (primary.name,):
+            new = following._replace(nodes=(primary.name,), receivers=())
+            yield changing._replace(primary=primary._replace(records=(valid, new)))
+        is_everywhere = all(cluster.node(name).applied == own for name in valid.nodes)
+        if limits.images and valid.nodes and valid.settled != own and is_everywhere:
+            yield changing._replace(primary=primary._replace(records=(valid, following._replace(settled=own))))
+    elif may_change:
         ready = {(name, id) for name, id, received in primary.reports if is_prefix(primary.target, received)}
         if set(primary.entering) <= {*ready, *valid.receivers}:
-            new = Record(nodes=(primary.name, *dict(primary.entering)), receivers=primary.entering)
-            yield cluster._replace(primary=primary._replace(records=(valid, new), entering=(), target=()))
+            new = following._replace(nodes=(primary.name, *dict(primary.entering)), receivers=primary.entering)
+            yield changing._replace(primary=primary._replace(records=(valid, new), entering=(), target=()))
     for record in primary.records[1:]:
         # Others apply it before the primary learns that.
         if record != cluster.record:
             yield cluster._replace(record=record)
         else:
-            yield cluster._replace(primary=primary._replace(records=(record,)))
+            is_same = (record.nodes, record.receivers) == (valid.nodes, valid.receivers)
+            since = primary.since if is_same else record.version
+            yield cluster._replace(primary=primary._replace(records=(record,), since=since))
 
 
 def _lose_lease(cluster: Cluster, primary: Primary) -> Iterator[Cluster]:
     """The primary is cut off, or stops in an orderly way."""
     if cluster.old is None:
         yield cluster._replace(primary=None, old=primary)
-    stopped = Record(nodes=(primary.name,), final=cluster.node(primary.name).applied)
-    yield cluster.changed(primary.name, is_up=False)._replace(primary=None, record=stopped)
+    final = cluster.node(primary.name).applied
+    stopped = Record(version=cluster.record.version + 1, nodes=(primary.name,), settled=final, final=final)
+    yield cluster._replace(primary=None, record=stopped)
 
 
-def _elect(cluster: Cluster, limits: Limits, mistake: str) -> Iterator[Cluster]:
-    if cluster.grants == limits.grants or 2 * sum(node.is_up for node in cluster.nodes) <= limits.nodes:
+def _elect(cluster: Cluster, majority: Sequence[str], limits: Limits, mistake: str) -> Iterator[Cluster]:
+    up = [cluster.node(name) for name in majority]
+    valid = _newest([cluster.record, *(node.stored for node in up)])
+    # After a power cut, a node trusts the newest record only if a majority has one (DataReports.missing_members).
+    has_records = 2 * sum(node.stored.version > 0 for node in up) > limits.nodes
+    if valid.version and not cluster.record.version and not has_records:
         return
+    term = 0 if mistake == "counts versions across terms" else cluster.term
     for name in limits.data_nodes if cluster.grants else NAMES[:1]:
         node = cluster.node(name)
         # LiteFS asks for the lease once its connection has ended and it has read everything that can still arrive.
-        if not node.is_up or (node.has_data and node.applied != node.arrived and not _leads(cluster, name)):
+        if name not in majority or (node.has_data and node.applied != node.arrived and not _leads(cluster, name)):
             continue
-        received = node.applied if mistake == "ignores what was received" else node.received
-        known = Receipt(str(node.id), parsed(received))
-        if mistake == "anybody wins" or cluster.record.in_sync().allows(name, parsed(node.applied), known):
+        own = _before_election(node, mistake)
+        if mistake == "anybody wins" or _allows(valid, name, node, mistake):
             grant = cluster.grants + 1
-            record = cluster.record.granted(name)
+            record = valid.granted(name, term)
+            primary = Primary(name=name, grant=grant, records=(record,), since=record.version)
             old = cluster.old if cluster.old is not None and cluster.old.name != name else None
-            ahead = {it.applied for it in cluster.nodes if it.is_up and is_prefix(node.applied, it.applied)}
+            ahead = {own, *(it.applied for it in up if is_prefix(own, it.applied))}
             for history in sorted(ahead):
-                yield cluster.changed(name, follows=0, applied=history, arrived=history, has_data=True)._replace(
-                    primary=Primary(name=name, grant=grant, records=(record,)), record=record, old=old, grants=grant
-                )
+                winner = cluster.changed(name, follows=0, applied=history, arrived=history, has_data=True)
+                yield winner._replace(primary=primary, record=record, old=old, grants=grant)
+
+
+def _before_election(node: Node, mistake: str) -> History:
+    return node.applied if mistake in ("no replay", "ignores what was received") else node.replayed()
+
+
+def _allows(record: Record, name: str, node: Node, mistake: str) -> bool:
+    own = _before_election(node, mistake)
+    received = own if mistake == "ignores what was received" else node.received
+    if mistake == "ignores the settled positions":
+        record = record._replace(settled=())
+    return record.in_sync().allows(name, parsed(own), Receipt(str(node.id), parsed(received)))
 
 
 def _fail(cluster: Cluster, limits: Limits, mistake: str) -> Iterator[Cluster]:
-    for name in limits.names:
+    if cluster.failures == limits.failures:
+        return
+    failed = cluster._replace(failures=cluster.failures + 1)
+    # All machines lose power.
+    stopped = tuple(node.restarted() for node in cluster.nodes)
+    yield failed._replace(nodes=stopped, record=Record(), primary=None, old=None, term=cluster.term + 1)
+    for name in limits.data_nodes:
         node = cluster.node(name)
-        if not node.is_up:
-            yield cluster.changed(name, is_up=True)
-            continue
-        if cluster.failures == limits.failures:
-            continue
-        failed = cluster._replace(failures=cluster.failures + 1)
-        id = node.id if mistake == "keeps the id after a restart" else node.id + 1
-        # The machine, or all processes.
-        yield failed.changed(
-            name,
-            is_up=False,
-            follows=0,
-            arrived=node.applied,
-            received=(),
-            lacked=(),
-            id=id,
-            has_data=True,
-        )._replace(
+        # One machine, or all its processes.
+        yield failed.changed(name, **node.restarted()._asdict())._replace(
             primary=None if cluster.primary is not None and cluster.primary.name == name else cluster.primary,
             old=None if cluster.old is not None and cluster.old.name == name else cluster.old,
         )
@@ -308,10 +390,22 @@ def _fail(cluster: Cluster, limits: Limits, mistake: str) -> Iterator[Cluster]:
             yield failed.changed(name, has_data=False, follows=0)
 
 
+def _first_state(limits: Limits, mistake: str) -> Cluster:
+    if limits.is_new:
+        return Cluster(nodes=(Node(),) * limits.nodes)
+    name, *standbys = list(NAMES[: 1 + _standby_count(limits, mistake)])
+    record = Record(version=1, nodes=(name, *standbys), receivers=tuple((each, 0) for each in standbys))
+    primary = Primary(name=name, grant=1, records=(record,), since=1, reports=tuple((each, 0, ()) for each in standbys))
+    cluster = Cluster(nodes=(Node(stored=record),) * limits.nodes, record=record, primary=primary, grants=1)
+    for each in standbys:
+        cluster = cluster.changed(each, follows=1, lacked=None)
+    return cluster
+
+
 def search(limits: Limits, mistake: str = "") -> tuple[int, list[Cluster]]:
     """Return the number of states, and the way to the first one that breaks a promise."""
     return explore(
-        Cluster(nodes=(Node(),) * limits.nodes),
+        _first_state(limits, mistake),
         lambda it: following_states(it, limits, mistake),
         lambda it: _lacks_acknowledged(it) or _has_no_successor(it, limits, mistake),
     )
@@ -321,7 +415,7 @@ def walk(limits: Limits, mistake: str, walks: int, seed: int) -> tuple[int, list
     """Do the same for random orders of events, which can be longer."""
     chance, states = random.Random(seed), 0
     for _ in range(walks):
-        way = [Cluster(nodes=(Node(),) * limits.nodes)]
+        way = [_first_state(limits, mistake)]
         while len(way) < _MAX_STEPS and (following := list(following_states(way[-1], limits, mistake))):
             # With equal chances, nodes would fail before anything has happened.
             weights = [_chance(way[-1], each) for each in following]
@@ -342,18 +436,24 @@ def _lacks_acknowledged(cluster: Cluster) -> bool:
 
 
 def _has_no_successor(cluster: Cluster, limits: Limits, mistake: str) -> bool:
-    """Return True if the primary has all its standbys, and yet a minority could take all successors with it."""
-    primary, standbys = cluster.primary, {name: (cluster.node(name), id) for name, id in cluster.record.receivers}
-    if primary is None or len(standbys) < _standby_count(limits, mistake):
+    """Return True if a majority could not continue after a power cut, although its newest record has all standbys."""
+    if cluster.is_restored:
         return False
-    if any((it.id, it.follows, it.lacked) != (id, primary.grant, None) for it, id in standbys.values()):
-        return False  # one has failed already
-    successors = [
-        name
-        for name, (node, _) in standbys.items()
-        if cluster.record.in_sync().allows(name, parsed(node.arrived), Receipt(str(node.id), parsed(node.received)))
-    ]
-    return 2 * (1 + len(successors)) < limits.nodes
+    for names in combinations(limits.names, limits.nodes // 2 + 1):
+        record = _newest(cluster.node(name).stored for name in names)
+        if len(record.receivers) < _standby_count(limits, mistake):
+            continue
+        nodes = [cluster.node(name) for name in record.nodes]
+        # The second standby of a failed primary may just be giving up transactions that the new one lacks.
+        if limits.nodes > 3 and any(_is_between_histories(node) for node in nodes):
+            continue
+        if not any(_allows(record, name, cluster.node(name), mistake) for name in names):
+            return True
+    return False
+
+
+def _is_between_histories(node: Node) -> bool:
+    return not is_prefix(node.applied, node.received) and not is_prefix(node.received, node.applied)
 
 
 def _main() -> int:
@@ -361,6 +461,9 @@ def _main() -> int:
     parser.add_argument("--transactions", type=int, default=2)
     parser.add_argument("--grants", type=int, default=2)
     parser.add_argument("--failures", type=int, default=2)
+    parser.add_argument("--changes", type=int, default=2, help="of the record")
+    parser.add_argument("--images", type=int, choices=(0, 1), default=0, help="1 restores an old image of a disk")
+    parser.add_argument("--new", dest="is_new", action="store_true", help="begin before the first primary")
     parser.add_argument("--nodes", type=int, choices=range(3, len(NAMES) + 1), default=3)
     parser.add_argument("--witnesses", type=int, default=0, help="so many of the nodes have no data")
     parser.add_argument("--mistake", choices=MISTAKES + MISTAKES_OF_FIVE, default="")

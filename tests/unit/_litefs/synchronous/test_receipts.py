@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+import errno
+import os
+import threading
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -13,10 +16,15 @@ import pytest
 from litefs_django._litefs.databases.positions import Position, format_positions
 from litefs_django._litefs.raft.links.messages import Message
 from litefs_django._litefs.raft.local_member import LocalMember
-from litefs_django._litefs.raft.rules.in_sync import InSync
+from litefs_django._litefs.raft.rules.in_sync import InSync, Receipt
 from litefs_django._litefs.raft.rules.state import HeldLease, State
+from litefs_django._litefs.replication.stream import WINDOW
+from litefs_django._litefs.synchronous import receipts, safekeeping
 from litefs_django._litefs.synchronous.receipts import ConnectionWatch, ReceiptSender
-from tests.unit._litefs.replication.frames import READY, frame, transaction
+from litefs_django._litefs.synchronous.safekeeping import Safekeeper
+from litefs_django._litefs.synchronous.spool import Spool
+from litefs_django._litefs.system.async_tasks import on_task_error
+from tests.unit._litefs.replication.frames import HEARTBEAT, READY, frame, missing, transaction
 
 
 class Incoming:
@@ -30,10 +38,17 @@ def at(txid: int) -> dict[str, Position]:
     return {"db": Position(txid, "a" * 16)}
 
 
+async def wait(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(30):
+        while not condition():
+            await asyncio.sleep(0.005)
+
+
 class Replica:
     """web2, which follows web1. The test sets what LiteFS has applied, and sends the primary's data."""
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.directory = directory
         self.member = LocalMember("web2", ("web1", "web2"), ttl=3.0, directory=directory)
         self.member.peers["web1"] = replace(self.member.hello(), is_synchronous=True)
         self.member._applied.state = State(
@@ -42,8 +57,28 @@ class Replica:
         self.sent: list[Message] = []
         monkeypatch.setattr(self.member.connections, "send_now", lambda node, message: self.sent.append(message))
         self.applied = at(5)
+        self.questions = 0  # for LiteFS's positions
+        self.start()
+
+    def start(self) -> None:
+        """Start the lease process."""
         incoming: Any = Incoming()
-        self.receipts = ReceiptSender(self.member, incoming, directory / "data", lambda: self.applied)
+        self.spool = Spool(self.directory)
+        keeper = Safekeeper(self.spool, self._read_positions, self._has_applied)
+        self.receipts = ReceiptSender(self.member, incoming, keeper)
+
+    def _read_positions(self) -> dict[str, Position]:
+        self.questions += 1
+        return self.applied
+
+    def _has_applied(self, database: str, position: Position) -> bool:
+        return self.applied.get(database) == position
+
+    async def assert_waits_for_litefs(self) -> None:
+        count = len(self.sent)
+        questions = self.questions
+        await wait(lambda: self.questions > questions + 2)
+        assert len(self.sent) == count, "LiteFS has not applied them"
 
     async def connect(self, *transactions: int) -> ConnectionWatch:
         """LiteFS connects, lacks these transactions, and applies them."""
@@ -53,83 +88,183 @@ class Replica:
         count = len(self.sent)
         connection.feed(frame(1, READY))
         if transactions:
-            await asyncio.sleep(0.05)
-            assert len(self.sent) == count, "LiteFS has not applied them"
+            await self.assert_waits_for_litefs()
             self.applied = at(transactions[-1])
-        async with asyncio.timeout(30):
-            while len(self.sent) == count:
-                await asyncio.sleep(0.01)
+        await wait(lambda: len(self.sent) > count)
         return connection
 
-    def receive(self, connection: ConnectionWatch, txid: int) -> None:
-        connection.feed(frame(1, transaction("db", txid, "a" * 16, 100)))
+    def receive(self, connection: ConnectionWatch, txid: int, size: int = 100) -> None:
+        connection.feed(frame(1, transaction("db", txid, "a" * 16, size)))
+
+    async def wait_for_confirmation(self, txid: int) -> None:
+        await wait(lambda: self.sent and self.last == (self.spool.id, 4, format_positions(at(txid))))
+
+    async def wait_for_thread(self) -> None:
+        """Wait until the work that has begun is done."""
+        done: list[None] = []
+        self.receipts._disk.run(lambda: None, done.append)
+        await wait(lambda: done)
 
     @property
     def last(self) -> tuple[str, int, dict[str, str]]:
         message = self.sent[-1]
         return message["id"], message["grant"], message["positions"]
 
+    @property
+    def spooled(self) -> list[int]:
+        return [each.position.txid for each in Spool(self.directory).read()]
+
 
 @pytest.fixture
 def web2(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Replica]:
+    # No message is repeated, unless a test wants that.
+    monkeypatch.setattr(receipts, "_PROGRESS_INTERVAL", 1000.0)
     made = Replica(tmp_path, monkeypatch)
     yield made
+    made.receipts._stream = None  # ends a wait for LiteFS
+    made.spool.close()
     made.member._raft.destroy()
 
 
-async def test_confirms_what_has_arrived(web2: Replica) -> None:
+async def test_confirms_what_is_in_the_spool(web2: Replica) -> None:
     connection = await web2.connect(6, 7)
-    id = web2.receipts.received.id
-    assert web2.last == (id, 4, format_positions(at(7)))
-    web2.receive(connection, 8)
-    assert web2.last == (id, 4, format_positions(at(8))), "before LiteFS applies it"
-    assert web2.receipts.received.positions == at(8)
+    assert web2.spool.id
+    assert web2.last == (web2.spool.id, 4, format_positions(at(7)))
+    for txid in (8, 9):
+        web2.receive(connection, txid)
+        assert web2.last[2] == format_positions(at(txid - 1)), "it is only in memory"
+        await web2.wait_for_confirmation(txid)
+    assert web2.spooled == [8, 9], "before LiteFS applies them"
+    web2.applied = at(9)
+    web2.receive(connection, 10)
+    await web2.wait_for_confirmation(10)
+    assert web2.spooled == [10]
+
+
+async def test_a_restart_forgets_nothing(web2: Replica) -> None:
+    web2.receive(await web2.connect(), 6)
+    await web2.wait_for_confirmation(6)
+    id = web2.spool.id
+    web2.spool.close()
+    web2.start()
+    assert web2.receipts.received == Receipt(id, at(6))
+    web2.spool.path.unlink()
+    web2.start()
+    assert web2.receipts.received == Receipt("", {})
 
 
 async def test_a_new_connection(web2: Replica) -> None:
-    """LiteFS may not have received everything that was confirmed."""
+    """LiteFS may not have received everything that was confirmed. The spool keeps that until the primary resends it."""
     connection = await web2.connect()
-    id = web2.receipts.received.id
     web2.receive(connection, 6)
+    await web2.wait_for_confirmation(6)
     connection.close()
     assert web2.last[0] == "", "the primary must not wait"
+    connection = web2.receipts.open_connection()
+    web2.receive(connection, 6)
+    connection.feed(frame(1, READY))
+    await web2.assert_waits_for_litefs()
+    assert web2.receipts.received.positions == at(6), "without 6, it must not become the primary"
+    assert web2.spooled == [6]
     web2.applied = at(6)
+    await web2.wait_for_confirmation(6)
+    assert web2.spooled == []
+
+
+@pytest.mark.parametrize("problem", ["large", "full disk"])
+async def test_what_the_spool_cannot_take_is_confirmed_once_it_is_applied(
+    web2: Replica, monkeypatch: pytest.MonkeyPatch, problem: str
+) -> None:
+    def refuse(*arguments: object) -> int:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
     connection = await web2.connect()
-    assert web2.last == (id, 4, format_positions(at(6)))
-    web2.receive(connection, 7)
-    connection.close()
-    assert web2.receipts.received.positions == at(7), "without 7, it must not become the primary"
-    await web2.connect(7)
-    assert web2.last == (id, 4, format_positions(at(7)))
+    if problem == "full disk":
+        monkeypatch.setattr(os, "pwrite", refuse)
+    web2.receive(connection, 6, WINDOW if problem == "large" else 100)
+    await web2.assert_waits_for_litefs()
+    web2.applied = at(6)
+    await web2.wait_for_confirmation(6)
+
+
+async def test_a_disk_that_hangs_or_is_slow(web2: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(receipts, "_PROGRESS_INTERVAL", 0.0)
+    monkeypatch.setattr(receipts, "_HANGING", 0.0)
+    monkeypatch.setattr(safekeeping, "_SLOW_WRITE", 0.0)
+    connection = await web2.connect()
+    works = threading.Event()
+    write = os.pwrite
+    monkeypatch.setattr(os, "pwrite", lambda *arguments: works.wait(30) and write(*arguments))
+
+    def is_withdrawn() -> bool:
+        connection.feed(frame(1, HEARTBEAT))
+        return web2.last[0] == ""
+
+    web2.receive(connection, 6)
+    await wait(is_withdrawn)
+    works.set()
+    await web2.wait_for_confirmation(6)
+    for txid in (7, 8):
+        assert not web2.sent[-1]["is_slow"]
+        web2.receive(connection, txid)
+        await web2.wait_for_confirmation(txid)
+    assert web2.sent[-1]["is_slow"]
+
+
+async def test_an_error_in_the_thread_reaches_the_event_loop(web2: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+    errors: list[BaseException] = []
+    on_task_error(errors.append)
+    monkeypatch.setattr(web2.spool, "clear", lambda: 1 / 0)
+    web2.receipts.open_connection().feed(frame(1, READY))
+    await wait(lambda: errors)
+    assert isinstance(errors[0], ZeroDivisionError)
+    assert not web2.sent
 
 
 async def test_another_history_is_not_confirmed(web2: Replica) -> None:
     """LiteFS has more transactions than the primary, which replaces them. The higher TXID proves nothing."""
     web2.applied = {"db": Position(9, "b" * 16)}
-    connection = web2.receipts.open_connection()
-    web2.receive(connection, 7)
-    connection.feed(frame(1, READY))
-    await asyncio.sleep(0.1)
-    assert not web2.sent
-    web2.applied = at(7)
-    async with asyncio.timeout(30):
-        while not web2.sent:
-            await asyncio.sleep(0.01)
+    await web2.connect(7)
     assert web2.last[2] == format_positions(at(7))
+
+
+async def test_transactions_that_the_new_primary_lacks_are_not_confirmed(web2: Replica) -> None:
+    """LiteFS has the primary's position in its history, and three more transactions, until it applies the snapshot."""
+    web2.applied = at(12)
+    await web2.connect(9)
+    assert web2.last[2] == format_positions(at(9))
+
+
+async def test_litefs_may_be_ahead_of_what_it_lacked(web2: Replica) -> None:
+    connection = web2.receipts.open_connection()
+    web2.receive(connection, 6)
+    connection.feed(frame(1, READY))
+    web2.receive(connection, 7)
+    web2.applied = at(7)
+    await web2.wait_for_confirmation(7)
+
+
+async def test_a_database_that_the_primary_lacks_is_not_confirmed(web2: Replica) -> None:
+    """The primary may create one with that name, whose first transactions would count as received."""
+    web2.applied = {**at(5), "old": Position(50, "b" * 16)}
+    connection = web2.receipts.open_connection()
+    connection.feed(frame(1, missing("old") + READY))
+    await web2.wait_for_confirmation(5)
+    connection.feed(frame(1, transaction("old", 1, "c" * 16)))
+    await web2.assert_waits_for_litefs()
+    web2.applied = {**at(5), "old": Position(1, "c" * 16)}
+    await wait(lambda: web2.last[2] == format_positions(web2.applied))
 
 
 async def test_litefs_gives_up_a_stream(web2: Replica) -> None:
     """It begins the next one on the same connection."""
     connection = await web2.connect()
-    id = web2.receipts.received.id
     web2.receive(connection, 6)
     connection.feed(frame(3, transaction("db", 6, "a" * 16, 100)))
     assert web2.last[0] == "", "the primary must not wait"
     connection.feed(frame(3, READY))
     web2.applied = at(6)
-    async with asyncio.timeout(30):
-        while web2.last[0] != id:
-            await asyncio.sleep(0.01)
+    await web2.wait_for_confirmation(6)
 
 
 async def test_without_synchronous_mode(web2: Replica) -> None:
@@ -138,17 +273,22 @@ async def test_without_synchronous_mode(web2: Replica) -> None:
     web2.member.peers["web1"] = replace(web2.member.peers["web1"], is_synchronous=False)
     web2.receive(connection, 6)
     connection.close()
+    assert web2.receipts.arrived == at(6)
+    await web2.wait_for_thread()
     assert len(web2.sent) == count
+    assert web2.spooled == []
 
 
-async def test_an_unawaited_replica_confirms_once_it_is_needed(web2: Replica) -> None:
+async def test_an_unawaited_replica_confirms_once_it_is_needed(web2: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(receipts, "_COLLECT_UNAWAITED", 1000.0)
     connection = await web2.connect()
     hello = web2.member.peers["web1"]
     web2.member._applied.state = replace(web2.member.state, in_sync=InSync(receivers={"web3": "x"}))
     web2.member.peers = {"web1": replace(hello, unawaited=("web2",))}
     web2.receive(connection, 6)
     web2.receipts.on_change()
+    await web2.wait_for_thread()
     assert web2.last[2] == format_positions(at(5))
     web2.member.peers = {"web1": hello}
     web2.receipts.on_change()
-    assert web2.last[2] == format_positions(at(6))
+    await web2.wait_for_confirmation(6)

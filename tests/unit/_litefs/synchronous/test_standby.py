@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
@@ -40,6 +41,7 @@ class Primary:
         self.member = LocalMember("web1", names, ttl=TTL, directory=directory / "raft")
         self.record = NO_RECORD
         self.txid = 5
+        self.stored_version = math.inf  # of the record on a majority of the disks
         self.lags: dict[str, float] = {}
         writer = ReceivedFileWriter(directory)
         self.file = ReceivedFile(directory)
@@ -52,6 +54,7 @@ class Primary:
             update=self._update,
             read_positions=lambda: {"db": Position(self.txid, "a" * 16)} if self.txid else {},
             lag=lambda name: self.lags.get(name, 0.0),
+            is_stored=lambda version: version <= self.stored_version,
         )
         self.standby.begin(1)
 
@@ -71,9 +74,13 @@ class Primary:
                 self.member.on_disconnect(name)
         self.standby.on_change()
 
-    def confirm(self, name: str, txid: int, *, id: str = "x", grant: int = 1) -> None:
+    def set_reading(self, name: str, *, is_reading: bool) -> None:
+        self.member.peers[name] = replace(self.member.peers[name], waits_for_readers=is_reading)
+        self.standby.on_change()
+
+    def confirm(self, name: str, txid: int, *, id: str = "x", grant: int = 1, is_slow: bool = False) -> None:
         positions = {"db": str(Position(txid, "a" * 16))} if txid else {}
-        self.standby.on_message(name, {"id": id, "grant": grant, "positions": positions})
+        self.standby.on_message(name, {"id": id, "grant": grant, "positions": positions, "is_slow": is_slow})
 
     async def wait(self, condition: Callable[[], bool]) -> None:
         async with asyncio.timeout(30):
@@ -295,3 +302,62 @@ async def test_the_next_standby_is_awaited_at_once(tmp_path: Path) -> None:
         web1.connect("web3")
         await web1.wait(lambda: web1.standby._is_waiting)
         assert web1.member.hello().unawaited == ()
+
+
+async def test_nothing_is_acknowledged_before_a_majority_has_stored_the_record(tmp_path: Path) -> None:
+    """After a power cut, the previous standby could win with the previous record."""
+    async with primary(tmp_path) as web1:
+        web1.confirm("web2", 5)
+        await web1.wait_for_record("web1", "web2")
+        web1.stored_version = web1.record.version
+        web1.record = replace(web1.record, version=web1.record.version + 1)
+        web1.confirm("web2", 6)
+        assert web1.file.has_received("db", 6), "a record with the same nodes delays nothing"
+
+        web1.connect("web3")
+        web1.confirm("web3", 7)
+        await web1.wait_for_record("web1", "web3")
+        web1.confirm("web3", 8)
+        assert not web1.file.has_received("db", 8)
+        web1.stored_version = web1.record.version
+        web1.standby.on_change()
+        assert web1.file.has_received("db", 8)
+
+        web1.connect()
+        await web1.wait_for_record("web1")
+        await asyncio.sleep(TTL)
+        assert web1.file.state() is State.WAITING
+        web1.stored_version = web1.record.version
+        web1.standby.on_change()
+        assert web1.file.state() is State.ALONE
+
+
+async def test_a_replica_that_waits_for_readers_is_no_reason_to_write_alone(tmp_path: Path) -> None:
+    async with primary(tmp_path) as web1:
+        web1.set_reading("web2", is_reading=True)
+        await asyncio.sleep(100 * TTL)
+        assert web1.record is NO_RECORD
+        assert web1.member.hello().awaited == ("web2", "web3")
+        web1.set_reading("web2", is_reading=False)
+        await web1.wait_for_record("web1")
+        await web1.wait(lambda: not web1.member.hello().awaited)
+
+
+async def test_five_nodes_wait_for_a_second_standby_with_readers(tmp_path: Path) -> None:
+    async with primary(tmp_path, connected=FIVE[1:], names=FIVE) as web1:
+        web1.set_reading("web3", is_reading=True)
+        for _ in range(10):
+            web1.confirm("web2", 5)
+            await asyncio.sleep(TTL)
+        assert web1.record is NO_RECORD
+        web1.confirm("web3", 5)
+        await web1.wait_for_record("web1", "web2", "web3")
+
+
+async def test_a_standby_with_a_slow_disk_is_replaced(tmp_path: Path) -> None:
+    async with primary(tmp_path) as web1:
+        web1.confirm("web2", 5)
+        await web1.wait_for_record("web1", "web2")
+        web1.confirm("web3", 5)
+        web1.confirm("web2", 5, is_slow=True)
+        await web1.wait_for_record("web1", "web3")

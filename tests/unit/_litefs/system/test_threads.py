@@ -27,6 +27,7 @@ STARTERS = {
     "_litefs/raft/links/connections.py": "test_each_thread_recovers_and_each_task_ends_its_process",  # a TaskGroup
     "_litefs/replication/relay.py": "test_only_a_vital_task_ends_the_process",  # a TaskGroup for each connection
     "_litefs/replication/tunnel.py": "test_a_request_without_a_response_may_have_been_processed",  # per connection
+    "_litefs/synchronous/receipts.py": "test_an_error_in_the_thread_reaches_the_event_loop",
     "_litefs/system/async_tasks.py": "test_only_a_vital_task_ends_the_process",
     "_litefs/system/threads.py": "test_a_loop_continues_and_is_reported_while_it_fails",
     "db/backends/sqlite3/reading/read_lock.py": "test_the_thread_dies",

@@ -99,7 +99,7 @@ class UnconfirmedReads:
         self._wal_index = wal_index  # until the first check
         self._guess: _Guess | None = None
         self._first_txid: int | None = None  # the last transaction at the first check
-        self._txid: int | None = None  # the last one that the reads may have seen
+        self.txid: int | None = None  # the last one that the reads may have seen, once it is known
 
     @property
     def must_wait(self) -> bool:
@@ -111,9 +111,9 @@ class UnconfirmedReads:
         if not self.must_wait:
             return True
         try:
-            if self._txid is None:
-                self._txid = self._find_txid()
-            return self._txid is not None and is_received(self.database_file, self._received, self._grant, self._txid)
+            if self.txid is None:
+                self.txid = self._find_txid()
+            return self.txid is not None and is_received(self.database_file, self._received, self._grant, self.txid)
         except NotOnStandby:
             # A switchover also ends the role, but only after it has passed all transactions on.
             if self.must_wait:
@@ -123,7 +123,7 @@ class UnconfirmedReads:
     def sleep(self, seconds: float) -> None:
         """Sleep until the standby receives more, or for `seconds` if the next check does not depend on that."""
         name = self.database_file.path.name
-        txid = self._txid if self._guess is None else self._guess.txid
+        txid = self.txid if self._guess is None else self._guess.txid
         if txid is None or has_green_threads() or self._received.has_received(name, txid):
             time.sleep(seconds)
         else:

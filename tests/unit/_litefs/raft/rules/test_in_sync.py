@@ -13,7 +13,7 @@ from litefs_django._litefs.databases.positions import Position, parse_positions
 from litefs_django._litefs.raft.follower_watch import MAX_LAG, FollowerWatch
 from litefs_django._litefs.raft.in_sync_tracker import InSyncFile, InSyncTracker
 from litefs_django._litefs.raft.local_member import LocalMember
-from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync, Receipt, newest
+from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, VERSIONS_OF_OTHERS, InSync, Receipt, newest
 from litefs_django._litefs.raft.rules.member_list import MemberList
 from tests.unit._litefs.raft.in_sync_model import MISTAKES, Limits, search
 
@@ -71,9 +71,9 @@ DOUBT = "may lack the last transactions that web1"
 @pytest.mark.parametrize(
     ("record", "node", "expected"),
     [
-        (WITH_STANDBYS, "web4", f"it {DOUBT} has written. Start web1."),
-        (WITH_STANDBYS, "web3", f"it has restarted, and {DOUBT} has written. Start web1."),
-        (WITH_STANDBYS, "web2", "it has not applied all transactions that it has received. Start web1."),
+        (WITH_STANDBYS, "web4", f"it {DOUBT} or web2 or web3 has written. Start web1 or web2 or web3."),
+        (WITH_STANDBYS, "web3", f"it has lost its spool, and {DOUBT} or web2 has written. Start web1 or web2."),
+        (WITH_STANDBYS, "web2", "its disk lacks data that it had before. Start web1 or web3."),
         (RECORD, "web1", "its disk lacks data that it had before. Start web2."),
         (RECORD, "web3", f"it fell behind at 1970-01-01 00:00:01 UTC, and {DOUBT} or web2 has written. Start web1 or"),
         (RECORD.stopped("web1", SETTLED), "web2", "its data differs from what web1 had when it stopped. Start web1."),
@@ -189,4 +189,35 @@ def test_record_after_synchronous_mode_was_switched_off(tmp_path: Path) -> None:
 def test_refusal_with_connected_nodes() -> None:
     refusal = InSync(nodes=("web1", "web2")).refusal("web3", ["web2", "web4"])
     assert "Start web1. If" in refusal
-    assert "Wait for web1, which is running" in WITH_STANDBYS.refusal("web4", ["web1"])
+
+
+@pytest.mark.parametrize("record", [WITH_STANDBYS, RECORD, RECORD.stopped("web4", SETTLED)])
+def test_no_advice_to_lose_data_while_a_node_may_have_it(record: InSync) -> None:
+    refusal = record.refusal("web4", ["web2"], hopeful=["web2"])
+    assert refusal.endswith("Wait for web2 to take over. If that does not happen, see the log there")
+    assert "accept-data-loss" not in refusal
+
+
+def test_a_new_term_outranks_versions_that_only_a_lost_node_has_stored() -> None:
+    first = RECORD.in_term(4)
+    lost = replace(first, version=first.version + 1000)
+    assert RECORD.in_term(5).version > lost.version
+    assert lost.in_term(4) == lost
+    # A node that was given up may have seen later terms than the survivors.
+    accepted = replace(first, version=first.version + VERSIONS_OF_OTHERS)
+    assert accepted.in_term(5).version > accepted.version > RECORD.in_term(10**6).version
+    assert NO_RECORD.in_term(5) == NO_RECORD
+
+
+@pytest.mark.parametrize(("members", "needed"), [(1, 1), (2, 1), (3, 2), (4, 2), (5, 3)])
+def test_a_record_is_stored_once_each_majority_has_it(tmp_path: Path, members: int, needed: int) -> None:
+    names = tuple(f"web{number}" for number in range(1, members + 1))
+    member = LocalMember("web1", names, ttl=3.0, directory=tmp_path)
+    member._file.update(member_list=MemberList(names=names, version=1))
+    old = replace(member.hello(), in_sync=replace(RECORD, version=2))
+    member.peers = dict.fromkeys(names[1:], old)
+    assert not member.reports.is_stored(3)
+    member.reports.stored_record = RECORD
+    for count, name in enumerate([*names[1:], ""], start=1):
+        assert member.reports.is_stored(3) is (count >= needed)
+        member.peers[name] = replace(old, in_sync=RECORD)

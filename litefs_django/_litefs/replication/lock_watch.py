@@ -1,0 +1,113 @@
+"""Checks if LiteFS waits for its lock: while it has no primary, while writes wait for it, and if a transaction is slow.
+
+After each lost stream, and after each loss of the lease, LiteFS needs its lock on all databases. Until it has had it,
+it neither asks for the lease nor follows a primary, and logs nothing (v0.5.14, store.go: monitorLease, Recover).
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from enum import Enum, auto
+from pathlib import Path
+
+from litefs_django._litefs.errors import LiteFSApiError
+from litefs_django._litefs.peers.litefs_api import LiteFSClient
+from litefs_django._litefs.replication.pending_transactions import PendingTransactions
+from litefs_django._litefs.system.readers_file import ReadersFile
+from litefs_django._litefs.system.threads import Loop
+
+# Seconds between two requests. Each takes LiteFS about a millisecond.
+_SHORTEST = 0.02
+_LONGEST = 0.5
+_WITH_TRANSACTIONS = 0.3
+_IDLE = 3600.0
+# Report a wait for this many seconds after its end. The next one often follows, such as for a transaction.
+_AFTERMATH = 0.5
+
+
+class Need(Enum):
+    """The urgency with which LiteFS needs its lock."""
+
+    NONE = auto()  # it would only try a primary that does not answer, and then need the lock again
+    ORDINARY = auto()
+    URGENT = auto()  # the cluster's writes wait for it
+
+
+class LockWatch:
+    """Runs a thread. Call `wake` when the result of `find_need` has changed.
+
+    `find_need` may block. `on_result` gets True while LiteFS is known to wait for readers. Both run in the thread.
+    """
+
+    def __init__(
+        self,
+        litefs: LiteFSClient,
+        pending: PendingTransactions,
+        run_path: Path,
+        find_need: Callable[[], Need],
+        on_result: Callable[[bool], None] = lambda is_waiting: None,
+    ) -> None:
+        self._litefs = litefs
+        self._pending = pending
+        self._run_path = run_path
+        self._find_need = find_need
+        self._on_result = on_result
+        self._woken_at = 0.0
+        self._waited_at = -math.inf
+        self._applied_count = 0
+        self._loop = Loop("lock-watch", self._check, _SHORTEST)
+
+    def start(self) -> None:
+        self._pending.on_role = self.wake
+        self._pending.on_wait = self._wake_if_idle
+        self._woken_at = time.monotonic()
+        self._loop.start()
+
+    def wake(self) -> None:
+        self._woken_at = time.monotonic()
+        self._loop.wake()
+
+    def _wake_if_idle(self) -> None:
+        if self._loop.interval == _IDLE:
+            self._loop.wake()
+
+    def _check(self) -> None:
+        # After an error, the next check must not wait for an event.
+        self._loop.interval = _LONGEST
+        need = self._find_need()
+        # Open the file each time, because the supervisor replaces one that was removed.
+        readers_file = ReadersFile(self._run_path)
+        readers_file.set_urgent(need is Need.URGENT)
+        is_watching = need is Need.URGENT or self._pending.is_between_primaries
+        is_waiting = is_watching and need is not Need.NONE and self._ask()
+        self._pending.set_blocked(is_waiting)
+        if is_waiting:
+            self._waited_at = time.monotonic()
+        self._on_result(is_watching and time.monotonic() < self._waited_at + _AFTERMATH)
+        if is_watching:
+            # A node can be without a primary for hours.
+            elapsed = time.monotonic() - self._woken_at
+            slowing = 100 if is_waiting else 10
+            self._loop.interval = min(max(_SHORTEST, elapsed / slowing), _LONGEST)
+        else:
+            self._watch_transactions(readers_file)
+
+    def _watch_transactions(self, readers_file: ReadersFile) -> None:
+        """Spare readers the long pause while LiteFS is busy with one large transaction, or hangs."""
+        has_applied = self._pending.applied_count != self._applied_count
+        self._applied_count = self._pending.applied_count
+        # From here on, a new wait wakes this thread.
+        self._loop.interval = _IDLE
+        waited = self._pending.seconds_waited()
+        if has_applied or waited:
+            self._loop.interval = _WITH_TRANSACTIONS
+        if waited > _WITH_TRANSACTIONS and not has_applied and not self._ask():
+            readers_file.report_futile_pause(_WITH_TRANSACTIONS)
+
+    def _ask(self) -> bool:
+        try:
+            return self._litefs.waits_for_readers()
+        except LiteFSApiError:
+            return False

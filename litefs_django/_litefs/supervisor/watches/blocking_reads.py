@@ -1,0 +1,72 @@
+"""Reports reads that block a takeover or replication. Requests a restart of LiteFS if they cannot be canceled."""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+
+from litefs_django._litefs.errors import LiteFSApiError
+from litefs_django._litefs.health.rules import Problem, Rule
+from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
+from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django._litefs.supervisor.watch import Watch
+from litefs_django._litefs.system.readers_file import LONG_READ, ReadersFile
+
+logger = logging.getLogger(__name__)
+
+# Seconds.
+_ANSWER_TIMEOUT = 1.0
+_RESTART_AFTER = 5.0  # the backend has canceled its own reads by then
+
+_MESSAGE = "this node can neither become the primary nor receive writes, because LiteFS waits for a read to end"
+
+
+class BlockingReadsWatch(Watch):
+    """Only asks LiteFS while the cluster's writes wait for it."""
+
+    name = "blocking-reads"
+
+    def __init__(self, config: SupervisorConfig, litefs: LiteFSProcess) -> None:
+        self._config = config
+        self._litefs = litefs
+        self._blocked: tuple[int, float] | None = None  # the generation of LiteFS, and since when
+
+    @property
+    def fault(self) -> str:
+        """The reason to restart the running LiteFS; "" if there is none. The new mount has no readers."""
+        if self._config.max_replication_wait == math.inf or self._seconds_blocked() < _RESTART_AFTER:
+            return ""
+        return "a read that cannot be canceled blocks all writes"
+
+    def problems(self) -> list[Problem]:
+        if not self._seconds_blocked():
+            return []
+        fix = (
+            "End the read, such as a transaction in dbshell. Unless MAX_REPLICATION_WAIT is None, the node ends it "
+            "within seconds."
+        )
+        return [Rule.NO_CANDIDATE.problem(f"{_MESSAGE}.", fix=fix)]
+
+    def _seconds_blocked(self) -> float:
+        blocked = self._blocked
+        if blocked is None or blocked[0] != self._litefs.generation:
+            return 0.0
+        return time.monotonic() - blocked[1]
+
+    def check(self) -> None:
+        generation = self._litefs.generation
+        if not self._is_blocked():
+            self._blocked = None
+        elif not self._seconds_blocked():
+            logger.warning(_MESSAGE)
+            self._blocked = generation, time.monotonic()
+
+    def _is_blocked(self) -> bool:
+        # Ordinary reads end by themselves.
+        if ReadersFile(self._config.run_path).seconds_urgent() < LONG_READ:
+            return False
+        try:
+            return self._config.peers.client(self._config.name, _ANSWER_TIMEOUT).waits_for_readers()
+        except LiteFSApiError:
+            return False
