@@ -32,6 +32,7 @@ from litefs_django._litefs.replication.connection import (
 from litefs_django._litefs.replication.local_litefs import LocalLiteFS
 from litefs_django._litefs.replication.pump import ConnectionObserver, pump
 from litefs_django._litefs.replication.spare_connections import SpareConnections
+from litefs_django._litefs.replication.stream import WINDOW, FirstFrame
 from litefs_django._litefs.system import host_names, loopback
 from litefs_django._litefs.system.async_tasks import BackgroundTasks
 from litefs_django._litefs.system.stream_reader import Reader
@@ -58,9 +59,6 @@ API_REQUESTS = {b"GET /info", b"GET /debug/vars", b"GET /metrics"}
 _API_IDLE = 10.0
 # Requests to another node's supervisor.
 CONTROL_REQUESTS = {"check", "commands", "keep_role", "leaving", "promote", "status", "unreachable"}
-
-# Bytes that LiteFS lets a primary send ahead (Go's HTTP/2 client). During a long read on this node, it reads nothing.
-_WINDOW = 4 << 20
 
 # Seconds until LiteFS may retry a node that cannot be reached.
 _UNREACHABLE = 0.5
@@ -117,6 +115,7 @@ class Relay:
         self._listeners: list[socket.socket] = []
         self._tasks = BackgroundTasks()
         self._streams: dict[str, set[asyncio.Task[None]]] = {node: set() for node in nodes}
+        self._followers: dict[str | None, asyncio.Task[None]] = {}  # the last stream of each node to this one
         self._unverified: dict[asyncio.Task[None], None] = {}  # the oldest first
         self._next_warnings: dict[str, float] = {}
 
@@ -358,10 +357,12 @@ class Relay:
             # LiteFS reconnects at once. `cut` ends this sleep when another node gets the lease.
             await asyncio.sleep(_UNREACHABLE)
             return
-        observer = None
-        if self._observe is not None and holder != self._name:
+        observer: ConnectionObserver | None = None
+        if holder == self._name:
+            observer = FirstFrame(partial(self._replace_stream, asking.node, asyncio.current_task()))
+        elif self._observe is not None:
             observer = self._observe()
-            asking.writer.transport.set_write_buffer_limits(_WINDOW)
+            asking.writer.transport.set_write_buffer_limits(WINDOW)
         try:
             # The lease may have changed while this node was connecting.
             if self._holds(holder):
@@ -370,6 +371,16 @@ class Relay:
             answering.cut()
             if observer is not None:
                 observer.close()
+
+    def _replace_stream(self, node: str | None, task: Any) -> None:
+        """End the node's previous stream. After a network outage it looks alive here, and LiteFS may hand off to it.
+
+        Other connections of the node do not count: LiteFS opens one for each /promote.
+        """
+        previous = self._followers.get(node)
+        if previous is not None:
+            previous.cancel()
+        self._followers[node] = task
 
     async def _carry(
         self, holder: str, asking: Connection, answering: Connection, observer: ConnectionObserver | None = None
@@ -395,7 +406,7 @@ class Relay:
         """Forward data in one direction until its end, then close the other side. `is_own`: from this node's LiteFS."""
         read = partial(self._litefs.read_stream, reader) if is_own else None
         await pump(reader, writer, observer, read)
-        if observer is not None:
+        if observer is not None and not is_own:
             # `_deliver_rest` ends the other direction.
             raise EOFError
         async with asyncio.timeout(self._silence):

@@ -98,6 +98,35 @@ class StreamParser:
         header.clear()
 
 
+class FirstFrame:
+    """Observes a connection, and calls `on_stream` once it turns out to carry a stream. It ignores all later data."""
+
+    def __init__(self, on_stream: Callable[[], None]) -> None:
+        self._on_stream = on_stream
+        self._parser: StreamParser | None = StreamParser(lambda: self)
+
+    def feed(self, data: bytes) -> None:
+        if self._parser is not None:
+            self._parser.feed(data)
+
+    def on_ready(self) -> None:
+        if self._parser is not None:
+            self._parser = None
+            self._on_stream()
+
+    def on_begin(self, database: str, txid: int) -> None:
+        self.on_ready()
+
+    def on_transaction(self, database: str, position: Position, content: bytes | None) -> None:
+        pass
+
+    def on_missing(self, database: str) -> None:
+        pass
+
+    def close(self) -> None:
+        pass
+
+
 class _Body:
     """The body of one response. The rest of one without LiteFS's frames is ignored."""
 

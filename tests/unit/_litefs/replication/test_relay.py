@@ -26,6 +26,7 @@ from litefs_django._litefs.replication import relay as relay_module
 from litefs_django._litefs.replication.relay import Relay
 from tests.support.machine import SECRET, free_ports
 from tests.support.relays import RelayProcess, Relays, no_raft, relays
+from tests.unit._litefs.replication.frames import READY, frame
 
 OTHER_SECRET = "of another cluster, and long enough too"
 MEGABYTE = 1 << 20
@@ -53,6 +54,24 @@ async def ended(reader: asyncio.StreamReader) -> bytes:
         return await reader.read()
     except ConnectionError:
         return b""
+
+
+async def test_a_new_stream_ends_the_last_one_of_its_node() -> None:
+    """After a network outage, only the replica knows that the last one is dead."""
+
+    async def connect(found: Relays, data: bytes) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        reader, writer = await found.connect()
+        writer.write(data)
+        assert await reader.readexactly(len(data)) == data
+        return reader, writer
+
+    async with relays(echo) as found, asyncio.timeout(30):
+        reader, writer = await connect(found, frame(1, READY))
+        await connect(found, frame(1, b'{"id": 1}'))
+        writer.write(b"alive")
+        assert await reader.readexactly(5) == b"alive", "another request is no stream"
+        await connect(found, frame(1, READY))
+        assert await ended(reader) == b""
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
