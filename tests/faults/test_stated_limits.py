@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.endpoint import NotConnected
 from tests.support.fixtures import MakeCluster
 from tests.support.pages import authors, held
+from tests.support.variants import exhaustive
 
 
 def test_machines_lose_power_one_after_the_other(start_cluster: MakeCluster) -> None:
@@ -26,14 +26,28 @@ def test_machines_lose_power_one_after_the_other(start_cluster: MakeCluster) -> 
     second.kill_remaining()
     assert authors(survivor) == ["held"]
 
-    # A restarted node serves reads without a primary only if a majority has told it that it has old data.
+    # Without a majority, a restarted node serves reads, too.
     survivor.kill_remaining()
-    survivor.start()
-    survivor.wait_for_line("waiting for a primary", 3)
-    assert not survivor.lease_status()["has_old_data"]
-    with pytest.raises(NotConnected):
-        authors(survivor)
-
-    second.start()
-    survivor.wait_ready()
+    survivor.start_and_wait()
     assert authors(survivor) == ["held"]
+    second.start()
+    cluster.wait_settled()
+    assert authors(survivor) == ["held"]
+
+
+@pytest.mark.parametrize("election", ["static", exhaustive("consul")])
+def test_a_start_without_a_primary_needs_all_migrations(make_cluster: MakeCluster, election: str) -> None:
+    cluster = make_cluster(election=election, server="gunicorn")
+    cluster.start("--migrate")
+    cluster.wait_equal()
+    current, newer = cluster.replicas
+    for node in cluster.nodes:
+        node.kill_remaining()
+    if election == "consul":
+        cluster.consul.clean_up()
+    newer.django["MORE_APPS"] = ["django.contrib.sites"]
+    current.start("--migrate")
+    newer.start("--migrate")
+    current.wait_ready()
+    newer.wait_for_line("migrate | Waiting")
+    assert not newer.is_ready()

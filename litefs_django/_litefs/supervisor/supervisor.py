@@ -182,12 +182,13 @@ class Supervisor:
         code: int | None = None
         try:
             is_synced = yield from wait_until_synced(self._config, self._litefs, self._lease)
-            if not is_synced:
-                logger.warning("serving reads without migrations: no running node is known to have the newest data")
             if is_synced and self._config.restore:
                 yield from self._app.restore()
-            if is_synced and self._config.migrate:
+            if self._config.migrate:
+                # If the copy lacks migrations, this waits for a primary.
                 yield from self._app.migrate()
+            if not is_synced and not self._litefs.mount_report.is_synced:
+                logger.warning("there is no primary, serving reads from this node's copy")
             self._run_primary_commands = True
             code = yield from self._app.run_application()
         except _StopRequested:

@@ -55,8 +55,7 @@ class Peers:
         """Ask all machines at once, and set `is_known` if the result can be trusted."""
         # The quickest answer is not enough for a start: that machine may have missed a deploy, too.
         answers = call_for_each(self._machines, self._ask, 2 * _TIMEOUT)
-        # The primary needs no answer. A node that was away during a deploy is not in sync, so it is not elected.
-        if self.is_known or any(answers.values()) or self._is_primary():
+        if self.is_known or any(answers.values()) or self._needs_no_answer():
             self.is_known = True
             self._first_contact.stop()
             self._on_change()
@@ -79,9 +78,14 @@ class Peers:
                 self._on_change()
         return True
 
-    def _is_primary(self) -> bool:
+    def _needs_no_answer(self) -> bool:
+        """Return True if this machine's data cannot be from a deploy that it has missed."""
         try:
             status = ask(self._config.run_path, "status", timeout=_TIMEOUT)
         except SupervisorError:
             return False
-        return bool(status["role"] == "primary")
+        # A node that was away during a deploy is not in sync, so it is not elected.
+        if status["role"] == "primary":
+            return True
+        # Without a primary, a restarted node has received nothing. It serves its own copy.
+        return not status["synced"] and not status["primary"]

@@ -120,3 +120,15 @@ def test_haproxy_finds_the_primary(site: Cluster, tmp_path: Path) -> None:
         # A server that is still exiting accepts the connection and resets it. HAProxy must not repeat such a write.
         new.wait_for(lambda: not is_listening(new), "its port is closed")
         assert Visitor().tag(proxy).status == 200
+
+
+def test_haproxy_prefers_nodes_with_a_primary(site: Cluster, tmp_path: Path) -> None:
+    """Without a majority, it uses the last node nevertheless."""
+    survivor = site.replica
+    name = f"web{site.host(survivor)}"
+    with Proxy("haproxy", site.nodes, tmp_path) as proxy:
+        for node in site.others(survivor):
+            node.kill_remaining()
+        site.wait_for(lambda: proxy.healthy_servers("serving") == [name], "only one node serves")
+        site.wait_for(lambda: name not in proxy.healthy_servers("nodes"), "it is not preferred")
+        assert proxy.fetch("GET", "/has/?name=x").json["node"] == survivor.name

@@ -30,3 +30,24 @@ def test_only_news_wake_the_server(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         for _ in range(3):
             peers.follow("b")
     assert seen == [(True, 0), (True, 2)]
+
+
+@pytest.mark.parametrize(
+    ("role", "primary", "synced", "is_known"),
+    [
+        pytest.param("primary", "a", True, True, id="the primary"),
+        pytest.param("replica", None, False, True, id="restarted without a majority"),
+        pytest.param("replica", "b", False, False, id="catching up"),
+        pytest.param("replica", "b", True, False, id="following"),
+        pytest.param("replica", None, True, False, id="has followed"),
+    ],
+)
+def test_no_machine_answers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, role: str, primary: str | None, synced: bool, is_known: bool
+) -> None:
+    monkeypatch.setattr(layout, "NEWEST_GENERATION", tmp_path / "newest")
+    monkeypatch.setattr(generations, "ask", Mock(return_value={"role": role, "primary": primary, "synced": synced}))
+    monkeypatch.setattr(generations.Peers, "_ask", lambda self, name: False)
+    peers = generations.Peers(Mock(others=["b"], applications={"b": "http://127.0.0.1:1"}), lambda: None)
+    peers.ask_all()
+    assert peers.is_known == is_known

@@ -2,29 +2,35 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Generator, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from litefs_django._litefs.databases.transaction_files import ltx_files
 from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.peers.peers import Peers
+from litefs_django._litefs.raft.lease_status import LeaseStatus
+from litefs_django._litefs.raft.raft_file import INCOMPLETE, RAFT_DIRECTORY
+from litefs_django._litefs.supervisor.other_primary import is_primary_in_sight
 from litefs_django._litefs.supervisor.processes.lease_process import LeaseProcess
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watch import Watch
+from litefs_django._litefs.system.paths import exists
 
 _INTERVAL = 1.0  # seconds between two requests, and their timeout
 _MEGABYTE = 1e6
 _NO_PRIMARY = "a primary"
-# Seconds for the nodes with newer data to start. After that, this node serves reads from its own.
+# Seconds for a primary to appear. After that, this node serves reads from its own copy.
 _PATIENCE = 10.0
 
 
 def wait_until_synced(
     config: SupervisorConfig, litefs: LiteFSProcess, lease: LeaseProcess | None
 ) -> Generator[str, None, bool]:
-    """Yield the status until LiteFS is mounted and in sync. Return False if only nodes with old data are up."""
+    """Yield the status until LiteFS is mounted and in sync. Return False to serve reads without a primary."""
     start = time.monotonic()
     shown = ""
     copied = ""
@@ -43,7 +49,8 @@ def wait_until_synced(
                 shown = elapsed
                 copied = progress.copied
             yield f"waiting for {missing}{copied} {elapsed}"
-            if report.is_up and progress.old_data_since and time.monotonic() > progress.old_data_since + _PATIENCE:
+            can_serve = report.is_up and not litefs.repair.is_damaged
+            if can_serve and time.monotonic() > progress.alone_since + _PATIENCE:
                 return False
     finally:
         progress.stop()
@@ -53,6 +60,7 @@ class _SyncProgress(Watch):
     """Asks the other nodes, in a thread, what this replica is waiting for.
 
     `missing` is the latest result. `copied` is how much LiteFS has copied of the databases, like ", 34 MB received".
+    `alone_since` is the time since which this node has had a complete copy, and no primary has been in sight.
     """
 
     name = "sync-progress"
@@ -61,7 +69,7 @@ class _SyncProgress(Watch):
     def __init__(self, config: SupervisorConfig, litefs: LiteFSProcess, lease: LeaseProcess | None) -> None:
         self.missing = _NO_PRIMARY
         self.copied = ""
-        self.old_data_since: float | None = None
+        self.alone_since = math.inf
         self._config = config
         self._litefs = litefs
         self._lease = lease
@@ -81,20 +89,32 @@ class _SyncProgress(Watch):
             self.copied = f", {received / _MEGABYTE:,.0f} MB received"
         elif written >= _MEGABYTE:
             self.copied = f", {written / _MEGABYTE:,.0f} MB written"
-        primary = self._config.primary or self._litefs.mount_report.primary
-        if primary:
-            self.old_data_since = None
-            self.missing = describe_primary(self._config, primary)
+        status = self._lease.status() if self._lease is not None else None
+        self.missing = self._describe_missing(status)
+        # A node that the others refuse may have the data of another cluster.
+        is_refused = status is not None and bool(status.refused)
+        has_holder = status is not None and bool(status.left)
+        if is_refused or has_holder or not self._has_complete_copy() or is_primary_in_sight(self._config):
+            self.alone_since = math.inf
         else:
-            status = self._lease.status() if self._lease is not None else None
-            refused = status.refused if status else {}
-            # If each node asked all that only read, a large cluster would be busy with TLS handshakes.
-            others = [name for name in self._config.others if status is None or status.layout.priority(name)]
-            self.missing = describe_no_primary(self._config.peers, others, refused)
-            if status is None or not status.has_old_data:
-                self.old_data_since = None
-            elif self.old_data_since is None:
-                self.old_data_since = time.monotonic()
+            self.alone_since = min(self.alone_since, time.monotonic())
+
+    def _describe_missing(self, status: LeaseStatus | None) -> str:
+        primary = self._config.primary or self._litefs.mount_report.primary
+        if not primary and status is not None and status.left:
+            primary = status.holder
+        if primary and primary != self._config.name:
+            return describe_primary(self._config, primary)
+        # If each node asked all that only read, a large cluster would be busy with TLS handshakes.
+        others = [name for name in self._config.others if status is None or status.layout.priority(name)]
+        return describe_no_primary(self._config.peers, others, status.refused if status else {})
+
+    def _has_complete_copy(self) -> bool:
+        data_path = self._config.data_path
+        if exists(data_path / RAFT_DIRECTORY / INCOMPLETE):
+            return False
+        # LiteFS stores a copy of a database as one file, and applies that before it mounts.
+        return all(ltx_files(data_path, name).last for name in self._config.databases)
 
 
 def describe_no_primary(peers: Peers, others: Iterable[str], refused: Mapping[str, str]) -> str:

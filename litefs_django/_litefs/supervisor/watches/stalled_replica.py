@@ -9,6 +9,7 @@ from collections.abc import Callable
 from litefs_django._litefs.databases.positions import Positions
 from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.replication import unreplicated
+from litefs_django._litefs.supervisor.other_primary import has_better_server
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watch import Watch
@@ -67,9 +68,8 @@ class StalledReplicaWatch(Watch):
             return
         now = time.monotonic()
         if wanted is None:
-            # Without a primary, old data is the best there is. A restart could lose what this node has confirmed.
             if now > self._primary_seen_at + _PRIMARY_TIMEOUT:
-                self._end_stall()
+                self._handle_no_primary(now - report.heard_at)
             return
         self._primary_seen_at = now
         if wanted.items() <= positions.items():
@@ -81,12 +81,23 @@ class StalledReplicaWatch(Watch):
         else:
             self._handle_stall(generation, now)
 
-    def _handle_stall(self, generation: int, now: float) -> None:
-        reason = f"this replica has applied no transaction for {now - self._behind_since:.0f} s"
-        if now > self._behind_since + self._config.max_lag and not self._is_stalled:
+    def _handle_no_primary(self, silent_for: float) -> None:
+        """Fail the health checks if another node serves current data."""
+        if silent_for > max(self._config.max_lag, _PRIMARY_TIMEOUT) and has_better_server(self._config):
+            self._begin_stall("this node cannot reach the primary, but another node can")
+        else:
+            self._end_stall()
+
+    def _begin_stall(self, reason: str) -> None:
+        if not self._is_stalled:
             logger.warning("%s, failing the readiness check", reason)
             self._is_stalled = True
             self._publish(True)
+
+    def _handle_stall(self, generation: int, now: float) -> None:
+        reason = f"this replica has applied no transaction for {now - self._behind_since:.0f} s"
+        if now > self._behind_since + self._config.max_lag:
+            self._begin_stall(reason)
         work = (generation, self._read_work_files())
         if work != self._work:
             self._work = work

@@ -23,7 +23,7 @@ class Replica:
         self.own = Mock(positions=Mock(return_value={"db": Position(1, "a")}))
         self.primary = Mock(positions=Mock(return_value={"db": Position(100, "b")}))
         self.litefs = Mock(generation=2, mount_report=MountReport(is_up=True))
-        self.config = Mock(others=["primary"], data_path=path, max_lag=10, max_replication_wait=30)
+        self.config = Mock(others=["primary"], applications={}, data_path=path, max_lag=10, max_replication_wait=30)
         self.config.peers.client = lambda name, timeout: self.primary if name == "primary" else self.own
         self.watch = stalled_replica.StalledReplicaWatch(self.config, self.litefs, self.published.append)
 
@@ -55,6 +55,17 @@ def test_without_a_primary_it_serves_and_never_restarts(replica: Replica) -> Non
     assert replica.after(40) == "not ready"
     replica.primary.info.side_effect = LiteFSApiError("down")
     assert [replica.after(seconds) for seconds in (4, 100)] == ["not ready", "ready"]
+
+
+def test_without_a_primary_it_leaves_visitors_to_a_node_that_has_one(
+    replica: Replica, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    replica.primary.info.side_effect = LiteFSApiError("unreachable")
+    replica.litefs.mount_report = MountReport(is_up=True, heard_at=replica.now)
+    monkeypatch.setattr(stalled_replica, "has_better_server", has_better := Mock(return_value=True))
+    assert [replica.after(seconds) for seconds in (10, 2, 100)] == ["ready", "not ready", "not ready"]
+    has_better.return_value = False
+    assert replica.after(1) == "ready"
 
 
 def test_nothing_is_missing(replica: Replica) -> None:
