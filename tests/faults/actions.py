@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import random
+import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 
+import psutil
+
+from litefs_django._litefs.system.node_file import NodeFile
 from tests.support.cluster import Cluster
+from tests.support.disks import lose_unsynced, mount_again
 from tests.support.node import Node
 
 _WRITE = """
@@ -57,6 +63,27 @@ def without_power(cluster: Cluster, *nodes: Node) -> Iterator[None]:
         node.kill("all")
     yield
     cluster.network.heal()
+
+
+def cut_power(cluster: Cluster, nodes: Sequence[Node], chance: random.Random) -> None:
+    """The nodes send no further packet, and lose their processes and what they have not synced. They need `disks`."""
+    for node in nodes:
+        cluster.network.limit(cluster.host(node), 0)
+        for process in node.processes("all"):
+            with suppress(psutil.NoSuchProcess):
+                process.suspend()
+    for node in nodes:
+        lose_unsynced(node.data, chance)
+        node.kill("all")
+
+
+def boot(cluster: Cluster, node: Node) -> None:
+    """Bring back the disk and the link after `cut_power`, with an empty RUN_PATH. The node does not start."""
+    node.clean_up()
+    mount_again(node.data)
+    shutil.rmtree(node.run_path)
+    node.node_file = NodeFile(node.run_path)
+    cluster.network.limit(cluster.host(node), None)
 
 
 @contextmanager

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import random
+import shutil
 import threading
 import time
 from collections import Counter
@@ -38,6 +39,12 @@ def at_once(calls: Sequence[Callable[[], T]]) -> list[T]:
         return [future.result() for future in [pool.submit(call) for call in calls]]
 
 
+def empty_disk(node: Node) -> None:
+    node.clean_up()
+    for path in node.data.iterdir():
+        shutil.rmtree(path) if path.is_dir() else path.unlink()
+
+
 class Round(Traffic):
     """Cause the faults in the block of `playing`. Afterwards, `problems` has the findings."""
 
@@ -47,6 +54,7 @@ class Round(Traffic):
         # The faults change these.
         self.repairs = ExitStack()
         self.ended: list[Node] = []  # they start again after the repairs
+        self.lost_machines: list[Node] = []  # of those, the ones that start only when all others work
         self.needs_ended = False  # True if the other nodes may not work until then
         self.noticed = 0.0  # seconds until the cluster reacts to the fault
         self.may_lose = False
@@ -158,9 +166,12 @@ class Round(Traffic):
         def recover(node: Node) -> tuple[float, float]:
             return self._restart(node) if node in self.ended else self.healed, self.wait_working(node)
 
-        times = at_once([partial(recover, node) for node in self.cluster.nodes])
+        times = at_once([partial(recover, node) for node in self.cluster.nodes if node not in self.lost_machines])
         latest = max(since for since, _ in times) if self.needs_ended else -math.inf
         self.settling = [max(0.0, worked - max(since, latest)) for since, worked in times]
+        for node in self.lost_machines:
+            empty_disk(node)
+            recover(node)
         settled, after = now(), LEASE_TTL + REPLICATION
         print(f"   from {self.began:.2f} to {self.healed:.2f}, settled at {settled:.2f}", flush=True)
         failing = self.began, min(self.began + self.noticed, self.healed) + after

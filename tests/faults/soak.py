@@ -84,7 +84,7 @@ class Soak:
                 len(options.regions),
                 server="uvicorn" if options.asgi else "gunicorn",
                 # Fewer in all than there are visitors, so that waiting requests can block all of them.
-                server_options=[] if options.asgi else ["--threads=4"],
+                server_options=[] if options.asgi else ["--threads=7"],
                 django={"ROOT_URLCONF": "tests.support.project.ledger_views"},
                 SYNCHRONOUS_MODE=not options.asynchronous,
                 BACKUP=backup.as_uri(),
@@ -117,6 +117,7 @@ class Soak:
         self._history.write(play.history)
         settling = max(play.settling, default=math.nan)
         figures = f"{len(play.visits)} requests, {len(play.lost)} lost, settled after {settling:.1f} s"
+        figures += f", longest pause {play.longest_pause:.1f} s"
         print(f"   {figures}; the machine's load is {os.getloadavg()[0]:.1f}", flush=True)
         if play.problems:
             self._tell(play, log_sizes)

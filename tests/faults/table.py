@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import shutil
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -17,7 +16,7 @@ from litefs_django._litefs import unfinished_requests
 from litefs_django._litefs.system.file_lock import commit_lock_path, find_holder, writer_lock_path
 from tests.faults.actions import firewall, on_input, open_transaction, without_power, write_megabytes
 from tests.faults.faults import RESTART, SLOW_AND_LOSSY, kill, pause
-from tests.faults.rounds import LEASE_TTL, Round, at_once
+from tests.faults.rounds import LEASE_TTL, Round, at_once, empty_disk
 from tests.support.node import DATABASE, Node
 from tests.support.verdicts import check_duration
 from tests.support.visitor import Visit, Visitor, now
@@ -25,7 +24,11 @@ from tests.support.visitor import Visit, Visitor, now
 PRIMARY, STANDBY, REPLICA = "primary", "standby", "replica"
 # Seconds beyond a documented time: writes are 0.1 s apart and use HTTP, and other clusters share the processor.
 ALLOWANCE = 1.0
+# Seconds that overlapping reads of up to a second add to a pause, according to the manual.
+BESIDE_READERS = 3.0
 # For `Case.seconds`.
+FAILOVER = 3.4
+PLANNED_CHANGE = 0.24
 ITS_LENGTH = -1.0  # until the fault ends
 NO_FIGURE = 2 * LEASE_TTL  # the manual has no figure. Transactions stay open in these cases, and delay other writes.
 
@@ -56,9 +59,7 @@ def lose_power(play: Round, node: Node) -> None:
 
 def lose_disk(play: Round, node: Node) -> None:
     kill(play, node)
-    node.kill_remaining()
-    for path in node.data.iterdir():
-        shutil.rmtree(path) if path.is_dir() else path.unlink()
+    empty_disk(node)
 
 
 def stop(play: Round, node: Node) -> None:
@@ -192,12 +193,6 @@ def standby_is_replaced(play: Round, node: Node) -> None:
     others_write(play, node)
 
 
-def disk_is_given_up(play: Round, node: Node) -> None:
-    play.cluster.wait_for(lambda: node.name not in play.primary.standby_names(), "it is no standby")
-    check_duration(now() - play.began, below=8 + ALLOWANCE)
-    standby_is_replaced(play, node)
-
-
 def stream_is_cut(play: Round, node: Node) -> None:
     node.wait_for_line("Cut a stream from")
     check_duration(now() - play.began, below=5)
@@ -261,18 +256,18 @@ def site_is_read_only(play: Round, node: Node) -> None:
 # The rows of "By failure" in docs/explanation/guarantees.md
 DOCUMENTED = {
     "Its machine dies, hangs or is disconnected: 2.4 s (3.4 s)": [
-        Case(PRIMARY, lose_power, standby_takes_over, 3.4),
-        Case(PRIMARY, lose_disk, standby_takes_over, 3.4),
-        Case(PRIMARY, "pause: all", standby_takes_over, 3.4),
-        Case(PRIMARY, "network: one node cut off", long_after_the_failover, 3.4, server="uvicorn"),
-        Case(PRIMARY, "network: one node sends nothing", standby_takes_over, 3.4),
+        Case(PRIMARY, lose_power, standby_takes_over, FAILOVER),
+        Case(PRIMARY, lose_disk, standby_takes_over, FAILOVER),
+        Case(PRIMARY, "pause: all", standby_takes_over, FAILOVER),
+        Case(PRIMARY, "network: one node cut off", long_after_the_failover, FAILOVER, server="uvicorn"),
+        Case(PRIMARY, "network: one node sends nothing", standby_takes_over, FAILOVER),
     ],
     "Its LiteFS dies; the same node may continue: 0.15 s (0.23 s)": [Case(PRIMARY, "kill: litefs", others_write, 0.23)],
     "Its LiteFS hangs; the same node may continue: up to LEASE_TTL": [
         Case(PRIMARY, "pause: litefs", others_write, LEASE_TTL)
     ],
     "It is stopped, restarted or updated: 0.20 s (0.29 s)": [Case(PRIMARY, stop, another_takes_over, 0.29)],
-    "You promote another node: 0.16 s (0.24 s)": [Case(PRIMARY, promote_another, another_takes_over, 0.24)],
+    "You promote another node: 0.16 s (0.24 s)": [Case(PRIMARY, promote_another, another_takes_over, PLANNED_CHANGE)],
     # A node pauses after a handover for this reason, so each cluster has one such case.
     "Its application server hangs: 10 s. If a hanging request has already committed something, the primary "
     "gives it time to finish, and the pause is 30 to 40 s": [
@@ -300,8 +295,8 @@ DOCUMENTED = {
     # test_large.py has a standby that no replica can replace.
     "It receives a write slowly: 3 s. If no other replica is up to date, writes wait for as long as the "
     "standby keeps receiving data": [Case(STANDBY, receive_slowly, standby_is_replaced, 3)],
-    "Its disk hangs or fails: normally none; for up to 8 s, it has new writes only in memory": [
-        Case(STANDBY, "disk: hangs", disk_is_given_up, 0)
+    "Its disk hangs or fails: up to 2 s, if a majority has working disks": [
+        Case(STANDBY, "disk: hangs", standby_is_replaced, 2)
     ],
     "It runs a long read: normally none": [Case(STANDBY, read_long, standby_is_replaced, 0)],
     "Another replica fails, or restarts with an empty disk: none": [
@@ -327,14 +322,11 @@ DOCUMENTED = {
         Case(PRIMARY, "network: slow and lossy", two_leases, math.inf, SLOW_AND_LOSSY),
     ],
     # Each case checks the time from the repair until all nodes work.
-    "Two of the three machines fail: until a majority is up, including the former primary, "
-    "or a standby that has not restarted": [
+    "Two of the three machines fail: until a majority is up": [
         Case(PRIMARY, kill_others, site_is_read_only, math.inf),
         Case(REPLICA, "network: all nodes cut off", site_is_read_only, math.inf),
     ],
-    "All machines restart: until a majority is up, including the node that was the primary": [
-        Case(REPLICA, RESTART, others_write, math.inf)
-    ],
+    "All machines restart or lose power: until a majority is up": [Case(REPLICA, RESTART, others_write, math.inf)],
 }
 
 CASES = [

@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 import tempfile
 import time
 import uuid
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 
-import psutil
-
-from litefs_django._litefs.system.node_file import NodeFile
+from tests.faults import actions
 from tests.faults.false_health import PATIENCE
-from tests.faults.rounds import Round
+from tests.faults.rounds import Round, empty_disk
 from tests.faults.soaking.ledgers import Ledgers
-from tests.support.disks import lose_unsynced, mount_again
 from tests.support.node import Node
 from tests.support.visitor import now
 
@@ -27,17 +22,12 @@ _COPY_WATCHED = 5.0  # seconds
 
 
 def cut_power(play: Round, ledgers: Ledgers, nodes: Sequence[Node]) -> None:
-    """The nodes send no further packet, and lose their processes, RUN_PATH, and what they have not synced."""
+    """Cut the power of these nodes and their workers until the round's repairs."""
     for node in nodes:
-        play.cluster.network.limit(play.cluster.host(node), 0)
         ledgers.without_power.add(node)
-        for process in node.processes("all"):
-            with suppress(psutil.NoSuchProcess):
-                process.suspend()
         ledgers.kill_workers(node)
+    actions.cut_power(play.cluster, nodes, play.chance)
     for node in nodes:
-        lose_unsynced(node.data, play.chance)
-        node.kill("all")
         play.ended.append(node)
         play.repairs.callback(_boot, ledgers, node)
 
@@ -53,11 +43,7 @@ def change_boot_id(directory: Path) -> None:
 
 def _boot(ledgers: Ledgers, node: Node) -> None:
     ledgers.kill_workers(node)  # one may have been starting during the cut
-    node.clean_up()
-    mount_again(node.data)
-    shutil.rmtree(node.run_path)
-    node.node_file = NodeFile(node.run_path)
-    ledgers.cluster.network.limit(ledgers.cluster.host(node), None)
+    actions.boot(ledgers.cluster, node)
     ledgers.without_power.remove(node)
 
 
@@ -67,9 +53,7 @@ def start_slow_copy(play: Round, ledgers: Ledgers) -> Node:
     primary = cluster.wait_settled()
     standbys = primary.standby_names()
     node = min(cluster.others(primary), key=lambda replica: replica.name in standbys)
-    node.clean_up()
-    for path in node.data.iterdir():
-        shutil.rmtree(path) if path.is_dir() else path.unlink()
+    empty_disk(node)
     cluster.network.limit(cluster.host(node), _COPY_RATE)
     play.repairs.callback(cluster.network.limit, cluster.host(node), None)
     node.start()

@@ -22,7 +22,7 @@ from litefs_django._litefs.errors import LiteFSError
 from litefs_django._litefs.peers.control import ask
 from tests.faults.false_health import watch_health
 from tests.faults.faults import KINDS, may_lose
-from tests.faults.rounds import SETTLING, Round, at_once
+from tests.faults.rounds import HOLD, SETTLING, Round, at_once
 from tests.faults.soaking.activities import ACTIVITIES, MIGRATION, Attempt
 from tests.faults.soaking.audit import audit
 from tests.faults.soaking.clients import Server, Worker
@@ -32,7 +32,17 @@ from tests.faults.soaking.machines import change_boot_id, cut_power, start_slow_
 from tests.faults.soaking.migrations import add_migration
 from tests.faults.soaking.page_cache import wait_for_change
 from tests.faults.soaking.plans import BLACKOUT, PAGE_CACHE, POWER_CUT, SLOW_COPY, SWITCHOVER, Moment, Plan
+from tests.faults.soaking.promises import (
+    ON_ALL_NODES,
+    Span,
+    documented_pause,
+    find_pauses,
+    probe_writes,
+    watch_for_lone_primary,
+)
+from tests.faults.table import ALLOWANCE, BESIDE_READERS, PLANNED_CHANGE
 from tests.support.node import DATABASE, Node
+from tests.support.readers import Readers
 from tests.support.visitor import now
 
 # Seconds.
@@ -42,8 +52,14 @@ _HOLDING = 4.0  # for which an activity waits for the other; the database's time
 _AIMING = 3.0  # for which a fault waits for its moment
 _COPYING = 10.0  # in addition to SETTLING, if a node may have to copy the large databases
 _RETRYING = 60.0  # after the recovery, until an activity or a switchover must have succeeded
+_FEW_WRITES = 1.0  # between two writes of a client, in a round with few
 
 _WATCHED = {Moment.TRANSACTION_FILE: "ltx", Moment.DATABASE_FILE: "database"}  # in LiteFS's directory of a database
+
+
+def _slowness() -> float:
+    """Return how many processes wait for each core, and at least 1."""
+    return max(1.0, os.getloadavg()[0] / len(os.sched_getaffinity(0)))
 
 
 class PlannedRound(Round):
@@ -63,23 +79,31 @@ class PlannedRound(Round):
         self._released = threading.Event()  # lets the activities take the step that they have announced
         self._recovered = math.inf
         self._calm = math.inf  # from then on, no call may fail
-        self._busy: list[tuple[float, float]] = []  # times at which requests may find the database locked
+        self._busy: list[Span] = []  # times at which requests may find the database locked
+        self._writing: list[Span] = []  # times at which an activity may keep the writer lock of the default database
+        self._saved: list[float] = []  # times at which the primary has acknowledged a write
+        self._harmed: set[Node] = set()
+        self.longest_pause = 0.0
 
     def play(self) -> None:
         first_call = len(self.ledgers.calls)
         open_for = _QUIET + self.plan.length if self.plan.has_open_transactions else 0
+        visitors, clients, pause = (2, 3, 4 * _FEW_WRITES) if self.plan.has_few_writes else (18, 6, 0.1)
         found: list[str] = []
         with self.reporting("not repaired"):
             with (
                 self._pool,
                 self._disturbing_caches(),
-                self.playing(visitors=18, clients=6, pause=0.1, quiet=_QUIET, open_for=open_for),
+                self.playing(visitors=visitors, clients=clients, pause=pause, quiet=_QUIET, open_for=open_for),
             ):
                 self.in_thread(partial(watch_health, self, self.verdicts))
+                self.in_thread(partial(watch_for_lone_primary, self, self._harmed))
+                self.in_thread(self._read_pages)
+                probe_writes(self, self._write_interval, self._saved)
                 self._disturb()
             found.extend(audit(self.ledgers))
         calls = self.ledgers.calls[first_call:]
-        found += [*find_errors(calls, self._calm), *find_stale(calls), *self._find_slow()]
+        found += [*find_errors(calls, self._calm), *find_stale(calls), *self._find_slow(), *self._find_pauses()]
         self.problems += [each for each in found if self._is_synchronous or not each.startswith(("lost", "stale"))]
 
     @contextmanager
@@ -95,10 +119,38 @@ class PlannedRound(Round):
 
     def _find_slow(self) -> list[str]:
         limit = SETTLING + _COPYING if self.plan.activities or SLOW_COPY in self.plan.conditions else SETTLING
-        limit *= max(1.0, os.getloadavg()[0] / len(os.sched_getaffinity(0)))
+        if self.plan.reading:
+            limit += BESIDE_READERS
+        limit *= _slowness()
         return [f"slow to settle: {seconds:.1f} s, not {limit:.1f}" for seconds in self.settling if seconds > limit]
 
+    @property
+    def _write_interval(self) -> float:
+        return _FEW_WRITES if self.plan.has_few_writes else 0.1
+
+    def _find_pauses(self) -> Iterator[str]:
+        """Compare each time without a write with the manual. Apart from the faults, there are only switchovers."""
+        beside = BESIDE_READERS if self.plan.reading else 0.0
+        if self.plan.has_open_transactions:
+            beside += max(HOLD)
+        for (began, ended), seconds in find_pauses(self._saved, self._writing):
+            self.longest_pause = max(self.longest_pause, seconds)
+            figure = PLANNED_CHANGE
+            if ended > self.began and began < self._recovered:
+                figure = documented_pause(self.plan.faults, hits_primary=self.plan.hits_primary)
+                if SLOW_COPY in self.plan.conditions:
+                    figure = math.inf  # that node is the second one to fail
+            limit = figure + beside + self._write_interval + ALLOWANCE * _slowness()
+            if seconds > limit:
+                yield f"long pause: no write for {seconds:.1f} s from {began:.2f}, not {limit:.1f}"
+
     # Before the faults
+
+    def _read_pages(self) -> None:
+        reading = self.plan.reading
+        if reading is not None:
+            with self.reporting("no pages"), Readers(self.cluster.nodes, 3, reading.seconds, reading.kinds):
+                self.stopping.wait()
 
     @contextmanager
     def _disturbing_caches(self) -> Iterator[None]:
@@ -120,8 +172,12 @@ class PlannedRound(Round):
         if self.plan.switches_before:
             self._switch_over()
         copying = start_slow_copy(self, self.ledgers) if SLOW_COPY in self.plan.conditions else None
+        if copying:
+            self._harmed.add(copying)
         self.primary = self.cluster.primary
         targets = self._choose_targets(copying)
+        if self.plan.loses_primary:
+            self.lost_machines.append(self.primary)
         if MIGRATION in self.plan.activities.values():
             add_migration(self.cluster.directory)
         self._activities = [self._pool.submit(self._pursue, database) for database in self.plan.activities]
@@ -137,8 +193,9 @@ class PlannedRound(Round):
 
     def _use_ledgers(self, client: Server | Worker) -> None:
         chance = random.Random(f"{self.name} {client.name}")
+        pause = 4 * _FEW_WRITES if self.plan.has_few_writes else 0.25
         with self.reporting("client failed"):
-            while not self.stopping.wait(chance.uniform(0, 0.25)):
+            while not self.stopping.wait(chance.uniform(0, pause)):
                 self.ledgers.visit(client, chance)
 
     def _choose_targets(self, copying: Node | None) -> list[Node]:
@@ -163,6 +220,8 @@ class PlannedRound(Round):
                 announce = partial(self._announce, database)
                 call = ACTIVITIES[activity](Attempt(self.ledgers, node, database, chance, announce))
                 self._busy.append((began, now()))
+                if database == DATABASE:
+                    self._writing.append((began, now()))
                 done_on = None if call.error else node
                 assert done_on or now() < self._recovered + _RETRYING, call
             if done_on and (is_last or activity != MIGRATION or not self._released.is_set()):
@@ -212,6 +271,10 @@ class PlannedRound(Round):
 
     def _cause(self, kind: str, node: Node) -> None:
         self.may_lose |= not self._is_synchronous and may_lose(kind, is_primary=node is self.primary)
+        if kind in ON_ALL_NODES or kind == "network: two nodes cut off from each other":
+            self._harmed.update(self.cluster.nodes)
+        elif kind != SWITCHOVER:
+            self._harmed.add(node)
         if kind == POWER_CUT:
             cut_power(self, self.ledgers, [node])
         elif kind == BLACKOUT:

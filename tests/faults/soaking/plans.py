@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import random
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 
 from tests.faults.false_health import PATIENCE
@@ -13,18 +13,23 @@ from tests.faults.faults import KINDS, NOTICED, RESTART
 from tests.faults.soaking.activities import ACTIVITIES, MIGRATION
 from tests.faults.soaking.ledgers import TENANTS
 from tests.support.node import DATABASE
+from tests.support.readers import KINDS as READS
 
 POWER_CUT = "power: one node"
 BLACKOUT = "power: all nodes"
 SWITCHOVER = "role: switchover"
 SLOW_COPY = "slow-copy"
 PAGE_CACHE = "page-cache"
-OPTIONAL = (*ACTIVITIES, SLOW_COPY, PAGE_CACHE)
+READERS = "readers"
+OPTIONAL = (*ACTIVITIES, SLOW_COPY, PAGE_CACHE, READERS)
 
 _PAIRS = 8  # of simultaneous faults, per pass through all kinds
 _LENGTHS = [(0.1, 3.0), (3.0, 12.0), (3.0, 12.0), (PATIENCE + 3, PATIENCE + 10)]  # of a fault, in seconds
 # Their effect depends most on the moment, so every other round has one of them.
 _SUDDEN = ("network: one node cut off", "network: one node sends nothing", "kill: litefs", POWER_CUT, SWITCHOVER)
+# After these, the primary may never return.
+_DEADLY = ("kill: all", POWER_CUT, BLACKOUT)
+_READ_SECONDS = [(0.02, 0.1), (0.1, 0.4), (0.4, 1.0), (0.02, 1.0)]
 
 
 class Moment(Enum):
@@ -33,6 +38,18 @@ class Moment(Enum):
     TRANSACTION_FILE = "while LiteFS stores the transaction"
     DATABASE_FILE = "while LiteFS writes to the database"
     AFTER = "just after the activities"
+
+
+@dataclass(frozen=True, slots=True)
+class Reading:
+    """The pages that visitors request from each node, without a pause."""
+
+    seconds: tuple[float, float]
+    kinds: Sequence[str]
+
+    def __str__(self) -> str:
+        shortest, longest = self.seconds
+        return f"{READERS} ({shortest:g} to {longest:g} s, {', '.join(self.kinds)})"
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,13 +65,22 @@ class Plan:
     switches_before: bool
     switches_after: bool
     has_open_transactions: bool
+    reading: Reading | None = None
+    has_few_writes: bool = False
+    loses_primary: bool = False  # for good: a machine with an empty disk replaces it once the others work
 
     def __str__(self) -> str:
         target = "the primary" if self.hits_primary else "a replica"
-        steps = ["switchover"] if self.switches_before else []
+        steps = [str(self.reading)] if self.reading else []
+        if self.has_few_writes:
+            steps.append("few writes")
+        if self.switches_before:
+            steps.append("switchover")
         steps += self.conditions
         steps += [f"{activity} in {database}" for database, activity in self.activities.items()]
         steps.append(f"{' and '.join(self.faults)} ({target}, {self.length:.1f} s, {self.moment.value})")
+        if self.loses_primary:
+            steps.append("it never returns")
         if self.switches_after:
             steps.append("switchover")
         return f"{self.number}. {'; '.join(steps)}"
@@ -71,7 +97,7 @@ def draw_plans(seed: int, *, asgi: bool, without: Collection[str] = ()) -> Itera
         faults = [chance.choice(_SUDDEN)] if is_sudden else next(all_faults)
         activities = {} if is_plain else _draw_activities(chance)
         shares = {SLOW_COPY: 0 if is_plain else 0.25, PAGE_CACHE: 0.5}
-        yield Plan(
+        plan = Plan(
             seed,
             number,
             faults,
@@ -85,6 +111,21 @@ def draw_plans(seed: int, *, asgi: bool, without: Collection[str] = ()) -> Itera
             # They block the registers and the activities.
             has_open_transactions=chance.random() < (0.7 if is_plain else 0.1),
         )
+        yield _add_visitors(plan, has_readers=READERS not in without)
+
+
+def _add_visitors(plan: Plan, *, has_readers: bool) -> Plan:
+    """Choose the ordinary visitors, and whether they have to do without the primary's machine."""
+    chance = random.Random(f"visitors {plan.seed} {plan.number}")
+    reading = Reading(chance.choice(_READ_SECONDS), chance.choice([READS, *([kind] for kind in READS)]))
+    # With a slow copy, the primary would be the second machine that is lost.
+    is_deadly = len(plan.faults) == 1 and plan.faults[0] in _DEADLY and SLOW_COPY not in plan.conditions
+    return replace(
+        plan,
+        reading=reading if chance.random() < 0.8 and has_readers else None,
+        has_few_writes=chance.random() < 0.4,
+        loses_primary=chance.random() < 0.85 and is_deadly and (plan.hits_primary or BLACKOUT in plan.faults),
+    )
 
 
 def _draw_activities(chance: random.Random) -> dict[str, str]:
