@@ -45,6 +45,7 @@ def on_machines(*names: str, without: tuple[str, ...] = ()) -> Tests:
 HEAVY_FAULTS = (
     "tests/faults/test_clock.py::test_the_primary_keeps_its_role_on_a_busy_machine",
     "tests/faults/test_large.py",
+    "tests/faults/test_power_cuts.py",
     "tests/faults/test_soak.py",
 )
 # These must finish before the server's limit of 30 s for a burst, so they need the processor for themselves.

@@ -7,6 +7,7 @@ import time
 from contextlib import suppress
 
 from litefs_django._litefs.peers.applications import set_tcp_options
+from tests.faults.actions import firewall, on_input
 from tests.support.fixtures import MakeCluster
 from tests.support.network import Network, network_problem
 from tests.support.requirements import require
@@ -56,3 +57,18 @@ def test_short_interruption(start_cluster: MakeCluster) -> None:
     traffic.check(cluster)
     assert cluster.primary is primary
     assert {write.status for write in traffic.visits if write.asked == primary.name} == {200}
+
+
+def test_a_node_without_a_primary_leaves_visitors_to_the_others(start_cluster: MakeCluster) -> None:
+    """Only the relays cannot reach each other, so the node sees that the other servers have a primary."""
+    cluster = start_cluster(server="gunicorn", network=True, MAX_LAG=5)
+    replica = cluster.replica
+
+    def serving() -> int:
+        return replica.fetch("GET", "/litefs/serving").status
+
+    with firewall(replica, on_input("tcp dport 20204 drop; tcp sport 20204 drop")):
+        replica.wait_for(lambda: serving() == 503, "it leaves the visitors to the others")
+        for node in cluster.others(replica):
+            node.kill_remaining()
+        replica.wait_for(lambda: serving() == 200, "it serves, because no node has a primary")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import signal
+import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -42,6 +43,18 @@ from tests.system.deploy.saved_site import (
 SCHEDULE = {"""shell --command 'open("/var/tmp/works")'""": "2099-01-01"}
 COUNT_SERVERS = "journalctl --sync; journalctl --unit=litefs-site | grep --count 'Starting gunicorn'"
 CACHES = {"default": {"BACKEND": "litefs_django.cache.DatabaseCache", "LOCATION": "cache"}}
+REPORT = """
+import time
+from django.db import transaction
+
+@transaction.atomic
+def report(request):
+    count = Entry.objects.count()
+    time.sleep(0.2)
+    return JsonResponse([count, Entry.objects.count()], safe=False)
+
+urlpatterns.append(path("report/", report))
+"""
 
 
 def run_scheduled(machines: Machines, number: int) -> bool:
@@ -110,6 +123,51 @@ def test_replacing_the_primary(deployed: Project, machines: Machines, returns: b
     assert len(visits.failures) <= len(others)
     assert [node_process(machines, number) for number in others] == processes
     assert count_certificates(machines) == 0
+
+
+@contextmanager
+def readers(machines: Machines) -> Iterator[None]:
+    """Let eight visitors on each machine request a page without a pause. Their reads overlap."""
+    stop = threading.Event()
+
+    def read(number: int) -> None:
+        while not stop.is_set():
+            status, _ = request(machines, number, "/report/")
+            stop.wait(0 if status == 200 else 1)
+
+    with ThreadPoolExecutor(24) as threads:
+        reading = [threads.submit(read, number) for number in 8 * (1, 2, 3)]
+        try:
+            yield
+        finally:
+            stop.set()
+    for each in reading:
+        each.result()
+
+
+@pytest.mark.exhaustive
+def test_deploy_and_power_cuts_beside_readers(deployed: Project, machines: Machines) -> None:
+    turn_on(machines)
+    deployed.append(URLS, REPORT)
+    deployed.deploy()
+    with readers(machines):
+        with visitors(machines, 1, 2, 3) as visits:
+            # A new secret restarts each node, so the primary changes.
+            deployed.write(".env.production", f"API_KEY=second\n{alert_variables('second')}")
+            assert deployed.deploy().count("Restarting") == 3
+        assert visits.failures == []
+        for number in (1, 2, 3):
+            assert "No other node receives writes" not in machines.run(number, "journalctl --boot --unit=litefs-site")
+
+        lost = primary(machines)
+        first, second = (number for number in (1, 2, 3) if number != lost)
+        with visitors(machines, first, second) as visits:
+            for number in (1, 2, 3):
+                machines.cut_power(number)
+            machines.boot(first)
+            wait_until(lambda: request(machines, first)[0] == 200, "it serves reads without a majority")
+            machines.boot(second)
+            wait_until(lambda: request(machines, second, text="again")[0] == 200, "two machines take writes")
 
 
 @pytest.mark.exhaustive

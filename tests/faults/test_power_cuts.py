@@ -1,0 +1,106 @@
+"""Any majority continues after all nodes have lost power.
+
+Run these tests alone: another test's new mount namespace would keep a disk mounted.
+"""
+
+from __future__ import annotations
+
+import random
+import shutil
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from litefs_django._litefs.databases.positions import parse_positions
+from litefs_django._litefs.raft.in_sync_tracker import InSyncFile
+from litefs_django._litefs.raft.raft_file import RAFT_DIRECTORY
+from tests.faults.actions import boot, cut_power, open_transaction
+from tests.faults.rounds import empty_disk
+from tests.support.cluster import Cluster
+from tests.support.fixtures import MakeCluster
+from tests.support.node import DATABASE, Node
+from tests.support.traffic import Traffic
+from tests.support.variants import exhaustive
+from tests.support.visitor import Outcome, Visitor, now
+
+OPTIONS = {"server": "gunicorn", "network": True, "disks": 128}
+
+
+def cut_all(cluster: Cluster) -> None:
+    cut_power(cluster, cluster.nodes, random.Random(0))
+    for node in cluster.nodes:
+        boot(cluster, node)
+
+
+def continue_with(cluster: Cluster, majority: Sequence[Node], traffic: Traffic) -> None:
+    """Start these nodes. Each must take writes, and have all that were acknowledged."""
+    saved = {write.name for write in traffic.acknowledged()}
+    cluster.start(nodes=majority)
+    for node in majority:
+        cluster.wait_for(lambda node=node: Visitor().tag(node).outcome is Outcome.ACKNOWLEDGED, "a write succeeds")  # type: ignore[misc]
+    cluster.wait_equal()
+    for node in majority:
+        assert saved <= set(node.tags())
+        assert not node.found("accept-data-loss")
+
+
+@pytest.mark.parametrize("count", [3, 5])
+def test_the_primary_never_returns(start_cluster: MakeCluster, count: int) -> None:
+    """Reads keep LiteFS on each replica from applying the last writes, so only the spools have them."""
+    cluster = start_cluster(count, **OPTIONS)
+    primary = cluster.primary
+    cluster.wait_for(lambda: len(primary.standby_names()) == count // 2, "it has all standbys")
+    with ExitStack() as stack:
+        for node in cluster.replicas:
+            stack.enter_context(open_transaction(node))
+        traffic = stack.enter_context(Traffic([primary]))
+        traffic.wait_for_writes(since=now() + 0.5)
+        cut_power(cluster, cluster.nodes, random.Random(0))
+    for node in cluster.nodes:
+        boot(cluster, node)
+    standbys = InSyncFile(primary.data / RAFT_DIRECTORY).record.receivers
+    # The smallest majority, with a single standby.
+    majority = sorted(cluster.others(primary), key=lambda node: node.name in standbys)[: count // 2 + 1]
+    continue_with(cluster, majority, traffic)
+    assert cluster.primary is majority[-1]
+    assert cluster.primary.found("from the spool before taking over")
+
+
+@pytest.mark.parametrize("lost", [exhaustive("primary"), "standby", exhaustive("replica")])
+def test_any_node_stays_down(start_cluster: MakeCluster, lost: str) -> None:
+    cluster = start_cluster(**OPTIONS)
+    primary, standby = cluster.primary, cluster.standby
+    down = {"primary": primary, "standby": standby, "replica": cluster.others(primary, standby)[0]}[lost]
+    with Traffic(cluster.nodes, pause=0) as traffic:
+        cut_all(cluster)
+    continue_with(cluster, cluster.others(down), traffic)
+
+
+def test_an_old_image_of_the_standby_does_not_win(start_cluster: MakeCluster, tmp_path: Path) -> None:
+    cluster = start_cluster(**OPTIONS)
+    primary, standby = cluster.primary, cluster.standby
+    (replica,) = cluster.others(primary, standby)
+    shutil.copytree(standby.data, tmp_path / "image")
+    with Traffic([primary]) as traffic:
+        later = primary.position()
+
+        def is_settled() -> bool:
+            settled = parse_positions(InSyncFile(replica.data / RAFT_DIRECTORY).record.settled).get(DATABASE)
+            return settled is not None and later is not None and settled >= later
+
+        cluster.wait_for(is_settled, "the record has positions that the image lacks")
+        cut_all(cluster)
+    empty_disk(standby)
+    shutil.copytree(tmp_path / "image", standby.data, dirs_exist_ok=True)
+    standby.start()
+    replica.start()
+    standby.wait_for_line("This node cannot become the primary: its disk lacks data that it had before")
+    replica.wait_for_line(f"Start {primary.name}.")
+    assert not any(node.is_primary() for node in cluster.answering)
+
+    cluster.start()
+    assert cluster.primary is primary
+    cluster.wait_equal()
+    assert {write.name for write in traffic.acknowledged()} <= set(standby.tags())
