@@ -4,8 +4,11 @@ Writers on three nodes write all the time, each at whichever node lets it. What 
 acknowledged write around each event, in seconds; each event comes when all of them write. `one waits` is the longest
 time for which a single one had none acknowledged: SQLite holds a statement that was under way on the mount of a LiteFS
 that is killed, for up to ten seconds. `missing` are rows that were acknowledged, and that no node has
-afterwards: what a primary that dies has not sent yet. LITEFS_BENCH_ROUNDS and LITEFS_BENCH_CONSUL_ROUNDS say how often
-each event happens.
+afterwards: what a primary that dies has not sent yet. LITEFS_BENCH_ROUNDS, LITEFS_BENCH_CONSUL_ROUNDS and
+LITEFS_BENCH_ASYNCHRONOUS_ROUNDS say how often each event happens.
+
+The side with readers has eight visitors on the standby, whose pages each read for 0.2 s. Arguments select events, such
+as `lose_node change`.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ import math
 import os
 import time
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from statistics import median
 from typing import Any
 
@@ -22,14 +26,20 @@ from tests.benchmarks.sides import running
 from tests.released import LAST
 from tests.support.cluster import Cluster
 from tests.support.node import Node
+from tests.support.readers import Readers
+from tests.support.visitor import Visitor
 from tests.support.writers import Writers
 
 ROUNDS = int(os.environ.get("LITEFS_BENCH_ROUNDS", "100"))
 CONSUL_ROUNDS = int(os.environ.get("LITEFS_BENCH_CONSUL_ROUNDS", "3"))
+ASYNCHRONOUS_ROUNDS = int(os.environ.get("LITEFS_BENCH_ASYNCHRONOUS_ROUNDS", ROUNDS))
 TURN = 5  # rounds
 WRITERS = 3
 COUNTED = ("acknowledged", "unknown", "missing")
 RAFT, ASYNCHRONOUS, CONSUL = "Raft", "Raft, SYNCHRONOUS_MODE off", "Consul"
+READERS = "Raft, with readers"
+# Of the slowest round with readers, in seconds.
+TARGETS_WITH_READERS = {"whole node lost": {"max": 4.0}, "planned change": {"max": 1.5}, "clean stop": {"max": 1.5}}
 
 Side = tuple[str, dict[str, Any], int]  # its name, the options of its cluster, and the number of rounds
 Event = Callable[[Node, Sequence[Node]], None]
@@ -44,7 +54,7 @@ def lose_node(primary: Node, others: Sequence[Node]) -> None:
 
 
 def change(primary: Node, others: Sequence[Node]) -> None:
-    ask(primary.run_path, "promote", timeout=30, node=others[0].name)
+    ask(primary.run_path, "promote", timeout=30, node=(primary.standby_names() or [others[0].name])[0])
 
 
 def stop(primary: Node, others: Sequence[Node]) -> None:
@@ -77,18 +87,26 @@ EVENTS: list[tuple[str, Event, dict[str, float]]] = [
 ]
 
 
-def run() -> list[dict[str, Any]]:
+SELECTABLE_PARTS = [event.__name__ for _, event, _ in EVENTS]
+
+
+def run(*parts: str) -> list[dict[str, Any]]:
     """One line for each event and side."""
     figures = []
     for name, event, targets in EVENTS:
+        if parts and event.__name__ not in parts:
+            continue
         sides: list[Side] = [(RAFT, {}, ROUNDS), (f"Raft, version {LAST}", {"release": LAST}, ROUNDS)]
+        if name in TARGETS_WITH_READERS:
+            sides.append((READERS, {"server": "gunicorn"}, ROUNDS))
         if event not in (lose_standby, pause_standby):
             sides += [
-                (ASYNCHRONOUS, {"SYNCHRONOUS_MODE": False}, ROUNDS),
+                (ASYNCHRONOUS, {"SYNCHRONOUS_MODE": False}, ASYNCHRONOUS_ROUNDS),
                 (CONSUL, {"election": "consul"}, CONSUL_ROUNDS),
             ]
         for side, turns in _take_turns(sides, event).items():
-            figures.append({"event": name, "side": side, **_total(turns), "targets": {} if side == CONSUL else targets})
+            wanted = {CONSUL: {}, READERS: TARGETS_WITH_READERS.get(name, {})}.get(side, targets)
+            figures.append({"event": name, "side": side, **_total(turns), "targets": wanted})
     return figures
 
 
@@ -130,6 +148,9 @@ def table(figures: list[dict[str, Any]]) -> list[list[str]]:
 def _measure(options: dict[str, Any], event: Event, rounds: int) -> dict[str, Any]:
     with running(**options) as cluster:
         nodes = cluster.nodes
+        # A loop over fewer rows would end its query at once.
+        for number in range(4) if cluster.primary.server else ():
+            assert Visitor(f"rows{number}").tag(cluster.primary).status == 200
         with Writers(cluster.directory / "writers", nodes, WRITERS) as writers:
             pauses = [_round(cluster, writers, event) for _ in range(rounds)]
             writers.wait_until_all_write()
@@ -142,9 +163,11 @@ def _round(cluster: Cluster, writers: Writers, event: Event) -> float:
     if cluster.election == "raft":
         cluster.wait_for(lambda: all(node.node_file.is_voting() for node in cluster.nodes), "all nodes vote")
     primary = cluster.wait_settled()
-    begin = time.monotonic()
-    event(primary, cluster.others(primary))
-    writers.wait_for_more(20)
+    others = cluster.others(primary)
+    with Readers([_standby(primary, others)], 8, (0.19, 0.21)) if primary.server else nullcontext():
+        begin = time.monotonic()
+        event(primary, others)
+        writers.wait_for_more(20)
     pause = writers.longest_pause(begin, time.monotonic())
     cluster.start()
     return pause

@@ -2,6 +2,9 @@
 
 Each side has three nodes with Raft and gunicorn. Four clients load one side at a time, in LITEFS_BENCH_ROUNDS turns of
 half a second. A page makes ten small queries. The ratio is the median of the rounds, with their quartiles.
+
+The last two rows count the commits of processes on the primary, without HTTP. Both sides use this version's backend for
+them, so they compare the nodes. The target of one writer means that a commit takes at most 1.15 times as long.
 """
 
 from __future__ import annotations
@@ -10,10 +13,12 @@ import os
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from statistics import median, quantiles
 from typing import Any
 
-from tests.benchmarks.sides import running
+from tests.benchmarks.sides import OURS, connect, running
+from tests.benchmarks.writers import ALIAS, Crowd, create, window
 from tests.released import LAST
 from tests.support.node import Node
 from tests.support.visitor import Visitor
@@ -22,6 +27,7 @@ ROUNDS = int(os.environ.get("LITEFS_BENCH_ROUNDS", "40"))
 TURN = 0.5  # seconds
 CLIENTS = 4
 TARGET = 0.95
+WRITERS = {"commits, one writer": (Crowd(1), 0.87), "commits, 16 writers": (Crowd(16), TARGET)}
 
 # Gets a visitor, the primary and a replica, and returns the status.
 Request = Callable[[Visitor, Node, Node], int | None]
@@ -49,14 +55,24 @@ def run() -> list[dict[str, Any]]:
         sides = {"old": (old.primary, old.standby), "new": (new.primary, new.standby)}
         assert len({Visitor().get(primary, "/page/").json["package"] for primary, _ in sides.values()}) == 2
         for name, request in REQUESTS.items():
-            rates: dict[str, list[float]] = {side: [] for side in sides}
-            for number in range(ROUNDS):
-                for side in sorted(sides, reverse=bool(number % 2)):
-                    rates[side].append(_measure(request, *sides[side]))
-            ratios = [ours / theirs for ours, theirs in zip(rates["new"], rates["old"], strict=True)]
-            medians = {side: median(rates[side]) for side in sides}
-            figures.append({"request": name, **medians, "ratios": quantiles(ratios)})
+            figures.append({"request": name, "target": TARGET, **_compare(partial(_measure, request), sides)})
+        for name, (crowd, target) in WRITERS.items():
+            figures.append({"request": name, "target": target, **_compare(partial(_commit, crowd), sides)})
     return figures
+
+
+def _compare(measure: Callable[[Node, Node], float], sides: dict[str, tuple[Node, Node]]) -> dict[str, Any]:
+    rates: dict[str, list[float]] = {side: [] for side in sides}
+    for number in range(ROUNDS):
+        for side in sorted(sides, reverse=bool(number % 2)):
+            rates[side].append(measure(*sides[side]))
+    ratios = [ours / theirs for ours, theirs in zip(rates["new"], rates["old"], strict=True)]
+    return {**{side: median(rates[side]) for side in sides}, "ratios": quantiles(ratios)}
+
+
+def _commit(crowd: Crowd, primary: Node, replica: Node) -> float:
+    results = window(partial(connect, primary, OURS, ALIAS), create, crowd, TURN)
+    return sum(len(writer.latencies) for writer in results) / TURN
 
 
 def _measure(request: Request, primary: Node, replica: Node) -> float:
@@ -75,8 +91,9 @@ def _measure(request: Request, primary: Node, replica: Node) -> float:
 
 
 def table(figures: list[dict[str, Any]]) -> list[list[str]]:
-    lines = [["request", LAST, "this version", f"ratio (>= {TARGET})", "quartiles"]]
+    lines = [["request", LAST, "this version", "ratio", "quartiles", "target"]]
     for row in figures:
         low, ratio, high = (f"{each:.2f}" for each in row["ratios"])
-        lines.append([row["request"], f"{row['old']:.0f}", f"{row['new']:.0f}", ratio, f"{low} to {high}"])
+        rates = f"{row['old']:.0f}", f"{row['new']:.0f}"
+        lines.append([row["request"], *rates, ratio, f"{low} to {high}", f"{row['target']:.2f}"])
     return lines
