@@ -96,7 +96,7 @@ def test_refusal(cluster: Cluster, obstacle: Obstacle, reason: str) -> None:
 
 
 def test_a_long_read_on_the_target_is_canceled(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
-    primary, target = cluster.primary, cluster.replica
+    target = cluster.replica
     with closing(open_connection(target)) as connection:
         tags = Tag.objects.using(connection.alias)
 
