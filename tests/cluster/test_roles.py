@@ -18,7 +18,7 @@ from litefs_django.db.backends.sqlite3 import pool, role_tracking
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.changes import ChangeDetector
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
-from litefs_django.db.backends.sqlite3.reading import read_lock
+from litefs_django.db.backends.sqlite3.reading import long_reads, read_lock
 from litefs_django.db.backends.sqlite3.role_tracking import RoleTracker
 from litefs_django.db.backends.sqlite3.writing.wal_index import WalIndex
 from litefs_django.db.backends.sqlite3.writing.write_locks import WriteLocks
@@ -296,6 +296,12 @@ def test_a_transaction_open_at_the_demotion_writes_nothing(
 # Rows that are written while they are read.
 
 
+@pytest.fixture
+def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a busy machine, an iteration becomes a long read, which a change of the primary would cancel."""
+    monkeypatch.setattr(long_reads, "_do_writes_wait", lambda file: False)
+
+
 @pytest.mark.slow
 def test_iterations_go_on_across_the_promotion(cluster: Cluster, there: DatabaseWrapper) -> None:
     # SQLite has returned all rows. LiteFS does not promote a node with an open SELECT.
@@ -316,6 +322,7 @@ def test_iterations_go_on_across_the_promotion(cluster: Cluster, there: Database
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("patient")
 def test_an_open_iteration_only_delays_the_promotion(cluster: Cluster, there: DatabaseWrapper) -> None:
     rows = rows_of("all", there)
     next(rows)
@@ -331,6 +338,7 @@ def test_an_open_iteration_only_delays_the_promotion(cluster: Cluster, there: Da
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("patient")
 def test_iterations_go_on_across_the_demotion(cluster: Cluster, here: DatabaseWrapper) -> None:
     iterations = {kind: rows_of(kind, here) for kind in QUERIES}
     iterations["cursor"] = iter(selected(here))

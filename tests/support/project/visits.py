@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from django.conf import settings
-from django.db import connection, transaction
+from django.db import OperationalError, connection, transaction
 from django.db.models import F
 from django.http import HttpRequest, JsonResponse
 from django.urls import path
@@ -149,8 +149,15 @@ def _slow_query(seconds: float) -> None:
     """The query sleeps, so that a test's readers do not take the processor from its nodes."""
     with connection.cursor() as cursor:
         connection.connection.create_function("sleep", 1, time.sleep)
-        cursor.execute("SELECT sleep(%s) FROM sqlite_master LIMIT 1", [seconds])
-        cursor.fetchall()
+        prepared = connection.connection
+        try:
+            cursor.execute("SELECT sleep(%s) FROM sqlite_master LIMIT 1", [seconds])
+        except OperationalError as error:
+            if connection.connection is prepared or "no such function" not in str(error):
+                raise
+            _slow_query(seconds)  # a change of the role has replaced the connection
+        else:
+            cursor.fetchall()
 
 
 @transaction.atomic

@@ -63,6 +63,8 @@ class FakeCluster:
             self.published.append, self.replica.url, lambda: self.primary.url, lambda: self.positions
         )
         self.replica.connect()
+        self.replica.transaction(0)
+        wait_until(lambda: self.pending.applied_count, "the replica is followed")
         self.primary.connect()
         self.primary.transaction(1)
         wait_until(lambda: any(since > NOT_WAITING for since in self.published), "the primary is followed")
