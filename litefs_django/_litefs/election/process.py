@@ -297,12 +297,13 @@ class _Services:
         """Return True if the cluster's writes may be waiting for this node's LiteFS."""
         member = self._member
         holder = member.holder
-        if holder is None:
-            # Without a majority, no node can take over anyway.
+        primary = member.peers.get(holder) if holder else None
+        if primary is None:
+            # A candidate applies what it has received while the lease of a silent primary expires. Without a
+            # majority, no node can take over anyway.
             is_candidate = member.is_member and self._options.priority > 0
-            return is_candidate and member.raft_leader is not None
-        primary = member.peers.get(holder)
-        if primary is None or self._receipts is None:
+            return is_candidate and holder != member.name and member.raft_leader is not None
+        if self._receipts is None:
             return False
         return member.name in (*primary.awaited, primary.successor) or self._receipts.do_commits_wait
 

@@ -138,7 +138,7 @@ class ReceiptSender:
             self._collecting = asyncio.get_running_loop().call_later(delay, self._keep)
 
     def _keep(self) -> None:
-        """Begin to store the batch. What arrives meanwhile forms the next one."""
+        """Begin to store the batch. Later transactions form the next one."""
         self._cancel_collecting()
         stream = self._stream
         if stream is None or stream.is_keeping or not stream.batch.positions:

@@ -31,6 +31,7 @@ class BlockingReadsWatch(Watch):
         self._config = config
         self._litefs = litefs
         self._blocked: tuple[int, float] | None = None  # the generation of LiteFS, and since when
+        self._is_reported = False
 
     @property
     def fault(self) -> str:
@@ -40,7 +41,7 @@ class BlockingReadsWatch(Watch):
         return "a read that cannot be canceled blocks all writes"
 
     def problems(self) -> list[Problem]:
-        if not self._seconds_blocked():
+        if not self._is_reported:
             return []
         fix = (
             "End the read, such as a transaction in dbshell. Unless MAX_REPLICATION_WAIT is None, the node ends it "
@@ -58,9 +59,14 @@ class BlockingReadsWatch(Watch):
         generation = self._litefs.generation
         if not self._is_blocked():
             self._blocked = None
+            self._is_reported = False
         elif not self._seconds_blocked():
-            logger.warning(_MESSAGE)
+            # LiteFS takes its lock several times in a failover, so one look may only have found an ordinary read.
             self._blocked = generation, time.monotonic()
+            self._is_reported = False
+        elif not self._is_reported:
+            logger.warning(_MESSAGE)
+            self._is_reported = True
 
     def _is_blocked(self) -> bool:
         # Ordinary reads end by themselves.

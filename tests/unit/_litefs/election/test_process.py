@@ -10,9 +10,12 @@ from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
+from litefs_django._litefs.election.process import _Services
 from litefs_django._litefs.election.process_config import LeaseProcessConfig
 from litefs_django._litefs.peers.certificates import issue
 from litefs_django._litefs.raft.raft_file import NAME
@@ -78,3 +81,14 @@ def test_address_of_another_machine_is_one_line(config: LeaseProcessConfig, tmp_
     ended = run(replace(config, nodes={"web1": "192.0.2.1:4321"}), tmp_path)
     assert ended.returncode == 1
     assert "RELAY_PORT is in use, or ADDRESS is not an address of this machine" in ended.stderr
+
+
+@pytest.mark.parametrize(
+    ("holder", "leader", "is_urgent"),
+    [(None, "web2", True), ("web3", "web2", True), ("web3", None, False), ("web1", "web2", False)],
+    ids=["free", "silent primary", "no majority", "own lease"],
+)
+def test_a_candidate_makes_room_before_it_can_take_over(holder: str, leader: str, is_urgent: bool) -> None:
+    member = SimpleNamespace(name="web1", holder=holder, peers={}, is_member=True, raft_leader=leader)
+    services: Any = SimpleNamespace(_member=member, _options=SimpleNamespace(priority=1))
+    assert _Services._do_writes_wait(services) is is_urgent

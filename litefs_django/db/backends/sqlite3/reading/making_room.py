@@ -18,7 +18,7 @@ from litefs_django.db.backends.sqlite3.reading.long_reads import OpenReads
 # Seconds.
 _SHORT_PAUSE = 0.05  # at the beginning of each second; enough for quick queries
 _PATIENCE = 1.0  # in which a single slow read ends without delaying the others
-_LONG_PAUSE = LONG_READ + 1.0  # for the running reads, and for LiteFS to apply what has arrived meanwhile
+_LONG_PAUSE = LONG_READ + 1.0  # for the running reads, and for LiteFS to apply the transactions that wait
 _CYCLE = 10.0  # between two long pauses, if a program without this backend keeps reading
 _URGENT_PAUSE = LONG_READ + 1.5  # long reads are canceled within this time
 _FIRST_SLEEP = 0.0005
