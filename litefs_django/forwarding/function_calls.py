@@ -60,7 +60,7 @@ def _through_json(value: Any, problem: str) -> Any:
 def as_request(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> HttpRequest:
     body = _signer().sign_object([name, args, kwargs]).encode()
     # A proxy in front of the primary may serve several sites.
-    host = next((host.lstrip(".") for host in settings.ALLOWED_HOSTS if host != "*"), "localhost")
+    host = next((host.lstrip(".") for host in settings.ALLOWED_HOSTS if host and host != "*"), "localhost")
     environ = {
         _IS_OWN: True,
         "REQUEST_METHOD": "POST",
