@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from collections.abc import Mapping
+from datetime import timedelta
 from functools import lru_cache
 from pathlib import Path
 from traceback import walk_stack
@@ -31,6 +33,8 @@ _TEST_RUNNERS = (
     (_TESTSERVER, _TESTSERVER, "handle"),
 )
 _SESSIONS_ELSEWHERE = [f"django.contrib.sessions.backends.{kind}" for kind in ("cache", "file", "signed_cookies")]
+
+_NOT_FOR_DIRECTORIES = ("ALERTS", "BACKUP", "BACKUP_KEEP", "LITEFS_YML", "METRICS", "WRITES")
 
 _names_at_setup: dict[str, object] = {}
 _has_test_runner = False  # for the runner's other threads, whose stacks do not show it
@@ -187,6 +191,23 @@ def plain_file_path(name: str | Path) -> Path:
     if path.is_absolute() and path.parent == Path(getattr(settings, "LITEFS", {}).get("MOUNT_PATH", "/litefs")):
         path = Path(path.name)
     return Path(getattr(settings, "BASE_DIR", "")) / path
+
+
+def settings_for_directories() -> str:
+    """Return JSON with the settings of the shared directories' process, which does not load the site."""
+
+    def as_json(value: object) -> object:
+        if isinstance(value, timedelta):
+            return value.total_seconds()
+        return dict(value) if isinstance(value, Mapping) else str(value)
+
+    litefs = {key: value for key, value in getattr(settings, "LITEFS", {}).items() if key not in _NOT_FOR_DIRECTORIES}
+    values = {
+        "LITEFS": litefs | {"FORWARDING": "forward"},
+        "DATABASES": {each.alias: {"ENGINE": ENGINE, "NAME": each.name} for each in read().databases},
+        "ALLOWED_HOSTS": list(settings.ALLOWED_HOSTS),
+    }
+    return json.dumps(values, default=as_json)
 
 
 @receiver(setting_changed)

@@ -220,7 +220,7 @@ def position(using: str = "default") -> Position | None:
     if not conf.is_enabled():
         return None
     settings = conf.get_settings()
-    name = {database.alias: database.name for database in settings.databases}[using]
+    name = {database.alias: database.name for database in settings.all_databases}[using]
     try:
         return _database_file(settings).mount.position(name)
     except MountError:

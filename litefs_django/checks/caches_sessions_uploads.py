@@ -5,22 +5,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import json
+import os
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from importlib import import_module
+from pathlib import Path
 from typing import Any
 
 from django.apps import apps
 from django.conf import settings
 from django.core.cache.backends.filebased import FileBasedCache
 from django.core.cache.backends.locmem import LocMemCache
-from django.core.checks import CheckMessage, Warning
+from django.core.checks import CheckMessage, Error, Warning
 from django.core.files.storage import FileSystemStorage, Storage, default_storage, storages
 from django.db.models import FileField
 from django.utils.module_loading import import_string
 
+from litefs_django import conf
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django.checks.base import check, cluster_settings
+from litefs_django.checks.base import check, cluster_settings, valid_settings
+from litefs_django.checks.configuration import other_sqlite_files
+
+SHARES_MEDIA_ROOT = "LITEFS_SHARES_MEDIA_ROOT"  # a setting, from deploy/node_settings.py
 
 
 @check("project", cluster_settings, deploy=True)
@@ -36,6 +43,18 @@ def check_sessions(configured: LiteFSSettings) -> Iterator[CheckMessage]:
 @check("project", cluster_settings, deploy=True)
 def check_uploads(configured: LiteFSSettings) -> Iterator[CheckMessage]:
     return upload_warnings()
+
+
+@check("project", valid_settings)
+def check_shared_databases(configured: LiteFSSettings) -> Iterator[CheckMessage]:
+    for alias, database in other_sqlite_files().items():
+        if is_shared(database["NAME"]):
+            yield Error(
+                f'DATABASES["{alias}"]["NAME"]: {str(database["NAME"])!r} is in a shared directory. SQLite cannot '
+                "write there, because the nodes share only whole files, and no locks.",
+                hint=f"To replicate it, use the ENGINE {conf.ENGINE!r}. Otherwise, move it to a local directory.",
+                id="litefs_django.E061",
+            )
 
 
 def cache_warnings(*, has_one_node: bool = False) -> Iterator[CheckMessage]:
@@ -63,12 +82,14 @@ def session_warnings(*, has_one_node: bool = False) -> Iterator[CheckMessage]:
 
 def upload_warnings() -> Iterator[CheckMessage]:
     for name, storage in local_storages().items():
+        if is_shared(storage.location):
+            continue
         backend = f"{storage.__class__.__module__}.{storage.__class__.__qualname__}"
         yield Warning(
             f"{name}: {backend!r} stores an upload only on the node that receives it. LiteFS replicates databases, not "
             "files.",
-            hint="Use a storage that all nodes share (S3, or the database with litefs_django.files). If it writes to a "
-            'shared directory, silence "litefs_django.W006".',
+            hint=f'Let the nodes share its directory: LITEFS["SHARED_DIRECTORIES"] = {{"media": '
+            f'{json.dumps(os.path.abspath(storage.location))}}}. If they already do, silence "litefs_django.W006".',
             id="litefs_django.W006",
         )
 
@@ -140,4 +161,42 @@ def local_storages() -> dict[str, Any]:
     for name, storage in fields.items():
         if storage is not default_storage and isinstance(storage, FileSystemStorage) and storage not in found.values():
             found[name] = storage
+    return found
+
+
+def is_shared(path: str | Path) -> bool:
+    """Return True for a path in one of LITEFS["SHARED_DIRECTORIES"]."""
+    # A deploy's checks run with LiteFS disabled, and keep the machines' setting under another name.
+    litefs = getattr(settings, "ONLINE_LITEFS", None) or getattr(settings, "LITEFS", {})
+    named = litefs.get("SHARED_DIRECTORIES")
+    roots = [each for each in named.values() if isinstance(each, str | Path)] if isinstance(named, Mapping) else []
+    return any(Path(os.path.realpath(path)).is_relative_to(os.path.realpath(root)) for root in roots)
+
+
+def media_prefixes() -> dict[str, bool]:
+    """Return the directory of each storage below MEDIA_ROOT, like "editor/", and True if MEDIA_URL serves its URLs."""
+    root = Path(os.path.abspath(settings.MEDIA_ROOT))
+    found = {}
+    for storage in (local_storages() | further_storages() | further_storages("thumbnail_storages")).values():
+        if root in Path(storage.location).parents:
+            prefix = f"{Path(storage.location).relative_to(root).as_posix()}/"
+            found[prefix] = storage.base_url == f"{settings.MEDIA_URL}{prefix}"
+    return found
+
+
+def uploads_directory() -> Path | None:
+    """Return MEDIA_ROOT if these settings are those of a deployed site or a local node that shares it."""
+    return Path(os.path.abspath(settings.MEDIA_ROOT)) if getattr(settings, SHARES_MEDIA_ROOT, False) else None
+
+
+def further_storages(attribute: str = "storages") -> dict[str, FileSystemStorage]:
+    """Return the storages on the disk of those fields that choose among several, as django-filer's does."""
+    found = {}
+    for field in file_fields():
+        choices = getattr(field, attribute, None)
+        if not isinstance(choices, dict):
+            continue
+        for name, storage in choices.items():
+            if isinstance(storage, FileSystemStorage) and storage is not field.storage:
+                found[f"{field} ({name})"] = storage
     return found

@@ -20,7 +20,7 @@ from django.utils.encoding import force_bytes
 
 from litefs_django import conf
 from litefs_django._litefs.system.mount_table import is_mounted
-from litefs_django.checks.caches_sessions_uploads import cache_warnings, session_warnings, upload_warnings
+from litefs_django.checks.caches_sessions_uploads import cache_warnings, is_shared, session_warnings, upload_warnings
 from litefs_django.checks.configuration import engine_warnings, other_sqlite_files
 from litefs_django.checks.forwarding import channels_warnings
 from litefs_django.checks.other_packages import dbbackup_warnings, scheduler_warnings
@@ -136,15 +136,14 @@ def _find_data_directories() -> Iterator[CheckMessage]:
     """Find directories beside a database, for example on the volume of a container. The site may write them by path."""
     for directory in _data_directories():
         with suppress(OSError):
-            found = sorted(path for path in directory.iterdir() if path.is_dir())
+            found = sorted(path for path in directory.iterdir() if path.is_dir() and not is_shared(path))
             # Other warnings are about these.
             names = [path.name for path in found if path != Path(settings.MEDIA_ROOT or "") and not _kind_of_data(path)]
             if names:
                 yield Warning(
                     f"{str(directory)!r} contains a database, and also {', '.join(map(repr, names))}. LiteFS "
                     "replicates only the database.",
-                    hint="If the site writes files there, move them to a disk or a storage that all nodes share, or "
-                    "copy them to all nodes with lsyncd.",
+                    hint='If the site writes files there, list the directories in "SHARED_DIRECTORIES".',
                 )
 
 
@@ -166,14 +165,13 @@ def _find_other_directories() -> Iterator[CheckMessage]:
             continue
         path = Path(value)
         with suppress(OSError, ValueError):  # not a path
-            is_other = path in general or any(path.glob("*.py")) or _kind_of_data(path)
+            is_other = path in general or any(path.glob("*.py")) or _kind_of_data(path) or is_shared(path)
             if path.is_dir() and not is_other and known.isdisjoint([path, *path.parents]):
                 found.append(f"{name} ({path})")
     if found:
         yield Warning(
             f"LiteFS does not replicate the directories of these settings: {', '.join(found)}",
-            hint="If the site writes files there, move the directories to a disk that all nodes share. A storage in "
-            "STORAGES is not enough.",
+            hint='If the site writes files there, list the directories in "SHARED_DIRECTORIES".',
         )
 
 

@@ -6,20 +6,24 @@ Django is still loading the settings then, so this module must not read `django.
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from django.conf import global_settings
+from django.core.exceptions import ImproperlyConfigured
 
 from litefs_django.deploy import layout
 
 ENGINE = "litefs_django.db.backends.sqlite3"
 STORAGE = "litefs_django.files.deployed_storage.DeployedStorage"
+SHARED_STORAGE = "litefs_django.files.shared_storage.SharedStorage"
+MEDIA = "MEDIA_ROOT"  # the name of that shared directory
+_URLCONF = "litefs_django.files.deployed_urls"
 MIDDLEWARE = "litefs_django.middleware.LiteFSMiddleware"
 # The keys of LITEFS that describe the nodes of a cluster. A site's own values are for other nodes.
 OF_THE_NODES = (
     *("ENABLED", "LEADER_ELECTION", "PRIMARY", "CONSUL", "NODE", "NODES", "SECRET", "FORWARDING", "BINARY"),
-    *("BIND_ADDRESS", "HTTP_PORT", "RELAY_PORT", "MOUNT_PATH", "DATA_PATH", "RUN_PATH"),
+    *("BIND_ADDRESS", "HTTP_PORT", "RELAY_PORT", "MOUNT_PATH", "DATA_PATH", "RUN_PATH", "SHARED_DIRECTORIES"),
 )
 HTTPS = {
     "SECURE_PROXY_SSL_HEADER": ("HTTP_X_FORWARDED_PROTO", "https"),
@@ -29,14 +33,14 @@ HTTPS = {
 }
 
 
-def configure_machine(settings: dict[str, Any], *, databases: Mapping[str, str]) -> None:
+def configure_machine(settings: dict[str, Any], *, databases: Mapping[str, str], uploads: str = "database") -> None:
     """Change the `globals()` of a module that has the site's settings and LITEFS_DEPLOY.
 
     `databases` has the file name for each alias that LiteFS replicates. So a change of NAME in the site's own settings
-    cannot leave the machines with an empty database.
+    cannot leave the machines with an empty database. `uploads` is "directory" if the machines share MEDIA_ROOT.
     """
     deploy = settings["LITEFS_DEPLOY"]
-    configure_node(settings, databases)
+    configure_node(settings, databases, uploads)
     settings |= HTTPS | {
         "SECRET_KEY": os.environ["SECRET_KEY"],
         "ALLOWED_HOSTS": deploy["DOMAINS"],
@@ -66,7 +70,7 @@ def configure_machine(settings: dict[str, Any], *, databases: Mapping[str, str])
     litefs["LITEFS_YML"] = {**own, "lease": lease}
 
 
-def configure_node(settings: dict[str, Any], databases: Mapping[str, str]) -> None:
+def configure_node(settings: dict[str, Any], databases: Mapping[str, str], uploads: str = "database") -> None:
     """Make the changes that the machines and the local cluster share. The site's own objects stay as they are."""
     settings["DEBUG"] = False
     settings["DATABASES"] = own = dict(settings.get("DATABASES", {}))
@@ -78,27 +82,72 @@ def configure_node(settings: dict[str, Any], databases: Mapping[str, str]) -> No
     middleware = list(settings.get("MIDDLEWARE", ()))
     settings["MIDDLEWARE"] = middleware if MIDDLEWARE in middleware else [MIDDLEWARE, *middleware]
     _install(settings, "litefs_django")
-    _store_uploads(settings)
+    if uploads not in ("database", "directory"):
+        raise ImproperlyConfigured(f'configure_machine(): uploads is {uploads!r}. Write "directory" or "database".')
     litefs = {key: value for key, value in settings.get("LITEFS", {}).items() if key not in OF_THE_NODES}
     settings["LITEFS"] = litefs | {
         "LEADER_ELECTION": "raft",
         "NODE": os.environ["NODE"],
         "SECRET": os.environ["LITEFS_SECRET"],
     }
+    shares_media = uploads == "directory" and bool(settings.get("MEDIA_ROOT"))
+    share_directories(settings, media_root=shares_media)
+    if not shares_media:
+        _store_uploads(settings, shares_media=False)
 
 
-def _store_uploads(settings: dict[str, Any]) -> None:
-    """Store uploads in the database instead of on the disk, so that each node and the backup have them."""
+def share_directories(settings: dict[str, Any], *, media_root: bool = False) -> None:
+    """Let the nodes mount LITEFS_DEPLOY["SHARED_DIRECTORIES"], and MEDIA_ROOT if `media_root` is True.
+
+    A hint adds this call to a settings file that lacks `configure_machine`, or that replaces the default storage.
+    """
+    settings["LITEFS_SHARES_MEDIA_ROOT"] = media_root
+    settings["LITEFS"]["SHARED_DIRECTORIES"] = _SharedDirectories(settings)
+    if media_root:
+        _store_uploads(settings, shares_media=True)
+
+
+def shared_directories(settings: Mapping[str, Any]) -> dict[str, str]:
+    """Return the path of each shared directory by its name. A relative path begins beside manage.py."""
+    listed = settings.get("LITEFS_DEPLOY", {}).get("SHARED_DIRECTORIES", ())
+    paths = {os.path.normpath(each): each for each in listed if isinstance(each, str)}
+    if settings.get("LITEFS_SHARES_MEDIA_ROOT"):
+        paths[MEDIA] = os.fspath(settings["MEDIA_ROOT"])
+    return paths
+
+
+class _SharedDirectories(Mapping[str, str]):
+    """Reads the settings at each use, because the owner's own lines follow the call of `configure_machine`."""
+
+    def __init__(self, settings: Mapping[str, Any]) -> None:
+        self._settings = settings
+
+    def __getitem__(self, name: str) -> str:
+        return os.path.abspath(shared_directories(self._settings)[name])
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(shared_directories(self._settings))
+
+    def __len__(self) -> int:
+        return len(shared_directories(self._settings))
+
+
+def _store_uploads(settings: dict[str, Any], *, shares_media: bool) -> None:
+    """Give Django's own storage signed URLs. Without a shared MEDIA_ROOT, its files go into the database."""
     settings["STORAGES"] = storages = {**global_settings.STORAGES, **settings.get("STORAGES", {})}
-    if storages["default"]["BACKEND"] != global_settings.STORAGES["default"]["BACKEND"]:
+    if storages["default"]["BACKEND"] == global_settings.STORAGES["default"]["BACKEND"]:
+        backend = SHARED_STORAGE if shares_media else STORAGE
+        storages["default"] = {**storages["default"], "BACKEND": backend} if shares_media else {"BACKEND": backend}
+        if _is_installed(settings, "wagtail.documents"):
+            settings["WAGTAILDOCS_SERVE_METHOD"] = "serve_view"  # checks each visitor's permission
+        has_own_place = shares_media and settings.get("THUMBNAIL_MEDIA_ROOT")
+        if _is_installed(settings, "easy_thumbnails") and not has_own_place:  # it does not use the default storage
+            storages.setdefault("easy_thumbnails", {"BACKEND": backend})
+    elif not shares_media:
         return
-    storages["default"] = {"BACKEND": STORAGE}
     _install(settings, "litefs_django.files")
-    settings |= {"SITE_URLCONF": settings["ROOT_URLCONF"], "ROOT_URLCONF": "litefs_django.files.deployed_urls"}
-    if _is_installed(settings, "wagtail.documents"):
-        settings["WAGTAILDOCS_SERVE_METHOD"] = "serve_view"  # checks each visitor's permission
-    if _is_installed(settings, "easy_thumbnails"):  # it does not use the default storage
-        storages.setdefault("easy_thumbnails", {"BACKEND": STORAGE})
+    if settings["ROOT_URLCONF"] != _URLCONF:
+        settings |= {"SITE_URLCONF": settings["ROOT_URLCONF"], "ROOT_URLCONF": _URLCONF}
 
 
 def _alerts(own: Mapping[str, Any]) -> dict[str, Any]:

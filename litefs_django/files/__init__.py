@@ -1,1 +1,1 @@
-"""Optional app that stores uploaded files in the database, with any database of Django."""
+"""Optional app with the storages and views for uploads, in a shared directory or in the database."""

@@ -14,7 +14,7 @@ class FilesConfig(AppConfig):
     default_auto_field = "django.db.models.BigAutoField"
 
     def ready(self) -> None:
-        from litefs_django.checks.media_root import start_watch
+        from litefs_django.checks.caches_sessions_uploads import uploads_directory
         from litefs_django.files import checks  # noqa: F401  # importing it registers the check
 
         if sys.platform == "win32":  # it has no deployed sites
@@ -23,6 +23,5 @@ class FilesConfig(AppConfig):
 
         django_patches.apply()
         request_started.connect(used_names.expect_no_replacement)
-        if hasattr(settings, "SITE_URLCONF"):
+        if hasattr(settings, "SITE_URLCONF") and uploads_directory() is None:
             request_started.connect(copy_sweeper.start)  # a process that has ended may have left copies
-        start_watch()

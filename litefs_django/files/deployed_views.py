@@ -3,31 +3,38 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from importlib import import_module
+from typing import cast
 
 from django.apps import apps
 from django.conf import settings
 from django.contrib.auth.decorators import login_not_required, login_required
-from django.core.exceptions import PermissionDenied
+from django.core.exceptions import PermissionDenied, SuspiciousFileOperation
 from django.core.files.storage import FileSystemStorage, default_storage
 from django.http import Http404, HttpRequest, HttpResponseRedirect
 from django.http.response import HttpResponseBase
 
-from litefs_django.files import used_names
-from litefs_django.files.deployed_storage import DeployedStorage, is_listed, is_signed, is_stored, requires_login
+from litefs_django.checks.caches_sessions_uploads import media_prefixes, uploads_directory
 from litefs_django.files.names import looks_like_page
-from litefs_django.files.views import _serve_from_disk, serve
+from litefs_django.files.signed_storage import SignedStorage, is_listed, is_signed, requires_login
+from litefs_django.files.views import serve, serve_from_disk
 
 
 def has_signatures() -> bool:
-    return isinstance(default_storage, DeployedStorage)
+    return isinstance(default_storage, SignedStorage) and getattr(default_storage, "is_signed", True)
+
+
+def _signed_storage() -> SignedStorage:
+    return cast(SignedStorage, default_storage)
 
 
 def uploaded_file(request: HttpRequest, name: str = "") -> HttpResponseBase:
     """For a page that it lacks, django CMS calls the next view of that path without arguments."""
-    if _is_public(name) or getattr(getattr(request, "user", None), "is_superuser", False):
+    may_read = _is_public(name) or getattr(getattr(request, "user", None), "is_superuser", False)
+    if may_read and not _is_of_private_storage(name):
         return _serve(request, name)
-    if has_signatures() and looks_like_page(name) and not is_stored(name):
+    if has_signatures() and looks_like_page(name) and not _is_stored(name):
         raise Http404  # the middleware of flatpages and of redirects acts only on this status
     raise PermissionDenied("The URL has no valid signature, and PUBLIC_UPLOADS does not list the file.")
 
@@ -45,16 +52,35 @@ def _has_signature(request: HttpRequest, name: str) -> bool:
 
 
 def _serve(request: HttpRequest, name: str) -> HttpResponseBase:
-    if isinstance(default_storage, FileSystemStorage):
-        return _serve_from_disk(request, name)
-    if "//" in name and has_signatures() and not is_stored(name) and not used_names.is_marked(name):
+    if "//" in name and has_signatures() and not _is_stored(name) and not _signed_storage().is_marked(name):
         # Redirect, because a view of the site may guard the real name. Sign only a name that is stored as it is.
         real_name = re.sub("/+", "/", name)
-        if is_stored(real_name):
+        if _is_stored(real_name):
             url = default_storage.url(real_name)
             # A signature replaces the login, so only a visitor who has one gets another.
             return HttpResponseRedirect(url if _has_signature(request, name) else url.partition("?")[0])
+    if isinstance(default_storage, FileSystemStorage):
+        return serve_from_disk(request, name)
     return serve(request, name)
+
+
+def _is_stored(name: str) -> bool:
+    with suppress(SuspiciousFileOperation, ValueError):  # no file on a disk can have this name
+        return _signed_storage().has_file(name)
+    return False
+
+
+def _is_of_private_storage(name: str) -> bool:
+    """Return True if the file is in the directory of another storage, whose URLs do not lead here.
+
+    An entry of PUBLIC_UPLOADS for a parent does not publish that directory.
+    """
+    if uploads_directory() is None:
+        return False
+    named = settings.LITEFS_DEPLOY.get("PUBLIC_UPLOADS", False)  # type: ignore[misc]
+    matching = [] if isinstance(named, bool) else [each for each in named if name.startswith(each)]
+    private = (prefix for prefix, is_served in media_prefixes().items() if name.startswith(prefix) and not is_served)
+    return any(not any(each.startswith(prefix) for each in matching) for prefix in private)
 
 
 def _is_public(name: str) -> bool:

@@ -12,9 +12,9 @@ from django.db.models.fields.files import FieldFile
 from django.http import HttpRequest
 from django.urls import ResolverMatch, set_urlconf
 
-from litefs_django.files.deployed_storage import DeployedStorage
 from litefs_django.files.models import MediaFile
 from litefs_django.files.routing import resolve_upload
+from litefs_django.files.signed_storage import SignedStorage
 
 
 @cache
@@ -30,7 +30,7 @@ def _sign_only_saved_files() -> None:
 
     @wraps(original)
     def url(file: Any) -> Any:
-        if file and not file._committed and isinstance(file.storage, DeployedStorage):
+        if file and not file._committed and isinstance(file.storage, SignedStorage):
             return file.storage.unsigned_url(file.name)
         return original(file)
 

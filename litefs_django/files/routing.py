@@ -13,9 +13,9 @@ from django.urls.resolvers import RegexPattern
 from django.views import static
 
 from litefs_django.files import media_url
-from litefs_django.files.deployed_storage import is_listed, is_signed
 from litefs_django.files.deployed_views import has_signatures, signed_file
 from litefs_django.files.names import looks_like_page
+from litefs_django.files.signed_storage import is_listed, is_signed
 from litefs_django.files.static import serve
 
 

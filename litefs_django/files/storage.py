@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import errno
 import io
-import os
 from collections.abc import Iterator
 from contextlib import nullcontext, suppress
 from datetime import datetime
@@ -22,18 +20,14 @@ from django.urls import NoReverseMatch, reverse
 from django.utils.deconstruct import deconstructible
 from django.utils.encoding import force_bytes
 
+from litefs_django.db import direct_read
 from litefs_django.db.handed_out.upload_names import DELETED
-from litefs_django.files import direct_read, read_ahead
+from litefs_django.files import read_ahead
+from litefs_django.files.chunk_reader import BLOCK_SIZE, NOT_ON_DISK, ChunkReader
 from litefs_django.files.models import Chunk, MediaFile
 
 CHUNK_SIZE = 1 << 20  # bytes
-BLOCK_SIZE = 1 << 17  # bytes that each download keeps in memory
-_SMALL = 1 << 18  # bytes; for less, a direct read saves less time than it takes
 _PLACEHOLDER = "litefs-name"
-_NOT_ON_DISK = (
-    "DatabaseStorage keeps files in the database, not on the disk. Read them with open(). If a program needs a real "
-    "file, copy the content into a tempfile.NamedTemporaryFile."
-)
 
 
 @deconstructible
@@ -49,12 +43,12 @@ class DatabaseStorage(Storage):
 
     @property
     def location(self) -> NoReturn:
-        raise AttributeError(f"There is no location. {_NOT_ON_DISK}")
+        raise AttributeError(f"There is no location. {NOT_ON_DISK}")
 
     base_location = location
 
     def path(self, name: str) -> str:
-        raise NotImplementedError(f"{name!r} has no path. {_NOT_ON_DISK}")
+        raise NotImplementedError(f"{name!r} has no path. {NOT_ON_DISK}")
 
     def get_accessed_time(self, name: str) -> datetime:
         raise NotImplementedError("DatabaseStorage does not record reads. Use get_modified_time().")
@@ -172,43 +166,12 @@ class StoredFile(File):  # type: ignore[type-arg]
         return self
 
 
-class _RawReader(io.RawIOBase):
+class _RawReader(ChunkReader):
     def __init__(self, file: MediaFile) -> None:
+        super().__init__(str(file), file.size)
         self._file = file
-        self._position = 0
-        self._key = object()  # a reference to `self` would prevent garbage collection of an unclosed file
-
-    def close(self) -> None:
-        read_ahead.take(self._key)
-        super().close()
-
-    def readable(self) -> bool:
-        return True
-
-    def fileno(self) -> int:
-        raise io.UnsupportedOperation(f"{self._file} has no file descriptor. {_NOT_ON_DISK}")
-
-    def seekable(self) -> bool:
-        return True
-
-    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        origin = {os.SEEK_SET: 0, os.SEEK_CUR: self._position, os.SEEK_END: self._file.size}[whence]
-        if origin + offset < 0:
-            raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
-        self._position = origin + offset
-        return self._position
-
-    def readinto(self, buffer: memoryview) -> int:  # type: ignore[override]
-        if self._position >= self._file.size:
-            return 0
-        start, content = self._current_chunk()
-        data = memoryview(content)[self._position - start :][: len(buffer)]
-        buffer[: len(data)] = data
-        self._position += len(data)
-        return len(data)
 
     def _current_chunk(self) -> tuple[int, bytes]:
-        """Return the start and the content of the chunk at the current position."""
         position = self._position
         rows = self._file.chunks
         kept = read_ahead.take(self._key)  # the last one that was read, and those after it
@@ -224,9 +187,11 @@ class _RawReader(io.RawIOBase):
         return chunks[0]
 
     def _read(self, rows: QuerySet[Chunk]) -> read_ahead.Chunks:
-        is_large = self._file.size > _SMALL
+        is_large = self._file.size > direct_read.MIN_SIZE
         if is_large:
-            found = direct_read.read(rows)
+            found = direct_read.read(
+                connections[rows.db], Chunk._meta.db_table, "content", lambda: list(rows.values_list("pk", "start"))
+            )
             if found:
                 return found
         found = [(start, bytes(content)) for start, content in rows.values_list("start", "content")]

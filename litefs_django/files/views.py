@@ -1,16 +1,19 @@
-"""The view that serves the files of DatabaseStorage.
+"""The view that serves uploads from the database, or from a shared directory.
 
 Files come from users, so the browser must never run scripts in them: they would have access to other users' sessions.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import re
+import stat
 from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
 from io import BufferedReader
 from pathlib import Path, PurePosixPath
+from typing import cast
 
 from asgiref.sync import sync_to_async
 from django.core.files.storage import default_storage
@@ -21,35 +24,67 @@ from django.shortcuts import get_object_or_404
 from django.utils.http import content_disposition_header
 from django.views.decorators.http import conditional_page, require_safe
 
+from litefs_django.db.handed_out.upload_names import DELETED
+from litefs_django.files import shared_reads
+from litefs_django.files.chunk_reader import BLOCK_SIZE
 from litefs_django.files.models import MediaFile
 from litefs_django.files.names import media_type
-from litefs_django.files.storage import BLOCK_SIZE, open_file
+from litefs_django.files.shared_storage import SharedStorage
+from litefs_django.files.storage import open_file
 
+_NO_SUCH_FILE = (errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG, errno.EILSEQ, errno.ELOOP)
 _POLICY = "default-src 'none'; sandbox"
 # In a tab of its own, the browser's player loads the file again from the site. Scripts are still forbidden.
 _PLAYER_POLICY = "default-src 'none'; media-src 'self'; sandbox allow-same-origin"
 _SVG_POLICY = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; font-src data:; sandbox"
 
 
-@require_safe
-@conditional_page
 def serve(request: HttpRequest, name: str) -> HttpResponseBase:
     """Serve a file to everyone. For private files, call this from a view that checks the user's permission."""
+    if isinstance(default_storage, SharedStorage):
+        return serve_from_disk(request, name)
+    return _serve_from_database(request, name)
+
+
+@require_safe
+@conditional_page
+def _serve_from_database(request: HttpRequest, name: str) -> HttpResponseBase:
     file = get_object_or_404(MediaFile, name=name)
     return _respond(request, name, file.size, f"{file.pk}-{file.created.timestamp()}", partial(open_file, file))
 
 
 @require_safe
 @conditional_page
-def _serve_from_disk(request: HttpRequest, name: str) -> HttpResponseBase:
+def serve_from_disk(request: HttpRequest, name: str) -> HttpResponseBase:
     """Serve a file of the default storage, with the same protection."""
-    if ".." in name.split("/"):
+    # Another spelling of a name could avoid a view that guards it.
+    if not {"", ".", ".."}.isdisjoint(name.split("/")) or "\0" in name or name.startswith(DELETED):
         raise Http404
     path = Path(default_storage.path(name))
-    if not os.path.isfile(path):
+    if stored := shared_reads.find(str(path)):
+        return _respond(request, name, stored.entry.size, f"{stored.entry.content}", stored.open)
+    try:
+        status = path.stat()
+    except OSError as error:
+        if error.errno in _NO_SUCH_FILE:
+            raise Http404 from None
+        raise
+    if not stat.S_ISREG(status.st_mode):
         raise Http404
-    status = path.stat()
-    return _respond(request, name, status.st_size, f"{status.st_size}-{status.st_mtime}", lambda: path.open("rb"))
+    return _respond(request, name, status.st_size, _version(status), partial(_open_unchanged, path, status))
+
+
+def _version(status: os.stat_result) -> str:
+    return f"{status.st_size}-{status.st_mtime}"
+
+
+def _open_unchanged(path: Path, status: os.stat_result) -> BufferedReader:
+    """The response's headers describe the file with this status, so other content would look complete, too."""
+    file = path.open("rb", BLOCK_SIZE)
+    if _version(os.fstat(file.fileno())) != _version(status):
+        file.close()
+        raise FileNotFoundError(f"{path} was replaced while it was served.")
+    return cast(BufferedReader, file)
 
 
 def _respond(
@@ -70,8 +105,6 @@ def _respond(
         # The browser asks each time whether its copy is valid, so a permission can be revoked.
         "Cache-Control": "private, no-cache",
         "Content-Disposition": content_disposition_header(is_download, filename) or "inline",
-        # Keep GZipMiddleware from compressing a range.
-        "Content-Encoding": "identity",
         "Content-Security-Policy": policy,
         "ETag": f'"{version}"',
         # Prevent the browser from guessing another content type, such as HTML.
@@ -90,12 +123,22 @@ def _respond(
         status = 206
     headers["Content-Length"] = str(stop - start)
     blocks = _read(opener, start, 0 if request.method == "HEAD" else stop - start)
-    return StreamingHttpResponse(
+    return _UncompressedResponse(
         _read_async(blocks) if isinstance(request, ASGIRequest) else blocks,
         status=status,
         content_type=content_type or "application/octet-stream",
         headers=headers,
     )
+
+
+class _UncompressedResponse(StreamingHttpResponse):
+    """GZipMiddleware would compress a range. It skips a response that claims to have an encoding.
+
+    The header itself must not be sent: Firefox takes any value for compression, and then cannot seek.
+    """
+
+    def has_header(self, header: str) -> bool:
+        return header.lower() == "content-encoding" or super().has_header(header)
 
 
 def _find_range(request: HttpRequest, size: int) -> tuple[int, int] | None:

@@ -128,7 +128,8 @@ class _Flow:
         self.cookie = PositionCookie(self.request, self.settings)
         # Another node forwards a GET mostly because its view writes. It marks those that only read for a long time.
         is_forwarded_write = self.was_forwarded and not self.original.is_long_read
-        self.is_write = is_forwarded_write or read_or_write.is_write(self.request, self.settings.writes)
+        is_call = function_calls.is_own(self.request)  # its process may have no URLconf
+        self.is_write = is_forwarded_write or is_call or read_or_write.is_write(self.request, self.settings.writes)
         # Saving the session needs the primary. It does not set `is_write`, because it happens after the view.
         if self.was_forwarded or self.is_write or read_or_write.saves_session(self.request):
             return (yield from self._run_on_primary())

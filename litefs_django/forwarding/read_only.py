@@ -105,7 +105,7 @@ def _has_own_writes(request: HttpRequest) -> Steps[bool]:
     settings = conf.get_settings()
     written = read_your_writes.read_positions(request)
     deadline = time.monotonic() + settings.read_your_writes_timeout
-    for alias in written.keys() & {database.alias for database in settings.databases}:
+    for alias in written.keys() & {database.alias for database in settings.all_databases}:
         while True:
             txid = yield ReadMount(partial(_txid, alias))
             if txid >= written[alias]:
@@ -117,7 +117,7 @@ def _has_own_writes(request: HttpRequest) -> Steps[bool]:
 
 
 def _txid(alias: str) -> int:
-    copy = conf.databases()[alias].get("LITEFS_COPY")
+    copy = conf.databases().get(alias, {}).get("LITEFS_COPY")
     position = _position_of(copy) if copy else node.position(alias)
     return position.txid if position else 0
 

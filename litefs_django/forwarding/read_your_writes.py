@@ -18,7 +18,8 @@ from django.http import HttpRequest
 from django.http.response import HttpResponseBase
 
 from litefs_django import metrics, node
-from litefs_django._litefs.config.settings import LiteFSSettings
+from litefs_django._litefs import shared_mounts
+from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE, LiteFSSettings
 from litefs_django.current_request import RequestState
 from litefs_django.forwarding.blocking_steps import ReadMount, Sleep, Steps
 
@@ -44,6 +45,7 @@ class PositionCookie:
     def __init__(self, request: HttpRequest, settings: LiteFSSettings) -> None:
         self._request = request
         self._settings = settings
+        self._began = time.monotonic()
         self._positions = read_positions(request)
         self._history = self._positions.pop(_HISTORY, 0)
         # True if the primary itself has not reached the position: the database was replaced.
@@ -98,7 +100,7 @@ class PositionCookie:
         and the browser has dropped the first response with its cookie.
         """
         written = state.written
-        seen = {*written, *state.reads}
+        seen = {*written, *state.reads, *self._changed_directories()}
         if not seen and not self._is_stale:
             return
         positions = {}
@@ -125,6 +127,12 @@ class PositionCookie:
         # In the response to a GET request, the header also shows a replica that the view writes (writing_views.py).
         if written or self._is_stale or self._request.method not in ("GET", "HEAD"):
             response[HEADER] = value
+
+    def _changed_directories(self) -> list[str]:
+        """The view may have run a program that wrote a file, so any change on this node during the request counts."""
+        settings = self._settings
+        is_changed = settings.shared_directories and shared_mounts.has_changed_since(settings.run_path, self._began)
+        return [DIRECTORIES_DATABASE.alias] if is_changed else []
 
     def _set_cookie(self, response: HttpResponseBase, value: str) -> None:
         same_site = django_settings.SESSION_COOKIE_SAMESITE
@@ -157,7 +165,7 @@ class PositionCookie:
 
     def _current_txid(self, alias: str) -> Steps[int | None]:
         """Return this node's TXID, 0 if LiteFS does not report one; None if there is no such database."""
-        if all(database.alias != alias for database in self._settings.databases):
+        if all(database.alias != alias for database in self._settings.all_databases):
             return None
         position = yield ReadMount(lambda: node.position(alias))
         return position.txid if position else 0

@@ -12,6 +12,8 @@ from django.utils.crypto import constant_time_compare
 from django.utils.http import http_date
 
 from litefs_django import conf, node
+from litefs_django._litefs import shared_mounts
+from litefs_django._litefs.config.directories import real_shared_path
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.diagnosis.results import NodeStatus
 from litefs_django._litefs.install.extras import pip_command
@@ -24,6 +26,7 @@ _CHECK_PATHS = {f"/litefs/{name}" for name in _CHECKS}
 # HAProxy sends OPTIONS by default.
 _METHODS = ("GET", "HEAD", "OPTIONS")
 _SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0}
+_DIRECTORY_TIMEOUT = 1.0  # seconds, as for LiteFS
 _LAG = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?)(ms|s|m)")
 
 # Proxies add one of these headers. The client's address is then that of the proxy.
@@ -94,10 +97,16 @@ def _run_check(request: HttpRequest, name: str) -> HttpResponse:
 
 
 def _is_ready(max_lag: float | None) -> bool:
-    is_ready = find_readiness(conf.get_settings()) if max_lag is None else None
+    settings = conf.get_settings()
+    is_ready = find_readiness(settings) if max_lag is None else None
     if is_ready is None:
         return _check_health("readiness", max_lag).status_code == 200
-    return is_ready
+    return is_ready and not _find_directory_fault(settings)
+
+
+def _find_directory_fault(settings: LiteFSSettings) -> str:
+    paths = [real_shared_path(path) for _, path in settings.shared_directories]
+    return shared_mounts.find_fault(paths, _DIRECTORY_TIMEOUT)
 
 
 def _check_health(check: str, max_lag: float | None) -> HttpResponse:
@@ -119,6 +128,8 @@ def _check_health(check: str, max_lag: float | None) -> HttpResponse:
         elif check == "readiness" and settings.has_lease_process and not node_file.is_voting():
             # If another node stopped now, there could be no majority.
             reason = "This node has just started, and does not vote yet."
+        elif check == "readiness" and not reason:
+            reason = _find_directory_fault(settings)
     content = {"node": status.name, "role": status.role, "primary": status.primary, "lag": status.lag, "reason": reason}
     return JsonResponse(content, status=503 if reason else 200)
 

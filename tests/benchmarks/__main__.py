@@ -11,9 +11,9 @@ from importlib import import_module
 import django
 
 NAMES = (
-    "backup caches commits deployed distances failover forwarding full_load idle large local_start losses metrics "
-    "migrations overload pages queues reads relay replicas sizes strangers synchronous uploads versions "
-    "workers writers"
+    "backup caches commits deployed directories distances failover forwarding full_load idle large local_start "
+    "losses metrics migrations overload pages queues reads relay replicas sizes strangers synchronous "
+    "uploads versions workers writers"
 )
 
 

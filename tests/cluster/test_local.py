@@ -15,7 +15,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.local_cluster import Local
-from tests.support.machine import wait_until
+from tests.support.machine import libfuse_problem, wait_until
+from tests.support.requirements import require
 from tests.unit.deploy.checkout import Checkout
 from tests.unit.deploy.oracle import Oracle
 
@@ -83,6 +84,7 @@ def is_running(pid: str) -> bool:
 @pytest.mark.slow
 @pytest.mark.parametrize("server", ["wsgi", pytest.param("asgi", marks=pytest.mark.exhaustive)])
 def test_a_project_with_its_data(local: Local, server: str) -> None:
+    require(libfuse_problem())
     local.checkout.add(SITE)
     wsgi = local.checkout.path / "shop/wsgi.py"
     wsgi.write_text(wsgi.read_text().replace("environ.setdefault", "environ.__setitem__"))  # forces the real database
@@ -164,7 +166,8 @@ WITH_FILES = {
 
 
 @pytest.mark.slow
-def test_each_node_has_its_own_files_and_changes_nothing_real(local: Local) -> None:
+def test_the_nodes_share_media_root_and_change_nothing_real(local: Local) -> None:
+    require(libfuse_problem())
     with ExitStack() as stack:
         oracle = Oracle(local.checkout, stack)
         oracle.add_writes(uses_network=False)
@@ -178,7 +181,7 @@ def test_each_node_has_its_own_files_and_changes_nothing_real(local: Local) -> N
         with oracle.unchanged(), local.serving():
             for node in local.urls:
                 assert local.get(node) == "tried"
-                assert local.get(node, "/take") == "scan.txt"
+                assert local.get(node, "/take") == ("scan.txt a.txt" if node == "web1" else "scan.txt")
                 assert local.get(node, "/take") == ""
             with pytest.raises(urllib.error.HTTPError) as failed:
                 local.get("web1", "/error")
@@ -191,8 +194,13 @@ def test_each_node_has_its_own_files_and_changes_nothing_real(local: Local) -> N
     assert "- ARCHIVE: the nodes read the real files" in above_urls
     assert "password" not in above_urls
     codes = set(re.findall(r"\(litefs_django\.(\w+)\)", above_urls))
-    assert codes == {"E112", "E119", "W004", "W006", "W014", "W107", "W119"}
-    assert len(re.findall(r"shop/urls.py:\d+ lists 'MEDIA_ROOT'", local.log)) == len(local.urls)
+    assert codes == {"E112", "E119", "W004", "W006", "W014", "W107"}
+
+
+@pytest.mark.parametrize("name", ["manage.py", "shop"])
+def test_a_shared_directory_with_code(local: Local, name: str) -> None:
+    local.checkout.add({"shop/settings.py": f'LITEFS_DEPLOY = {{"SHARED_DIRECTORIES": ["{name}"]}}'})
+    assert f"'{name}' is not valid. Name a directory of the project" in local.run()
 
 
 def test_the_recipe_for_an_own_engine(local: Local) -> None:

@@ -41,6 +41,7 @@ class Cluster(CleanedUp):
     - `disks`: each DATA_PATH is a `loop_disk` of so many megabytes, or what this function mounts. This needs root.
     - `clocks`: the nodes have `Clocks`. This needs gcc.
     - `tables`: False leaves the nodes without a database. That is the default for bare nodes without a server.
+    - `shares_media`: `Node.media` is a shared directory. Several nodes need a `server` for that.
     - `django`: Django settings. All other keyword arguments are keys of LITEFS, such as `LEASE_TTL=30`.
     """
 
@@ -58,6 +59,7 @@ class Cluster(CleanedUp):
         disks: int | Callable[[Path], AbstractContextManager[None]] = 0,
         clocks: bool = False,
         tables: bool | None = None,
+        shares_media: bool = False,
         django: Mapping[str, Any] | None = None,
         **litefs: Any,
     ) -> None:
@@ -76,6 +78,8 @@ class Cluster(CleanedUp):
             node.port, http_port, relay_port = (8000, 20202, 20204) if network else free_ports(3)
             node.address = self.network.address(host) if network else "127.0.0.1"
             node.django = deepcopy({"PAGES": "visits" if server else None, **(django or {})})
+            if shares_media:
+                node.share_media()
             node.member.update(ADDRESS=node.address, HTTP_PORT=http_port)
             if self.election == "raft":
                 node.member["RELAY_PORT"] = relay_port

@@ -16,6 +16,7 @@ from typing import Any
 
 import psutil
 
+from litefs_django._litefs import shared_mounts
 from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.databases.mount import LiteFSMount
@@ -47,6 +48,7 @@ class Node(Processes, Endpoint):
         self.name = litefs["NODE"]
         self.directory = directory
         self.mount, self.data, self.run_path = directory / "mount", directory / "data", directory / "run"
+        self.media = directory / "media"
         paths = {"MOUNT_PATH": str(self.mount), "DATA_PATH": str(self.data), "RUN_PATH": str(self.run_path)}
         self.litefs: dict[str, Any] = {**litefs, **paths}
         self.django: dict[str, Any] = {}  # other settings: see project/settings.py
@@ -170,8 +172,16 @@ class Node(Processes, Endpoint):
         litefs.unlock_database(DATABASE, 1)
 
     def unmount(self) -> None:
-        while str(self.mount) in mount_points():
-            unmount(self.mount)
+        for path in (self.mount, *map(Path, self.litefs.get("SHARED_DIRECTORIES", {}).values())):
+            while str(path) in mount_points():
+                unmount(path)
+            if path != self.mount:
+                shared_mounts.release(path)
+
+    def share_media(self) -> None:
+        """Make `media` a shared directory, and the project's MEDIA_ROOT."""
+        self.litefs["SHARED_DIRECTORIES"] = {"media": str(self.media)}
+        self.django["MEDIA_ROOT"] = str(self.media)
 
     def clean_up(self) -> None:
         """Kill all processes, and unmount."""

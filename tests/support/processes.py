@@ -21,7 +21,11 @@ T = TypeVar("T")
 
 # The format of litefs_run's log (supervisor/processes/output.py). The rest of a line is its source and its text.
 LOGGED = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3}[+-]\d\d:\d\d [A-Z]+ \S+ (?=[\w-]+ \| )")
-_MODULES = {"litefs_django._litefs.election": "lease", "litefs_django._litefs.backup": "backup"}
+_MODULES = {
+    "litefs_django._litefs.election": "lease",
+    "litefs_django._litefs.backup": "backup",
+    "litefs_django.directories": "directories",
+}
 
 
 def is_alive(process: psutil.Process) -> bool:
@@ -46,7 +50,8 @@ def wait_for_nodes(
 class Processes:
     """A first process, which is normally litefs_run, and its descendants. All of them write to the file `log`.
 
-    A *part* is "supervisor", "litefs", "lease", "backup", "application" (with its workers), "worker" or "all".
+    A *part* is "supervisor", "litefs", "lease", "backup", "directories", "application" (with its workers), "worker"
+    or "all".
     """
 
     def __init__(self, log: Path) -> None:

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Executor, Future, wait
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 from litefs_django._litefs.backup.cluster_memory import ClusterMemory
@@ -23,6 +23,7 @@ from litefs_django._litefs.backup.snapshot import take_snapshot
 from litefs_django._litefs.backup.status_file import BackupStatus, StatusFile
 from litefs_django._litefs.backup.store import BackupStore, database_url
 from litefs_django._litefs.backup.takeover import Successor, Waiting
+from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
 from litefs_django._litefs.databases.transaction_files import LtxFiles, file_name
 from litefs_django._litefs.errors import LiteFSError
 from litefs_django._litefs.system.paths import exists
@@ -31,6 +32,8 @@ logger = logging.getLogger("litefs_django.backup")
 
 _MAX_PAUSE = 3.0  # seconds after an error: LiteFS deletes its files after RETENTION
 _ABORT_TIME = 2.0  # seconds for a running upload to be aborted
+_MAX_WAIT_FOR_FILES = 10.0  # seconds
+_FILES_PAUSE = 0.02
 _DELETED_INTERVAL = 3600.0  # seconds between two steps for a deleted database, whose files still have to expire
 
 _RIVAL = (
@@ -49,6 +52,7 @@ class Shared:
     stop: threading.Event
     is_primary: Callable[[], bool | None]
     update_cluster: Callable[[], None]
+    jobs: dict[str, Job] = field(default_factory=dict)  # by database
 
 
 class Job:
@@ -198,6 +202,7 @@ class Job:
             self._is_interrupted = False
             self._close()
         self._primary_until = began * SECOND - 1
+        self._wait_for_files(began)
         if self._backup is None or self._maintenance is None:
             self._backup, self._maintenance = self._take_over()
         backup = self._backup
@@ -213,6 +218,16 @@ class Job:
             status = replace(status, complete_at=began, stored=backup.last.last, proved_at=owner.mark.proved_at)
         self._set(status, error)
         return is_complete
+
+    def _wait_for_files(self, second: int) -> None:
+        """Let the shared directories store their earlier transactions first, so that no row lacks its file."""
+        files = self._shared.jobs.get(DIRECTORIES_DATABASE.name)
+        deadline = time.monotonic() + _MAX_WAIT_FOR_FILES
+        while files not in (None, self) and self._maintenance is not None and time.monotonic() < deadline:
+            assert files is not None
+            is_storing = files._maintenance is not None and not files._status.error
+            if not is_storing or (files._status.complete_at or 0) >= second or self._shared.stop.wait(_FILES_PAUSE):
+                return
 
     def _take_over(self) -> tuple[DatabaseBackup, _MaintenanceRuns]:
         config = self._config

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import logging
 import os
 import resource
@@ -26,6 +25,7 @@ from litefs_django._litefs.peers.peers import Peers
 from litefs_django._litefs.system.log_format import LevelFormatter
 from litefs_django._litefs.system.node_file import NodeFile
 from litefs_django._litefs.system.priority import add_niceness
+from litefs_django._litefs.system.system_calls import limit_free_memory
 from litefs_django._litefs.system.threads import Loop, run_in_thread
 
 logger = logging.getLogger("litefs_django.backup")
@@ -38,8 +38,6 @@ _STORING_THREADS = 32
 _MAINTENANCE_THREADS = 8
 _LAST_UPLOAD = 10  # seconds after SIGTERM
 _NICENESS = 10  # LiteFS and the application run first
-_M_MMAP_THRESHOLD = -3
-_M_ARENA_MAX = -8
 
 
 def run(config: BackupConfig) -> int:
@@ -48,7 +46,7 @@ def run(config: BackupConfig) -> int:
     handler.setFormatter(LevelFormatter("%(message)s"))
     logging.basicConfig(handlers=[handler], level=logging.INFO)
     add_niceness(_NICENESS)
-    _limit_memory()
+    limit_free_memory()
     with suppress(ValueError, OSError):  # each database has its own connections to the storage
         resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     stop = threading.Event()
@@ -88,14 +86,6 @@ def _exit_after_error(arguments: threading.ExceptHookArgs) -> None:
         os._exit(1)
 
 
-def _limit_memory() -> None:
-    """Keep glibc from holding freed buffers for each thread, which doubles the memory (mallopt(3))."""
-    with suppress(AttributeError):  # another C library
-        mallopt = ctypes.CDLL(None).mallopt
-        mallopt(_M_ARENA_MAX, 1)
-        mallopt(_M_MMAP_THRESHOLD, 1 << 20)
-
-
 class _Jobs:
     """Advances a job for each database at the beginning of each second."""
 
@@ -107,10 +97,9 @@ class _Jobs:
         self._shared = Shared(config, cluster, self._status, stop, self._is_primary, partial(cluster.update, peers))
         self._threads = ThreadPoolExecutor(_STORING_THREADS), ThreadPoolExecutor(_MAINTENANCE_THREADS)
         # The second thread of the maintenance is for a new owner, while the former one's run is ending.
-        self._jobs = {
-            name: Job(name, self._shared, ThreadPoolExecutor(1), ThreadPoolExecutor(2), None)
-            for name in config.databases
-        }
+        self._jobs = self._shared.jobs
+        for name in config.databases:
+            self._jobs[name] = Job(name, self._shared, ThreadPoolExecutor(1), ThreadPoolExecutor(2), None)
         self._leader = next(iter(self._jobs.values()), None)
 
     def run(self) -> None:

@@ -10,6 +10,7 @@ from typing import Any
 from litefs_django._litefs.config.settings import DEFAULT_PRIORITY, LiteFSSettings
 
 _DIGEST = "sha256 "
+_SHARED = 'LITEFS["SHARED_DIRECTORIES"]'
 
 
 def as_text(settings: LiteFSSettings) -> dict[str, str]:
@@ -23,6 +24,10 @@ def as_text(settings: LiteFSSettings) -> dict[str, str]:
     ]
     found = {f'LITEFS{path}["{key}"]': text for path, section in sections if section for key, text in _values(section)}
     found |= {f'LITEFS["NODES"]["{node.name}"]': _digest(node) for node in settings.cluster.nodes}
+    # Only the names, because a deployed site's paths lead through its release. Format 6 lacks the key.
+    del found[_SHARED]
+    if settings.shared_directories:
+        found[_SHARED] = ", ".join(name for name, _ in settings.shared_directories)
     for node in settings.cluster.nodes:
         if node.priority != DEFAULT_PRIORITY:
             found[f'LITEFS["NODES"]["{node.name}"]["PRIORITY"]'] = str(node.priority)

@@ -194,6 +194,31 @@ def _check_paths(settings: LiteFSSettings) -> Iterator[SettingProblem]:
             )
 
 
+def _check_shared_paths(settings: LiteFSSettings) -> Iterator[SettingProblem]:
+    taken = {f'LITEFS["{key.upper()}"]': getattr(settings, key) for key in ("mount_path", "data_path", "run_path")}
+    for name, path in settings.shared_directories:
+        setting = f'LITEFS["SHARED_DIRECTORIES"]["{name}"]'
+        for other_setting, other in taken.items():
+            if path.is_relative_to(other) or other.is_relative_to(path):
+                message = f"{str(path)!r} overlaps {other_setting} {str(other)!r}."
+                yield SettingProblem("E006", setting, message, "Use separate directories.")
+        taken[setting] = path
+
+
+def _check_shared_writes(settings: LiteFSSettings) -> Iterator[SettingProblem]:
+    """A replica sends its changes of files to the primary's server, whatever FORWARDING is."""
+    nodes = settings.cluster.data_nodes
+    if not settings.shared_directories or len(nodes) < 2:
+        return
+    message = 'is missing. Replicas need it to write to LITEFS["SHARED_DIRECTORIES"].'
+    if not settings.secrets:
+        yield SettingProblem("E005", 'LITEFS["SECRET"]', message, f"Write {SECRET_EXAMPLE}.")
+    for node in nodes:
+        if node.url is None:
+            hint = "Write the base URL of that node's application server, like 'http://10.0.0.1:8000'."
+            yield SettingProblem("E005", f'LITEFS["NODES"]["{node.name}"]["URL"]', message, hint)
+
+
 def _check_drain_time(settings: LiteFSSettings) -> Iterator[SettingProblem]:
     if settings.drain_time > settings.stop_timeout / 2:
         yield SettingProblem(
@@ -293,6 +318,8 @@ _CHECKS: tuple[tuple[Check, set[str]], ...] = (
     (_check_synchronous_mode, {"SYNCHRONOUS_MODE", "NODES", "LEADER_ELECTION"}),
     (_check_drain_time, {"DRAIN_TIME", "STOP_TIMEOUT"}),
     (_check_paths, {"MOUNT_PATH", "DATA_PATH", "RUN_PATH"}),
+    (_check_shared_paths, {"SHARED_DIRECTORIES", "MOUNT_PATH", "DATA_PATH", "RUN_PATH"}),
+    (_check_shared_writes, {"SHARED_DIRECTORIES", "NODES", "SECRET"}),
     (_check_static_candidate, {"LITEFS_YML", "LEADER_ELECTION"}),
     (_check_http_address, {"LITEFS_YML", "NODES", "NODE", "HTTP_PORT", "LEADER_ELECTION"}),
 )

@@ -109,6 +109,11 @@ def real_mount_path(mount_path: Path) -> Path:
     return mount_path.parent.resolve() / mount_path.name
 
 
+def real_shared_path(path: Path) -> Path:
+    """Resolve all symbolic links. Unlike `Path.resolve`, this sends no request to a mount on the path itself."""
+    return _followed(path, stop=None)
+
+
 def _creation_problem(path: Path) -> str:
     if path.is_symlink():
         return f"is a symbolic link to {os.readlink(path)}, which does not exist"
@@ -155,7 +160,7 @@ def _write_problem(directory: Path) -> str:
     return ""
 
 
-def _followed(path: Path, stop: Path) -> Path:
+def _followed(path: Path, stop: Path | None) -> Path:
     """Resolve symbolic links, except below `stop`."""
     current = Path("/")
     rest = list(path.parts[1:])

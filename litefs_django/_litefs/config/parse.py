@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 from litefs_django._litefs.config import validators
 from litefs_django._litefs.config.conflicts import find_conflicts
 from litefs_django._litefs.config.settings import (
+    DIRECTORIES_DATABASE,
     REQUIRED,
     AlertsConfig,
     ClusterConfig,
@@ -107,7 +108,9 @@ def _read_databases(
             if Path(name).parent == mount_path:
                 name = Path(name).name
             reason = validators.database_name_problem(name)
-            if name in aliases:
+            if name == DIRECTORIES_DATABASE.name:
+                reason = 'is the database of LITEFS["SHARED_DIRECTORIES"]'
+            elif name in aliases:
                 reason = f'is also the file of DATABASES["{aliases[name]}"]'
                 hint = (
                     f'For a read replica, remove DATABASES["{alias}"] and its router: each node reads its own copy. '

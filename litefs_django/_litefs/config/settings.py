@@ -121,6 +121,10 @@ class DatabaseConfig:
     name: str
 
 
+# The files of SHARED_DIRECTORIES. DATABASES lacks this database, so the site's migrations and routers never see it.
+DIRECTORIES_DATABASE = DatabaseConfig(alias="litefs_directories", name="litefs_directories.sqlite3")
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ConsulConfig:
     """The lease in Consul."""
@@ -217,6 +221,9 @@ class LiteFSSettings:
         validators.seconds_or_unlimited, 30.0, "seconds, like 30, or timedelta(seconds=30), or None for no limit"
     )
     allow_other: bool = setting(validators.flag, False, "True or False")
+    shared_directories: tuple[tuple[str, Path], ...] = setting(
+        validators.named_directories, (), 'a dict with a name for each absolute path, like {"media": MEDIA_ROOT}'
+    )
     litefs_yml: Mapping[str, Any] = setting(
         validators.mapping, REQUIRED, 'a dict of LiteFS\'s own keys, like {"log": {"format": "json"}}'
     )
@@ -238,6 +245,11 @@ class LiteFSSettings:
     max_upload_size: int = setting(validators.count, 1 << 30, "a number of bytes, like 1073741824")
     writes: tuple[str, ...] = setting(validators.path_patterns, (), "a list of paths, like ['/login/callback/*']")
     read_your_writes_timeout: float = setting(seconds(), 1.0, "seconds, like 1, or timedelta(seconds=1)")
+
+    @property
+    def all_databases(self) -> tuple[DatabaseConfig, ...]:
+        """`databases`, and that of the shared directories if there are any."""
+        return (*self.databases, DIRECTORIES_DATABASE) if self.shared_directories else self.databases
 
     @property
     def has_fixed_primary(self) -> bool:

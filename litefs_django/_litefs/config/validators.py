@@ -115,6 +115,18 @@ def mapping(value: object) -> Mapping[Any, Any]:
     return value
 
 
+def named_directories(value: object) -> tuple[tuple[str, Path], ...]:
+    found = []
+    for name, path in mapping(value).items():
+        if not isinstance(name, str) or not name or _UNPRINTABLE.search(name):
+            raise ValueError(f"has {name!r}, which is not a valid name")
+        try:
+            found.append((name, directory(path)))
+        except (TypeError, ValueError) as error:
+            raise type(error)(f"has {path!r}, which {error}") from None
+    return tuple(sorted(found))
+
+
 def one_of(*allowed: T) -> Callable[[object], T]:
     def read(value: object) -> T:
         for choice in allowed:

@@ -28,6 +28,9 @@ _KEEPALIVE = {socket.TCP_KEEPIDLE: 2, socket.TCP_KEEPINTVL: 1, socket.TCP_KEEPCN
 _RTO_MAX = 44
 _LONGEST_PAUSE = 3000  # milliseconds; Linux gives up after 8 attempts if the server has closed the connection
 
+# A process that has got this node's certificate from litefs_run puts it here. Issuing one takes 13 MB.
+issued_identity: list[Identity] = []
+
 
 def https_identity(settings: LiteFSSettings) -> Identity | None:
     """Return this node's certificate for requests to other nodes; None if it has none."""
@@ -35,6 +38,8 @@ def https_identity(settings: LiteFSSettings) -> Identity | None:
         return None
     if not any(urlsplit(node.url or "").scheme == "https" for node in settings.cluster.nodes):
         return None
+    if issued_identity:
+        return issued_identity[0]
     # This needs `cryptography`, which only sites with Raft have.
     from litefs_django._litefs.peers.certificates import issue_for_https
 

@@ -78,7 +78,7 @@ class LiteFSClient:
         self._idle = idle
 
     def info(self) -> NodeInfo:
-        headers, body = self._request_info()
+        headers, body = self._get_reusing("/info")
         with self._parsing("/info"):
             answer = json.loads(body)
             return NodeInfo(
@@ -130,7 +130,7 @@ class LiteFSClient:
 
     def _read_store(self, read: Callable[[Any], T]) -> T:
         with self._parsing("/debug/vars"):
-            _, body = self._request("GET", "/debug/vars")
+            _, body = self._get_reusing("/debug/vars")
             return read(json.loads(body)["store"])
 
     def lag(self) -> float | None:
@@ -177,15 +177,15 @@ class LiteFSClient:
             date = parsedate_to_datetime(headers["Date"]).timestamp()
         return date - after, date + 1 - before
 
-    def _request_info(self) -> tuple[HTTPMessage, bytes]:
+    def _get_reusing(self, path: str) -> tuple[HTTPMessage, bytes]:
         was_open = bool(self._idle)
         try:
-            return self._request("GET", "/info", idle=self._idle)
+            return self._request("GET", path, idle=self._idle)
         except LiteFSApiError as error:
             if not was_open or not isinstance(error.__cause__, _CLOSED):
                 raise
         # The node has restarted since the last request. Each attempt uses up one idle connection.
-        return self._request_info()
+        return self._get_reusing(path)
 
     def _request(
         self, method: str, path: str, content: bytes | None = None, idle: deque[HTTPConnection] | None = None

@@ -25,7 +25,7 @@ _NOT_RUNNING = (ConnectionRefusedError, ConnectionResetError, BrokenPipeError, s
 class Peers:
     """URLs of all data nodes by name: LiteFS's own or, with an `identity`, the other nodes' relays.
 
-    If `idle` is a dictionary, `find_info` keeps its connections in there: a TLS handshake costs more than a request.
+    If `idle` is a dictionary, `info` and `positions` keep their connections there: a TLS handshake costs more.
     """
 
     urls: Mapping[str, str]

@@ -30,6 +30,7 @@ from litefs_django._litefs.start.application_files import create_application_fil
 from litefs_django._litefs.start.directory_locks import lock_directory, lock_mount_path
 from litefs_django._litefs.start.joining import check_joining, check_members, check_name
 from litefs_django._litefs.start.listening import check_litefs_port, check_relay_port, wait_for_address
+from litefs_django._litefs.start.shared_directories import prepare_directories
 from litefs_django._litefs.supervisor.supervisor_config import Command, LeaseCommand, SupervisorConfig
 from litefs_django._litefs.synchronous import received_file
 from litefs_django._litefs.system import loopback, unix_socket
@@ -53,6 +54,7 @@ def prepare(
     migrate: Command = (),
     reload: Command = (),
     alert: Command = (),
+    directory_settings: str = "",
     is_bootstrap: bool = False,
     report: ProgressCallback = lambda text: None,
 ) -> Path:
@@ -69,6 +71,7 @@ def prepare(
     if shutil.which("fusermount3") is None:
         search_path = f"{_install_helper(settings)}:{search_path}"
     directory_locks += (lock_mount_path(mount_path, search_path),)
+    directories = prepare_directories(settings)
     wait_for_address(settings, report)
     check_joining(settings)
     check_litefs_port(settings)
@@ -93,7 +96,9 @@ def prepare(
         applications={node.name: node.url for node in settings.cluster.data_nodes if node.url},
         witnesses={node.name: node.relay_url for node in settings.cluster.nodes if node.is_witness},
         https_identity=https_identity(settings),
-        databases=tuple(database.name for database in settings.databases),
+        databases=tuple(database.name for database in settings.all_databases),
+        directories=directories,
+        directory_settings=directory_settings,
         litefs=(str(litefs), "mount", "-config", str(settings.run_path / LITEFS_CONFIG), "-no-expand-env"),
         litefs_as_replica=(str(litefs), "mount", "-config", str(settings.run_path / _REPLICA_CONFIG), "-no-expand-env"),
         search_path=search_path,

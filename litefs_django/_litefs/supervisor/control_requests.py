@@ -27,6 +27,7 @@ from litefs_django._litefs.supervisor.primary_change.coordinator import Switchov
 from litefs_django._litefs.supervisor.primary_change.cycle import Cycle
 from litefs_django._litefs.supervisor.primary_change.history import PrimaryHistory
 from litefs_django._litefs.supervisor.processes.application import ApplicationProcess
+from litefs_django._litefs.supervisor.processes.directories import SharedDirectories
 from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProcess
 from litefs_django._litefs.supervisor.processes.on_primary import OnPrimaryCommands
 from litefs_django._litefs.supervisor.processes.output import Output
@@ -59,6 +60,7 @@ class ControlRequests:
     health: NodeHealth
     cycle: Cycle
     run_files: RunFiles
+    directories: SharedDirectories
     reports: Reports
     backup: BackupDelayWatch | None
     start_time: float = field(default_factory=time.monotonic)
@@ -67,6 +69,7 @@ class ControlRequests:
         handlers: dict[str, Handler] = {
             "status": self._status_json,
             "report": self.reports.receive,
+            "share": self.directories.share,
             "promote": self._promote,
             "keep_role": lambda request, report: self.cycle.keep_role(),
             "leaving": lambda request, report: self.primary_history.expect_change(request["node"], request["defect"]),
@@ -121,6 +124,7 @@ class ControlRequests:
                 *self.health.problems(),
                 *self.primary_commands.problems(),
                 *self.run_files.problems(),
+                *self.directories.problems(),
                 *self.reports.problems(),
             ],
             failing_servers=self.health.confirm_failing_servers(),

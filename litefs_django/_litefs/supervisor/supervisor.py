@@ -25,6 +25,7 @@ from litefs_django._litefs.supervisor.primary_change.history import PrimaryHisto
 from litefs_django._litefs.supervisor.primary_change.survey import Survey
 from litefs_django._litefs.supervisor.processes.application import ApplicationProcess
 from litefs_django._litefs.supervisor.processes.children import ChildProcess, ProcessManager, RestartedProcess
+from litefs_django._litefs.supervisor.processes.directories import SharedDirectories
 from litefs_django._litefs.supervisor.processes.first_sync import wait_until_synced
 from litefs_django._litefs.supervisor.processes.lease_process import NAME as LEASE_PROCESS
 from litefs_django._litefs.supervisor.processes.lease_process import LeaseProcess
@@ -75,6 +76,7 @@ class Supervisor:
             watch_lock(config, self._litefs, self._node_file)
         self._fence = self._start_fence()
         self._backup = RestartedProcess("backup", config.backup, children, signal.SIGTERM) if config.backup else None
+        self._directories = SharedDirectories(config, children)
         self._app = ApplicationProcess(config, children, self._litefs)
         ReadinessWatch(config, self._lease, self._app)
         host_names.resolve_in_advance(endpoint(url)[0] or "" for url in config.urls.values())
@@ -102,6 +104,7 @@ class Supervisor:
             cycle=cycle,
             reports=reports,
             run_files=self._run_files,
+            directories=self._directories,
             backup=watch_backup_delays(config, self._litefs),
         )
         handlers = requests.handlers()
@@ -184,6 +187,8 @@ class Supervisor:
             is_synced = yield from wait_until_synced(self._config, self._litefs, self._lease)
             if is_synced and self._config.restore:
                 yield from self._app.restore()
+            # Only now: a file that the site wrote before the restore would make the cluster look as if it had data.
+            yield from self._directories.mount()
             if self._config.migrate:
                 # If the copy lacks migrations, this waits for a primary.
                 yield from self._app.migrate()
@@ -210,6 +215,7 @@ class Supervisor:
         yield from self._clean_stop.step_down((deadline - time.monotonic()) / 2, defect)
         if self._app.child is not None:
             yield from self._stop_processes(self._app.child, deadline=deadline - LITEFS_TIME)
+        yield from self._directories.stop()
         self._keep_litefs_running = False
         yield from self._clean_stop.stop_litefs(deadline)
         if self._fence is not None:
@@ -293,5 +299,6 @@ class Supervisor:
             self._lease.ensure_running()
         if self._keep_litefs_running:
             self._litefs.ensure_running()
+            self._directories.ensure_running()
             if self._backup is not None:
                 self._backup.ensure_running()

@@ -54,6 +54,8 @@ class SupervisorConfig(ConfigFile):
     witnesses: Mapping[str, str] = field(default_factory=dict)  # the URLs of their relays
     https_identity: Identity | None = None  # for requests to `applications`
     databases: tuple[str, ...] = ()
+    directories: Mapping[str, Path] = field(default_factory=dict)  # the shared ones, by name
+    directory_settings: str = ""  # Django's settings for their process, as JSON
     litefs: Command = ()
     litefs_as_replica: Command = ()  # a LiteFS that never becomes the primary
     search_path: str = ""  # PATH with fusermount3

@@ -1,4 +1,4 @@
-"""LiteFS mounts in the kernel's mount table (proc_pid_mountinfo(5)). Reading it never blocks."""
+"""This package's mounts in the kernel's mount table (proc_pid_mountinfo(5)). Reading it never blocks."""
 
 from __future__ import annotations
 
@@ -6,10 +6,18 @@ import os
 import re
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 from litefs_django._litefs.system import system_calls
 
 MOUNTINFO = "/proc/self/mountinfo"
+
+
+class Mount(NamedTuple):
+    path: bytes
+    device: int  # st_dev
+    kind: list[bytes]  # the type and the source
+    options: list[bytes]
 
 
 def is_mounted(path: Path) -> bool:
@@ -23,8 +31,8 @@ def litefs_devices() -> set[int]:
 
 
 def mounts_in(directory: Path) -> list[Path]:
-    """Return the LiteFS mounts, running or dead, at or below a path without symbolic links."""
-    paths = (Path(os.fsdecode(path)) for path, _ in _litefs_mounts())
+    """Return the mounts at or below a path without symbolic links, the last one first."""
+    paths = (Path(os.fsdecode(mount.path)) for mount in reversed(list(_mounts())))
     return [path for path in paths if path.is_relative_to(directory)]
 
 
@@ -50,26 +58,32 @@ def abort(path: Path) -> None:
 def file_system_of(path: Path) -> tuple[Path, str]:
     """Return the mount point and the type of the file system that contains this path, which need not exist."""
     real = Path(os.path.realpath(path))
-    mounts = {Path(os.fsdecode(point)): kind[0].decode() for point, _, kind in _mounts()}
+    mounts = {Path(os.fsdecode(point)): kind[0].decode() for point, _, kind, _ in _mounts()}
     for directory in (real, *real.parents):
         if directory in mounts:
             return directory, mounts[directory]
     return Path("/"), ""
 
 
+def top_mount(path: Path) -> Mount | None:
+    """Return the last mount on this path, which must not contain symbolic links."""
+    found = [mount for mount in _mounts() if mount.path == os.fsencode(path)]
+    return found[-1] if found else None
+
+
 def _litefs_mounts() -> Iterator[tuple[bytes, int]]:
-    return ((path, device) for path, device, kind in _mounts(b" litefs ") if kind == [b"fuse", b"litefs"])
+    return ((path, device) for path, device, kind, _ in _mounts(b" litefs ") if kind == [b"fuse", b"litefs"])
 
 
-def _mounts(text: bytes = b"") -> Iterator[tuple[bytes, int, list[bytes]]]:
-    """Yield the path, the st_dev, and the type and source of each mount whose line contains `text`."""
+def _mounts(text: bytes = b"") -> Iterator[Mount]:
+    """Yield each mount whose line contains `text`."""
     with open(MOUNTINFO, "rb") as mounts:
         for line in mounts:
             if text not in line:
                 continue
             before, _, after = line.partition(b" - ")
-            _, _, device, _, escaped, *_ = before.split(b" ")
+            _, _, device, _, escaped, options, *_ = before.split(b" ")
             major, minor = device.split(b":")
             # The kernel writes white space and backslashes as octal escapes, like "\040".
             path = re.sub(rb"\\(\d{3})", lambda match: bytes([int(match[1], 8)]), escaped)
-            yield path, os.makedev(int(major), int(minor)), after.split(b" ")[:2]
+            yield Mount(path, os.makedev(int(major), int(minor)), after.split(b" ")[:2], options.split(b","))

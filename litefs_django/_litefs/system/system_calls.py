@@ -6,6 +6,7 @@ import ctypes
 import errno
 import os
 import signal
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
@@ -15,6 +16,11 @@ _RENAME_EXCHANGE = 2
 _MNT_FORCE = 1
 _MNT_DETACH = 2
 _UMOUNT_NOFOLLOW = 8
+_MS_RESTRICTED = 0xF  # MS_RDONLY, MS_NOSUID, MS_NODEV and MS_NOEXEC
+_MS_REMOUNT = 0x20
+_MS_BIND = 0x1000
+_M_MMAP_THRESHOLD = -3
+_M_ARENA_MAX = -8
 _IN_CHANGES = 0xFC8  # IN_CLOSE_WRITE, IN_MOVE, IN_CREATE, IN_DELETE, IN_DELETE_SELF and IN_MOVE_SELF
 # These numbers are the same on all architectures.
 _PIDFD_SEND_SIGNAL = 424
@@ -48,6 +54,18 @@ def unmount_by_force(path: Path) -> None:
     _checked(libc.umount2(os.fsencode(path), _MNT_FORCE | _MNT_DETACH | _UMOUNT_NOFOLLOW))
 
 
+def unmount_lazily(path: Path) -> None:
+    """Do what `umount --lazy` does. Raise OSError."""
+    _checked(_load_libc().umount2(os.fsencode(path), _MNT_DETACH | _UMOUNT_NOFOLLOW))
+
+
+def bind_read_only(path: Path) -> None:
+    """Mount a directory on itself, with the options ro, nosuid, nodev and noexec. Raise OSError."""
+    name = os.fsencode(path)
+    for flags in (_MS_BIND, _MS_BIND | _MS_REMOUNT | _MS_RESTRICTED):  # a new bind mount ignores its options
+        _checked(_load_libc().mount(name, name, None, ctypes.c_ulong(flags), None))
+
+
 def open_inotify() -> int:
     """Return a descriptor that becomes readable when a watched directory changes. Raise OSError."""
     return _checked(_load_libc().inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC))
@@ -71,6 +89,14 @@ def send_signal(process: int, number: signal.Signals) -> None:
 def unshare_descriptors() -> None:
     """Give this thread its own table of file descriptors, with only the standard streams. Raise OSError."""
     _system_call(_CLOSE_RANGE, 3, -1, _CLOSE_RANGE_UNSHARE)
+
+
+def limit_free_memory() -> None:
+    """Keep glibc from holding freed buffers for each thread, which doubles the memory (mallopt(3))."""
+    with suppress(AttributeError):  # another C library
+        mallopt = _load_libc().mallopt
+        mallopt(_M_ARENA_MAX, 1)
+        mallopt(_M_MMAP_THRESHOLD, 1 << 20)
 
 
 def _system_call(number: int, *arguments: int) -> int:

@@ -24,7 +24,7 @@ def carry_over(newer: Path, copy: Path) -> str:
         target.execute("PRAGMA synchronous = OFF")
         target.execute("BEGIN")
         # The ids come first, because the markers of names are rows that get ids.
-        for carry in (_carry_ids, _carry_names):
+        for carry in (_carry_ids, _carry_names, _carry_shared_names):
             try:
                 carry(source, target)
             except sqlite3.DatabaseError as error:
@@ -53,6 +53,18 @@ def _carry_ids(source: sqlite3.Cursor, target: sqlite3.Cursor) -> None:
 
 def _carry_names(source: sqlite3.Cursor, target: sqlite3.Cursor) -> None:
     upload_names.mark(target, upload_names.read(source))
+
+
+def _carry_shared_names(source: sqlite3.Cursor, target: sqlite3.Cursor) -> None:
+    """Mark the names in shared directories that the copy lacks (directories/database.py)."""
+    if upload_names.SHARED_TABLE not in sequences.tables(source) & sequences.tables(target):
+        return
+    files = "SELECT directory, substr(parent || '/' || name, 2) FROM litefs_entries WHERE content IS NOT NULL"
+    lacking = set(source.execute(files).fetchall()) - set(target.execute(files).fetchall())
+    marks = [(directory, upload_names.marker(name)) for directory, name in lacking]
+    used = "SELECT directory, mark FROM litefs_marks WHERE mark LIKE %s"
+    marks += source.execute(used, [f"{upload_names.DELETED}%"]).fetchall()
+    target.executemany("INSERT OR IGNORE INTO litefs_marks VALUES (%s, %s)", marks)
 
 
 @contextmanager

@@ -10,6 +10,7 @@ from litefs_django.db.handed_out.sequences import tables
 
 DELETED = ".deleted/"  # begins the names of the empty files that mark a name as used
 FILES_TABLE = "litefs_files_mediafile"
+SHARED_TABLE = "litefs_marks"  # in the database of the shared directories
 WAITING_TABLE = "litefs_used_names"  # has the markers while FILES_TABLE does not exist
 
 

@@ -380,6 +380,8 @@ install_release() {
     link_directories "$1"
     [ ! -e "$release/$(node_name)/Caddyfile" ] || quietly "$release/run" "$release/build"
     copy_linked_static "$release/static"
+    # Only after BUILD, because collectstatic would publish the uploads if MEDIA_ROOT is among the static files.
+    link_shared "$1"
     # Python does not sync a .pyc file that it writes later, and fails to import a truncated one.
     "$release/run" python -I -m compileall -qq "$release/site" &> /dev/null < /dev/null || true
     files=$(site_files list "$1")
@@ -868,6 +870,7 @@ with_site_files() {
 }
 
 site_files() { setpriv --reuid=litefs-site --regid=litefs-site --init-groups /usr/bin/python3 -ISc "$SITE_FILES" "$SITE" "$STATE" "$@"; }
+link_shared() { ! grep -qsF '"shared": {"' "$SITE/releases/$1/release.json" || site_files link_shared "$1"; }
 link_directories() { grep -qsF '"directories": []' "$SITE/releases/$1/release.json" || site_files link "$1"; }
 # or_warn TEXT COMMAND ...: a failure does not end the deploy. `set -e` has no effect in the command.
 or_warn() { local error; { error=$("${@:2}" 2>&1 >&3) || echo "problem=$1 ${error##*$'\n'}"; } 3>&1; }
@@ -903,8 +906,13 @@ clean() {
 
 # send_copies ID: prints a tar of what the task copy_all has made, and of DIRECTORIES.
 send_copies() {
-    local more=()
-    [ ! -d "$STATE/directories" ] || more=(--directory "$STATE" directories)
+    local path more=(--anchored --no-wildcards)
+    # copy_all has the shared ones, as they were at the moment of its databases.
+    while read -r path; do
+        more+=(--exclude "${path#"$STATE"/}")
+    done < <(findmnt --list --noheadings --output TARGET --source litefs_directory)
+    more+=(--directory "$STATE" directories)
+    [ -d "$STATE/directories" ] || more=()
     # The status is 1 if the site has changed a file meanwhile.
     run "$1" tar --create --hard-dereference --directory "$STATE/download" . "${more[@]}" || (($? == 1))
 }

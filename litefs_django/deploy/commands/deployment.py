@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from litefs_django._litefs.config.validators import redacted
+from litefs_django.checks.caches_sessions_uploads import SHARES_MEDIA_ROOT
 from litefs_django.deploy import layout
 from litefs_django.deploy.commands import dry_run, interruption, removing, replacing, status
 from litefs_django.deploy.commands.restoring import Restore
@@ -19,14 +20,22 @@ from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines import preflight
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.destinations import check_destinations
+from litefs_django.deploy.node_settings import SHARED_STORAGE
 from litefs_django.deploy.packing.machine_list import without_machines
 from litefs_django.deploy.packing.release import Release, ReleaseBuilder
 from litefs_django.deploy.project.first_settings import FirstArguments, settings_module
 from litefs_django.deploy.project.loading import Loader
-from litefs_django.deploy.project.settings_file import PRODUCTION, SettingsFile, check_same_site, check_variables
+from litefs_django.deploy.project.settings_file import (
+    PRODUCTION,
+    SettingsFile,
+    check_same_site,
+    check_variables,
+    with_shared_uploads,
+)
 from litefs_django.deploy.rollout import installing
 from litefs_django.deploy.rollout.deploying import Rollout
 from litefs_django.deploy.rollout.first_data import LocalData
+from litefs_django.deploy.rollout.moving_uploads import check_sharing, too_old_for_sharing
 from litefs_django.deploy.rollout.prechecks import Clearance
 from litefs_django.deploy.rollout.rollback import roll_back
 
@@ -134,6 +143,9 @@ class Deployment:
             site = builder.site
             secrets = installing.cluster_secrets(cluster)
             release, archive = self._pack(clearance, secrets, updates_requirements)
+            deployed = clearance.deployed.release if clearance.deployed else None
+            if deployed is not None:
+                check_sharing(cluster, console, deployed, release, "Deploy nevertheless")
             installing.claim_machines(cluster, secrets)
             backup = redacted(self._loaded.values["LITEFS"].get("BACKUP") or "BACKUP")
             Rollout(cluster, console, self._temporary).deploy(
@@ -148,6 +160,39 @@ class Deployment:
                 has_database_cache=site.has_database_cache,
                 backup=backup if "backup" in site.extras else "",
             )
+
+    def can_share(self) -> bool:
+        """Return False if a node has to run this version before it can mount a shared directory."""
+        status.deployed(self.cluster, None)
+        self.cluster.read_status()
+        return not too_old_for_sharing(self.cluster)
+
+    def with_shared_uploads(self) -> SettingsFile:
+        """Return the settings with which the machines share MEDIA_ROOT. Raise DeployError."""
+        file = replace(self._file, text=with_shared_uploads(self._file.text))
+        values = file.load(self._checkout)[1].values
+        storage = values.get("STORAGES", {}).get("default", {})
+        backend = storage.get("BACKEND")
+        if backend == SHARED_STORAGE and {"location", "base_url"}.intersection(storage.get("OPTIONS", ())):
+            raise DeployError(
+                'STORAGES["default"]["OPTIONS"] has a location or a base_url, which would change the URLs of the '
+                "uploads. Remove them: the machines use MEDIA_ROOT and MEDIA_URL."
+            )
+        if backend == SHARED_STORAGE:
+            return file
+        if not values.get("MEDIA_ROOT"):
+            raise DeployError(
+                f"The site has no MEDIA_ROOT. Add this to {file.path.name}, above the call of configure_machine():\n"
+                '    MEDIA_ROOT = os.path.abspath("media")'
+            )
+        if not values.get(SHARES_MEDIA_ROOT):
+            raise DeployError(
+                f'{file.path.name} needs a call like configure_machine(globals(), databases=...). "Upgrade" in the '
+                "manual shows how to add it."
+            )
+        raise DeployError(
+            f'STORAGES["default"] is {backend}. The move needs Django\'s own storage there, so remove that setting.'
+        )
 
     def _pack(self, clearance: Clearance, secrets: dict[str, str], updates_requirements: bool) -> tuple[Release, Path]:
         builder = clearance.builder
@@ -204,7 +249,7 @@ class Deployment:
             with self._console.step("Checking the machines"):
                 status.deployed(cluster, stack)
             removal = removing.Removal(cluster, self._console, self._temporary, file.project, remaining)
-            removal.remove(names, file.path.name, lambda: self._replace_settings(file))
+            removal.remove(names, file.path.name, lambda: self.replace_settings(file))
 
     def replace_machines(self, names: Sequence[str]) -> None:
         with self._locks() as stack:
@@ -221,7 +266,7 @@ class Deployment:
                 status.deployed(self.cluster, stack)
             file, remaining = self._without(removing.find_lost(self.cluster))
             removal = removing.Removal(self.cluster, self._console, self._temporary, file.project, remaining)
-            removal.recover(file.path.name, lambda: self._replace_settings(file))
+            removal.recover(file.path.name, lambda: self.replace_settings(file))
 
     @contextmanager
     def _locks(self) -> Iterator[ExitStack]:
@@ -250,7 +295,7 @@ class Deployment:
             )
         return file, remaining
 
-    def _replace_settings(self, file: SettingsFile) -> None:
+    def replace_settings(self, file: SettingsFile) -> None:
         if file.text != self._file.text:
             newline = "\r\n" if b"\r\n" in file.path.read_bytes() else "\n"
             file.path.write_text(file.text, "utf-8", newline=newline)

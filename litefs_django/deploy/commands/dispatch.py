@@ -53,11 +53,37 @@ def _run(console: Console, options: dict[str, Any], project: Path, temporary: Pa
     file = choose_deployment(project, options["deployment"])
     first = _first_arguments(options, action)
     deployment = Deployment(file, first, console, temporary, is_named=bool(options["deployment"]))
+    if action == "--move-uploads":
+        _move_uploads(deployment, console, options, project, temporary)
+        return
     code = _dispatch(action, deployment, console, options, temporary)
     if code:
         sys.exit(code)
     if action and options["update_requirements"]:  # a removal has changed the settings, so they load again
         _run(console, options | {"remove": None, "recover": False}, project, temporary)
+
+
+def _move_uploads(
+    deployment: Deployment, console: Console, options: dict[str, Any], project: Path, temporary: Path
+) -> None:
+    """Deploy with changed settings. Each deploy loads them again, and needs an empty temporary directory."""
+
+    def deploy() -> None:
+        file = choose_deployment(project, options["deployment"])
+        directory = Path(tempfile.mkdtemp(dir=temporary))
+        Deployment(file, None, console, directory, is_named=bool(options["deployment"])).deploy(
+            copies_data=None,
+            keeps_serving=False,
+            replaces_secrets=options["replace_secrets"],
+            updates_requirements=False,
+        )
+
+    changed = deployment.with_shared_uploads()
+    if not deployment.can_share():
+        console.note("The nodes need this version of litefs_django first.")
+        deploy()
+    deployment.replace_settings(changed)
+    deploy()
 
 
 def _run_unlocked(action: str, deployment: Deployment, console: Console, options: dict[str, Any]) -> int:

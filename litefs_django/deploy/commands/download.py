@@ -51,7 +51,7 @@ def download_for_development(cluster: Cluster, console: Console, project: Path) 
         _replace_databases(console, files, names, mark)
         _merge(console, files / "media", uploads, mark)
         # Only the directories that this computer names: the site's user can put anything beside them.
-        for each in cluster.deploy.directories:
+        for each in (*cluster.deploy.directories, *cluster.deploy.shared_directories):
             _merge(console, files / "directories" / os.path.relpath(project / each, root), project / each, mark)
 
 

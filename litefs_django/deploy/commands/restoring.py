@@ -22,6 +22,7 @@ from litefs_django.deploy.rollout import installing
 from litefs_django.deploy.rollout.data_change import change_data
 from litefs_django.deploy.rollout.history import History
 from litefs_django.deploy.rollout.migrating import require_space
+from litefs_django.deploy.rollout.moving_uploads import UploadMove, hidden_directories
 from litefs_django.deploy.rollout.old_secrets import IN_THE_DATA, OldSecrets
 from litefs_django.deploy.rollout.rebuilding import record_key
 from litefs_django.deploy.rollout.switching import Switch
@@ -78,10 +79,10 @@ class Restore:
 
     def run(self, *, replaces_secrets: bool = False) -> None:
         cluster = self._cluster
-        if self.needs_only_switch:
-            release, switch = self._switch_again()
-        else:
-            release, switch = self._replace_data(replaces_secrets)
+        is_continued = self.needs_only_switch
+        release, switch = self._switch_again() if is_continued else self._replace_data(replaces_secrets)
+        if release.shares_uploads:  # the data may be from before their move
+            UploadMove(cluster, self._console, release).finish(is_restored=not is_continued)
         switch.complete(cluster.running)
         cluster.each(lambda machine: machine.change("configure_public", release.id), cluster.data_nodes, may_die=True)
         record_key(cluster, self._console, release)
@@ -178,7 +179,8 @@ class Restore:
         note = self._console.note
         if earlier := self.find_earlier(current.nodes):
             older = self._install(earlier, nodes=current.nodes)
-            if _fits(self.primary, older.id) and not _is_too_new(self.primary, current.id, older.id):
+            has_files = not hidden_directories(current, older)
+            if has_files and _fits(self.primary, older.id) and not _is_too_new(self.primary, current.id, older.id):
                 note(f"That was before the migrations of release {current.id}, so the site returns to {older.id}.")
                 return older, ""
         note(f"Warning: release {current.id} will apply its later migrations to this data again.")

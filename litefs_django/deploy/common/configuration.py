@@ -36,6 +36,7 @@ class DeploySettings:
     check_path: str = "/"
     public_uploads: bool | list[str] = False
     directories: list[str] = field(default_factory=list)
+    shared_directories: list[str] = field(default_factory=list)
     include: list[str] | None = None  # None: static files and translations
 
     def environment_path(self, project: Path) -> Path:
@@ -119,6 +120,10 @@ _KEYS: dict[str, tuple[Callable[[object], bool], str]] = {
         "or True for all",
     ),
     "DIRECTORIES": (_list_of(_is_relative_path), "a list of directories, relative to manage.py, like ['data']"),
+    "SHARED_DIRECTORIES": (
+        _list_of(_is_relative_path),
+        "a list of directories, relative to manage.py, like ['data/assets']",
+    ),
     "INCLUDE": (_list_of(_is_relative_path), "a list of paths, relative to manage.py, like ['static/dist', '**/*.mo']"),
 }
 assert list(_KEYS) == [each.name.upper() for each in fields(DeploySettings)]

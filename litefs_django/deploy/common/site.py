@@ -8,7 +8,7 @@ import re
 import sqlite3
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -51,6 +51,7 @@ class Site:
     readers: Sequence[str] = ()
     has_database_cache: bool = False
     time_zone: str = ""
+    shared: Mapping[str, str] = field(default_factory=dict)  # the path in the deployed directory, by name
 
     @property
     def schedule(self) -> dict[str, str]:

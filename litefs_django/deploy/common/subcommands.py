@@ -22,6 +22,7 @@ SUBCOMMANDS = {
     "--restore": Subcommand("restore", "Return the site to a moment of its backup.", "TIME"),
     "--download": Subcommand("download", "Get the databases and the uploads.", "DIRECTORY", "?"),
     "--shrink": Subcommand("shrink", "Return a database's unused space to the disks.", "ALIAS", "?"),
+    "--move-uploads": Subcommand("move-uploads", "Deploy, and move the uploads into a shared MEDIA_ROOT."),
     "--secret-key": Subcommand("secret-key", "Print the site's SECRET_KEY."),
     "--get-secrets": Subcommand("get-secrets", "Write a lost .env.production again."),
     "--stop": Subcommand("stop", "Stop a node.", "NODE"),

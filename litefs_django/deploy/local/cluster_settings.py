@@ -20,12 +20,18 @@ _disk.redirect_storages()
 _site = _disk.with_own_paths(guard.load_settings(_isolation, _local["module"], may_mount=True))
 _site |= services.replaced_settings(_isolation, _site)
 
-if _local["place_of_uploads"] == "database":  # configure_node() moves only Django's own storage there
-    _site["STORAGES"] = {**_site.get("STORAGES", {}), "default": global_settings.STORAGES["default"]}
+_site["LITEFS_DEPLOY"] = {
+    "PUBLIC_UPLOADS": _local["public_uploads"],
+    "DIRECTORIES": _local["directories"],
+    "SHARED_DIRECTORIES": _local["shared_directories"],
+}
+_default = global_settings.STORAGES["default"]
+if _local["signs_uploads"] and _site.get("STORAGES", {}).get("default", _default)["BACKEND"] != _default["BACKEND"]:
+    _site["STORAGES"] = {**_site["STORAGES"], "default": _default}  # configure_node() extends only this one
 _names = {alias: f"{alias}.sqlite3" for alias in _local["databases"]}
 _offline = os.environ.get("LITEFS_OFFLINE_PATH", "")
 _own_databases = _site["DATABASES"]
-node_settings.configure_node(_site, _names)
+node_settings.configure_node(_site, _names, "directory" if _local["place_of_uploads"] == "directory" else "database")
 for _alias, _name in _names.items():
     _site["DATABASES"][_alias] = {
         **_own_databases[_alias],
@@ -38,10 +44,10 @@ LITEFS = {key: it for key, it in _site.pop("LITEFS").items() if key not in ("BAC
 LITEFS |= {key: os.environ[f"LITEFS_{key}"] for key in ("MOUNT_PATH", "DATA_PATH", "RUN_PATH")}
 LITEFS |= {"NODES": json.loads(os.environ["LITEFS_NODES"]), "BINARY": _local["binary"], "DRAIN_TIME": 0}
 if _offline:
+    ONLINE_LITEFS = LITEFS
     LITEFS = {"ENABLED": False}
 
 globals().update(_site, **{name: getattr(global_settings, name) for name in node_settings.HTTPS})
-LITEFS_DEPLOY = {"PUBLIC_UPLOADS": _local["public_uploads"], "DIRECTORIES": _local["directories"]}
 ALLOWED_HOSTS = [*_site.get("ALLOWED_HOSTS", ()), ".localhost", "127.0.0.1"]
 SECURE_HSTS_SECONDS = 0
 SESSION_COOKIE_DOMAIN = CSRF_COOKIE_DOMAIN = None

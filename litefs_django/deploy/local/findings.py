@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import os
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -9,21 +11,21 @@ from dataclasses import replace
 from pathlib import Path
 
 from django.conf import settings
-from django.core.files.storage import FileSystemStorage
 from django.db import connections
 
 from litefs_django import conf
-from litefs_django.checks.caches_sessions_uploads import local_storages
+from litefs_django.checks.caches_sessions_uploads import further_storages, is_shared, local_storages
 from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError
-from litefs_django.deploy.local.local_site import LocalSite, deploy_settings, further_storages
+from litefs_django.deploy.local.local_site import LocalSite, deploy_settings
 from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.project.settings_file import PRODUCTION
-from litefs_django.deploy.review.app_checks import as_disk_uses, check_uploads
+from litefs_django.deploy.review.app_checks import check_uploads
 from litefs_django.deploy.review.description import cluster_warnings
 from litefs_django.deploy.review.findings import Finding, listing
-from litefs_django.deploy.review.media_root_calls import find_calls
 from litefs_django.deploy.review.settings_checks import SettingsChecks
+
+_SHARING = "Let the nodes share the files. Add to litefs_settings.py, or to your settings (after LITEFS_DEPLOY = {}):"
 
 
 def of_node(root: Path) -> Iterator[Finding]:
@@ -31,20 +33,23 @@ def of_node(root: Path) -> Iterator[Finding]:
     for warning in cluster_warnings(has_one_node=False, has_several_processes=True):
         code = str(warning.id).removeprefix("litefs_django.")
         yield Finding(code, warning.msg.replace(f"{root}/", ""), warning.hint or "")
-    if on_disk := local_storages() | further_storages():
-        yield _as_uploads_on_disk(on_disk)
-    if calls := find_calls(root):
-        yield as_disk_uses(calls.values())
+    storages = local_storages() | further_storages()
+    locations = {name: str(storage.location) for name, storage in storages.items()}
+    if on_disk := {name: location for name, location in locations.items() if not is_shared(location)}:
+        yield _as_uploads_on_disk(on_disk, root)
     yield from check_uploads(deploy_settings(settings.LITEFS_DEPLOY), "your settings")  # type: ignore[misc]
 
 
-def _as_uploads_on_disk(storages: Mapping[str, object]) -> Finding:
-    message = f"{listing(storages)}: a new upload is on one node only, and static() serves none, because DEBUG is off."
-    if 'STORAGES["default"]' in storages and type(storages['STORAGES["default"]']) is not FileSystemStorage:
-        hint = "Use object storage, or Django's own default storage, whose files the nodes keep in the database."
-    else:
-        hint = 'Use object storage or the database, as in "Store uploaded files" in the manual.'
-    return Finding("W006", message, hint)
+def _as_uploads_on_disk(locations: Mapping[str, str], root: Path) -> Finding:
+    message = f"{listing(locations)}: a new upload is on one node only."
+    if not all(root in Path(location).parents for location in locations.values()):
+        return Finding("W006", message, "Give the uploads a directory of their own, inside the project.")
+    return Finding("W006", message, _SHARING, [_sharing_line(os.path.relpath(it, root) for it in locations.values())])
+
+
+def _sharing_line(names: Iterable[str]) -> str:
+    listed = json.dumps(sorted(set(names)), ensure_ascii=False)
+    return f'LITEFS_DEPLOY.setdefault("SHARED_DIRECTORIES", []).extend({listed})'
 
 
 def of_settings(site: LocalSite) -> Iterator[Finding]:
@@ -81,12 +86,19 @@ def _check_written(site: LocalSite, project: Project) -> Iterator[Finding]:
         place: path
         for place, path in project.written_paths.items()
         if not place.startswith(("LOG", "CACHES")) and path.resolve() not in site.storages.values()
+        if not any(map(path.resolve().is_relative_to, site.shared.values()))
     }
-    if written:
-        code = "W103" if all(map(project.keeps, written.values())) else "E112"
-        message = f"{listing(written)}: a file that one node writes there is missing on the others."
-        queue = ", and litefs_django.huey.DatabaseHuey for the queue" if any("HUEY" in it for it in written) else ""
-        yield Finding(code, message, f"Use default_storage or the database{queue}.")
+    databases = {place: path for place, path in written.items() if project.is_local_data(place)}
+    directories = {place: path for place, path in written.items() if place not in databases}
+    fixes: Sequence[tuple[Mapping[str, Path], str, Sequence[str]]] = (
+        (directories, _SHARING, [_sharing_line(map(project.name, directories.values()))]),
+        (databases, "Add it to DATABASES, or use litefs_django.huey.DatabaseHuey for Huey's queue.", []),
+    )
+    for paths, hint, lines in fixes:
+        if paths:
+            code = "W103" if all(map(project.keeps, paths.values())) else "E112"
+            message = f"{listing(paths)}: a file that one node writes there is missing on the others."
+            yield Finding(code, message, hint, lines)
 
 
 def replaced_engines() -> list[str]:
@@ -125,8 +137,7 @@ def summarize(findings: Iterable[Finding], site: LocalSite) -> str:
     for finding in findings:
         if finding.id not in silenced:
             lines.append(f"- {finding.message} ({finding.id})")
-            needs_whole_hint = finding.lines or finding.code == "W119"
-            lines.append(f"  {finding.hint if needs_whole_hint else _first_sentence(finding.hint)}")
+            lines.append(f"  {finding.hint if finding.lines else _first_sentence(finding.hint)}")
             lines += [f"      {line}" for line in finding.lines]
     return "\n".join(["\nThese settings cause problems on several nodes:", *lines]) if lines else ""
 

@@ -16,10 +16,12 @@ from typing import NoReturn
 from django.conf import settings
 
 from litefs_django import conf
+from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
 from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.install import build, requirements
 from litefs_django._litefs.install.extras import missing_packages, pip_command
+from litefs_django._litefs.start.shared_directories import check_libraries
 from litefs_django._litefs.system.json_records import from_json
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.site import copy_database, local_databases
@@ -86,6 +88,9 @@ class Launcher:
 
     def _set_up(self, site: LocalSite) -> Node:
         """Return the primary. Also print the findings after a failure, which they may explain."""
+        if site.shared:
+            site.check_shared()
+            check_libraries()
         if site.deployment_error:
             self._console.note(f"Warning: the nodes ignore {layout.SETTINGS_FILE}. {site.deployment_error}")
         if site.online_reason:
@@ -95,16 +100,25 @@ class Launcher:
             )
         with self._console.step("Copying the project and its data"):
             linked = self._copy(site)
+        if site.shared:
+            self._console.note(f"The nodes share: {', '.join(sorted(site.shared))}.")
         self._console.note(f"{not_copied.describe(site, linked)}\n\n")
         try:
             with self._console.step("Migrating, and starting three nodes"):
-                with nodes.delayed_signals():
-                    for node in self._nodes.values():
-                        node.start(ends_with_thread=True)
-                self._prepare(site)  # meanwhile, the nodes elect their primary
+                if site.shared:  # a node's mount would hide the files
+                    self._prepare(site)
+                    self._start_nodes()
+                else:
+                    self._start_nodes()
+                    self._prepare(site)  # while the nodes elect their primary
                 return self._start_servers()
         finally:
             self._print_findings(site)
+
+    def _start_nodes(self) -> None:
+        with nodes.delayed_signals():
+            for node in self._nodes.values():
+                node.start(ends_with_thread=True)
 
     def _check(self) -> None:
         if "default" not in self._databases and "default" in findings.replaced_engines():
@@ -158,10 +172,13 @@ class Launcher:
         if output.strip():
             self._console.note(output.rstrip())
         if site.uploads and os.path.exists(self._offline / NOT_UPLOADS):
-            # A machine has its uploads only in the database.
+            # A machine has no local copy of its uploads.
             kept = json.loads((self._offline / NOT_UPLOADS).read_text())
             for name in NAMES:
                 disks.Disk(self._directory / name, site.places).empty(site.uploads, kept)
+        for path in site.shared.values():
+            for name in NAMES:
+                disks.Disk(self._directory / name, site.places).empty(path, ())
 
     def _print_findings(self, site: LocalSite) -> None:
         found = list(findings.of_settings(site))
@@ -174,6 +191,8 @@ class Launcher:
         """Return the primary. The servers start when all nodes have the data."""
         for alias in self._databases:
             self._import(alias)
+        if os.path.exists(self._offline / DIRECTORIES_DATABASE.name):
+            self._import(DIRECTORIES_DATABASE.alias)
         (self._directory / IMPORTED).touch()
         for node in self._nodes.values():
             node.wait_until_it_answers("/litefs/readiness")
@@ -184,7 +203,7 @@ class Launcher:
         for is_last in (False, False, True):
             primary = self._wait_for_primary()
             try:
-                primary.manage("litefs_import", "--noinput", "--", alias, str(file))
+                primary.manage("litefs_import", "--noinput", "--", str(primary.mount_path / file.name), str(file))
                 break
             except NodeError:
                 if is_last or primary is self._wait_for_primary():  # on a busy computer, the primary can change
@@ -243,6 +262,7 @@ class Launcher:
         with nodes.delayed_signals():
             if action == "kill" and node.is_running():
                 node.kill()
+                nodes.release_shared(self._directory / node.name / "disk")
                 self._console.note(f"{node.name} was killed.")
             elif action == "start" and not node.is_running():
                 node.start(ends_with_thread=True)

@@ -13,11 +13,10 @@ from pathlib import Path
 from typing import Any
 
 from django.conf import global_settings, settings
-from django.core.files.storage import FileSystemStorage
 
 from litefs_django import conf
 from litefs_django._litefs.system.paths import exists
-from litefs_django.checks.caches_sessions_uploads import file_fields, local_storages
+from litefs_django.checks.caches_sessions_uploads import SHARES_MEDIA_ROOT, further_storages, is_on_disk, local_storages
 from litefs_django.deploy import node_settings
 from litefs_django.deploy.common.configuration import DeploySettings, parse_deploy_settings
 from litefs_django.deploy.common.site import local_uploads
@@ -60,11 +59,28 @@ class LocalSite:
 
     @property
     def place_of_uploads(self) -> str:
-        """The choice of litefs_settings.py: "disk", "database", or ""."""
+        """The choice of litefs_settings.py, or else that of a first deploy: "directory", "disk", "database", or ""."""
+        has_own_directory = bool(settings.MEDIA_ROOT) and self._has_only_data(Path(settings.MEDIA_ROOT).resolve())
+        if has_own_directory and self.deployed.get(SHARES_MEDIA_ROOT, not self.deployed and is_on_disk("default")):
+            return "directory"
         storage = self.deployed.get("STORAGES", {}).get("default", {})
         if storage == global_settings.STORAGES["default"]:
             return "disk"
         return "database" if storage.get("BACKEND") == node_settings.STORAGE else ""
+
+    @property
+    def signs_uploads(self) -> bool:
+        """True if litefs_settings.py gives the machines one of our storages, whichever the site's own settings have."""
+        backend = self.deployed.get("STORAGES", {}).get("default", {}).get("BACKEND")
+        return backend in (node_settings.STORAGE, node_settings.SHARED_STORAGE)
+
+    @property
+    def shared(self) -> dict[str, Path]:
+        """The real directories whose copies the nodes share, by name."""
+        paths = {os.path.normpath(name): self.directory / name for name in self.deploy.shared_directories}
+        if self.place_of_uploads == "directory":
+            paths[node_settings.MEDIA] = Path(settings.MEDIA_ROOT)
+        return {name: path.resolve() for name, path in paths.items()}
 
     @cached_property
     def named_paths(self) -> dict[str, Path]:
@@ -103,7 +119,9 @@ class LocalSite:
     @cached_property
     def data_directories(self) -> list[Path]:
         """The directories in which the nodes can write, wherever they are, and however many files they have."""
-        kept = [(self.directory / name).resolve() for name in self.deploy.directories]
+        kept = [
+            (self.directory / name).resolve() for name in (*self.deploy.directories, *self.deploy.shared_directories)
+        ]
         return list(filter(self._has_only_data, {*self.storages.values(), *kept}))
 
     @property
@@ -115,27 +133,28 @@ class LocalSite:
                 places.append(path)
         return places
 
+    def check_shared(self) -> None:
+        """Raise DeployError if a listed directory cannot be shared."""
+        for name in self.deploy.shared_directories:
+            path = (self.directory / name).resolve()
+            if os.path.isfile(path) or not self._has_only_data(path) or os.path.isfile(path / "__init__.py"):
+                raise DeployError(
+                    f'LITEFS_DEPLOY["SHARED_DIRECTORIES"]: {name!r} is not valid. Name a directory of the project that '
+                    "contains no code."
+                )
+
     def _has_only_data(self, path: Path) -> bool:
         return not self.directory.is_relative_to(path) and not _is_shared(path)
 
 
 def deploy_settings(raw: Mapping[str, Any]) -> DeploySettings:
     """Return the part of LITEFS_DEPLOY that applies to the local nodes. Raise DeployError."""
-    used = {key: raw[key] for key in ("DIRECTORIES", "PACKAGES", "PUBLIC_UPLOADS", "WORKERS") if key in raw}
+    used = {
+        key: raw[key]
+        for key in ("DIRECTORIES", "PACKAGES", "PUBLIC_UPLOADS", "SHARED_DIRECTORIES", "WORKERS")
+        if key in raw
+    }
     return parse_deploy_settings({**used, "DOMAINS": ["site.localhost"], "MACHINES": {name: name for name in NAMES}})
-
-
-def further_storages(attribute: str = "storages") -> dict[str, FileSystemStorage]:
-    """Return the storages on the disk of those fields that choose among several, as django-filer's does."""
-    found = {}
-    for field in file_fields():
-        choices = getattr(field, attribute, None)
-        if not isinstance(choices, dict):
-            continue
-        for name, storage in choices.items():
-            if isinstance(storage, FileSystemStorage) and storage is not field.storage:
-                found[f"{field} ({name})"] = storage
-    return found
 
 
 def _is_shared(directory: Path) -> bool:

@@ -36,8 +36,10 @@ def create_nodes(site: LocalSite, workspace: Path, ports: Mapping[str, int], bin
         "binary": binary,
         "public_uploads": site.deploy.public_uploads,
         "directories": site.deploy.directories,
+        "shared_directories": site.deploy.shared_directories,
         "uploads": site.uploads,
         "place_of_uploads": site.place_of_uploads,
+        "signs_uploads": site.signs_uploads,
     }
     shared = {
         "DJANGO_SETTINGS_MODULE": SETTINGS,

@@ -19,9 +19,10 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from types import FrameType
 
+from litefs_django._litefs import shared_mounts
 from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.errors import LiteFSError, MountError
-from litefs_django._litefs.system.mount_table import mounts_in, unmount_command
+from litefs_django._litefs.system.mount_table import is_mounted, mounts_in, unmount_command
 from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.deploy.waiting import wait_for
 
@@ -232,10 +233,21 @@ def stop_all(nodes: Sequence[Node]) -> list[str]:
 
 def unmount_all(directory: Path) -> list[Path]:
     """Remove the mounts that killed nodes have left behind, and return them."""
-    mounts = mounts_in(directory.resolve()) if sys.platform == "linux" else []
+    if sys.platform != "linux":
+        return []
+    shared = release_shared(directory)
+    mounts = [path for path in mounts_in(directory.resolve()) if is_mounted(path)]
     for mount in mounts:
         subprocess.run(["umount", "--lazy", mount] if os.geteuid() == 0 else unmount_command(mount))
-    return mounts
+    return shared + mounts
+
+
+def release_shared(directory: Path) -> list[Path]:
+    """Make the shared directories of killed nodes local again, and return them. Settings may use them at the start."""
+    paths = [path for path in dict.fromkeys(mounts_in(directory.resolve())) if not is_mounted(path)]
+    for path in paths:
+        shared_mounts.release(path)
+    return paths
 
 
 def interrupt_on_signals() -> None:

@@ -13,34 +13,45 @@ from django.conf import settings
 from django.contrib.staticfiles.finders import AppDirectoriesFinder, FileSystemFinder
 from django.core.management import CommandError, call_command
 
-from litefs_django.checks.caches_sessions_uploads import is_on_disk
-from litefs_django.checks.media_root import kept_directories
+from litefs_django.checks.caches_sessions_uploads import further_storages, is_on_disk, local_storages
 from litefs_django.deploy import layout
 from litefs_django.deploy.local import findings
 from litefs_django.deploy.local.application import migrate
-from litefs_django.deploy.local.local_site import further_storages
 from litefs_django.deploy.local.node_setup import SETTINGS
 from litefs_django.deploy.on_machine.stored_links import check_stored_links
+from litefs_django.directories import copying, database
+from litefs_django.directories.store import Store
 
 FINDINGS = "findings.json"  # beside the databases
 NOT_UPLOADS = "not_uploads.json"  # exists if the uploads are imported; lists what stays in their directory
 
 
 def prepare(uploads: str | None) -> None:
-    """Store the findings, migrate the databases, and import the uploads. Print only problems."""
+    """Store the findings, migrate the databases, and put the site's files into them. Print only problems."""
     if settings.SETTINGS_MODULE != SETTINGS:
         raise CommandError("manage.py ignores DJANGO_SETTINGS_MODULE. Use os.environ.setdefault() there.")
+    offline = Path(os.environ["LITEFS_OFFLINE_PATH"])
     found = [asdict(each) for each in findings.of_node(Path.cwd())]
-    Path(os.environ["LITEFS_OFFLINE_PATH"], FINDINGS).write_text(json.dumps(found))
+    (offline / FINDINGS).write_text(json.dumps(found))
     migrate()
     if uploads and apps.is_installed("litefs_django.files") and not is_on_disk("default"):
         try:
             call_command("litefs_files", "import", uploads, verbosity=0)
         except CommandError:
             sys.stderr.write("These uploads were not copied to the nodes.\n")
-        Path(os.environ["LITEFS_OFFLINE_PATH"], NOT_UPLOADS).write_text(json.dumps(_not_uploads(Path(uploads))))
-        for warning in check_stored_links(_place_for_options()):
-            sys.stderr.write(f"Warning: {warning}\n")
+        (offline / NOT_UPLOADS).write_text(json.dumps(_not_uploads(Path(uploads))))
+    for warning in check_stored_links(_place_for_options()):
+        sys.stderr.write(f"Warning: {warning}\n")
+    with database.plain_file(offline / database.NAME):
+        for name, path in settings.ONLINE_LITEFS["SHARED_DIRECTORIES"].items():  # type: ignore[misc]
+            _share(Store(name), path)
+
+
+def _share(store: Store, directory: str) -> None:
+    store.sweep()  # creates the tables, also for an empty directory
+    if os.path.isdir(directory):
+        for name, reason in copying.bring_along(store, directory).failures.items():
+            sys.stderr.write(f"Warning: the nodes lack {name!r} in {store.name}: {reason}.\n")
 
 
 def _place_for_options() -> str:
@@ -51,8 +62,9 @@ def _place_for_options() -> str:
 
 def _not_uploads(uploads: Path) -> list[str]:
     """Return the directories of other storages, static files and DIRECTORIES, relative to that of the uploads."""
-    groups = (further_storages(), further_storages("thumbnail_storages"))
-    others = [Path(storage.location).resolve() for group in groups for storage in group.values()]
+    groups = (local_storages(), further_storages(), further_storages("thumbnail_storages"))
+    others = [storage.location for group in groups for storage in group.values()]
     for finder in (FileSystemFinder(), AppDirectoriesFinder()):  # MEDIA_ROOT may be static/images
-        others += [Path(storage.location).resolve() for storage in finder.storages.values()]
-    return [os.path.relpath(path, uploads.resolve()) for path in (*others, *kept_directories())]
+        others += [storage.location for storage in finder.storages.values()]
+    others += settings.LITEFS_DEPLOY["DIRECTORIES"]  # type: ignore[misc]
+    return [os.path.relpath(Path(path).resolve(), uploads.resolve()) for path in others]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 import traceback
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -18,14 +17,12 @@ from django.core.management import CommandError, call_command
 from django.urls import NoReverseMatch, reverse
 from django.utils.http import is_same_domain
 
-from litefs_django.checks import media_root
+from litefs_django.checks.caches_sessions_uploads import is_shared
 from litefs_django.db.migrating.other_aliases import RepeatedMigration
 from litefs_django.deploy.common.visit import Response, Visit
 from litefs_django.deploy.isolation.rules import Isolation, causes
 from litefs_django.deploy.local.application import find_static, migrate, static_name
-from litefs_django.deploy.local.upload_probes import probes
 
-_PROBING_TIME = 5.0  # seconds after which no further view is tried
 # Importing more uploads would delay each deploy.
 _MAX_UPLOADS = 500
 _MAX_UPLOADS_SIZE = 50 << 20  # bytes
@@ -38,13 +35,9 @@ def visit_locally(domain: str, path: str, uploads: str | None = None) -> dict[st
     - `failures`: sentences with a traceback
     - `missing`: each static file that a page lacks, with that page
     - `obstacles`: the reasons why a part is left to the machines
-    - `disk_uses`: the lines of code that expect uploads on the disk
     - `repeated`: in place of these, the error for a migration that would change a database twice
     """
     visitor = _Visitor(domain)
-    watch = media_root.watch
-    if watch and settings.MEDIA_ROOT:
-        watch.has_local_files = not Isolation.inherited().may_write(str(Path(settings.MEDIA_ROOT).resolve()))
     with visitor.recording("the migrations fail"):
         try:
             migrate()
@@ -60,15 +53,8 @@ def visit_locally(domain: str, path: str, uploads: str | None = None) -> dict[st
         if visitor.log_in():
             visitor.visit(paths, "a superuser")
             visitor.check_cookies()
-        if watch and media_root.has_uploads_in_database():
-            visitor.ask_for_uploads()
     missing = visitor.missing if settings.FINDERS_HAVE_ALL_FILES else {}  # type: ignore[misc]
-    return {
-        "failures": list(visitor.failures.values()),
-        "missing": missing,
-        "obstacles": visitor.obstacles,
-        "disk_uses": list(watch.uses.values()) if watch else [],
-    }
+    return {"failures": list(visitor.failures.values()), "missing": missing, "obstacles": visitor.obstacles}
 
 
 def _is_small(directory: Path) -> bool:
@@ -83,8 +69,10 @@ def _admin_paths() -> Iterator[str]:
 
 
 def _lacks_upload(error: BaseException) -> bool:
+    if not isinstance(error, FileNotFoundError):
+        return False
     modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__)]
-    return isinstance(error, FileNotFoundError) and "litefs_django.files.storage" in modules
+    return "litefs_django.files.storage" in modules or (bool(error.filename) and is_shared(str(error.filename)))
 
 
 class _Visitor:
@@ -123,16 +111,6 @@ class _Visitor:
             for url, name in self._not_found.items():
                 if any(url in flaw for flaw in flaws.values()):
                     self.missing.setdefault(name, self._page)
-
-    def ask_for_uploads(self) -> None:
-        """The URLs are guesses, so a failure proves nothing."""
-        deadline = time.monotonic() + _PROBING_TIME
-        with suppress(Exception):
-            for url in probes():
-                if time.monotonic() > deadline:
-                    return
-                with suppress(Exception):
-                    self._client.get(url, secure=True)
 
     def log_in(self) -> bool:
         """Return False if the site's users cannot be created without knowledge of the site."""

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.environment_file import from_shell
+from litefs_django.deploy.packing.release import Release
 
 
 def read_variables(machine: Machine, release: str) -> dict[str, str]:
@@ -25,12 +26,14 @@ class DeployedSecrets:
     salt: str
     requirements_time: str = ""
     known_warnings: Sequence[str] = ()
+    release: Release | None = None
 
     @classmethod
     def read(cls, machine: Machine) -> DeployedSecrets:
         facts = machine.facts
         variables = read_variables(machine, facts.current)
-        fields = json.loads(machine.ask("release_file", facts.current, "release.json"))
+        manifest = machine.ask("release_file", facts.current, "release.json")
+        fields = json.loads(manifest)
         return cls(
             variables=variables,
             generated_key=facts.secret_key,
@@ -40,6 +43,7 @@ class DeployedSecrets:
             requirements_time=fields.get("requirements_time", ""),
             # 482b8005 and older lack this one.
             known_warnings=fields.get("known_warnings", ()),
+            release=Release.parse(manifest.encode()),
         )
 
     def changed(self, new: Mapping[str, str]) -> list[str]:

@@ -7,8 +7,6 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from litefs_django._litefs.health.rules import Rule
-from litefs_django.checks import media_root
-from litefs_django.deploy import layout
 from litefs_django.deploy.as_root import worker_check
 from litefs_django.deploy.common.visit import Findings
 from litefs_django.deploy.errors import DeployError
@@ -52,7 +50,6 @@ def visit_site(
         if not side.is_reached and not is_caddy_running(machine):
             # As in litefs_status, which lacks this problem if the node is down or runs 5aab46b.
             return Findings({"caddy": Rule.CADDY_DOWN.problem("Caddy is not running.", machine.name).with_fix})
-        found.warnings += _disk_uses(machine, release)
         return found
 
     places = {machine.name: found for machine, found in cluster.each(visit_machine, cluster.data_nodes).items()}
@@ -69,18 +66,6 @@ def visit_site(
         places[cluster.deploy.dns] = dns_status.check_records(cluster, states)
     problems = _merge({name: found.flaws.values() for name, found in places.items()})
     return problems, _merge({name: found.warnings for name, found in places.items()})
-
-
-def _disk_uses(machine: Machine, release: Release) -> list[str]:
-    """Return a warning if the release has looked for uploads on this machine's disk."""
-    command = ("head", "-c", str(media_root.MAX_RECORD), f"{layout.MEDIA_ROOT_USES}.{release.id}")
-    try:
-        text = machine.call("as_site", *command, may_fail=True).decode(errors="replace")
-    except DeployError:  # other checks report a machine that has died
-        return []
-    lines = sorted({line for line in text.splitlines() if line.isprintable()})
-    uses = ", ".join(lines[:_MAX_LINES])
-    return [f"({media_root.ID}) {media_root.PROBLEM}: {uses}. {media_root.FIX}"] if uses else []
 
 
 def _check_records(cluster: Cluster, release: Release, states: Iterable[State]) -> Findings:

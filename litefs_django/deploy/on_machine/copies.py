@@ -11,6 +11,7 @@ import sys
 from collections.abc import Collection
 from contextlib import closing
 from pathlib import Path
+from urllib.parse import quote
 
 from django.apps import apps
 from django.core.management import CommandError, call_command
@@ -23,10 +24,14 @@ from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.databases.transaction_files import ltx_files, read_header
 from litefs_django._litefs.errors import LiteFSError
 from litefs_django._litefs.peers.peers import peers_from_settings
+from litefs_django.checks.caches_sessions_uploads import is_on_disk
 from litefs_django.db.handed_out import MAY_BE_REUSED
 from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.node_settings import MEDIA
 from litefs_django.deploy.on_machine.migrations import known_migrations
+from litefs_django.directories import copying, database
+from litefs_django.directories.store import Store
 from litefs_django.moments import parse_moment
 
 _CATCH_UP_TIMEOUT = 35.0  # seconds; after 30, a read that blocks replication is canceled
@@ -34,21 +39,32 @@ _CATCH_UP_TIMEOUT = 35.0  # seconds; after 30, a read that blocks replication is
 
 def names() -> dict[str, str]:
     """Return the file name of each alias."""
-    return {database.alias: database.name for database in conf.read().databases}
+    return {each.alias: each.name for each in conf.read().databases}
 
 
-def export(directory: Path, aliases: Collection[str] | None = None, *, is_checked: bool = True) -> list[str]:
-    """Replace the directory by one with copies of these databases, or of all. Return those that have tables."""
+def export(
+    directory: Path, aliases: Collection[str] | None = None, *, is_checked: bool = True, together_with: str = ""
+) -> list[str]:
+    """Replace the directory by one with copies of these databases, or of all. Return those that have tables.
+
+    `together_with` is the file name of a further database. All copies then have the same moment.
+    """
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir(mode=0o700, parents=True)
     wanted = [alias for alias in names() if aliases is None or alias in aliases]
     chosen = [alias for alias in wanted if connections[alias].introspection.table_names()]
     needed = sum(_size(alias) for alias in chosen) + layout.SPARE_SPACE
+    if together_with:
+        needed += (conf.read().mount_path / together_with).stat().st_size
     free = shutil.disk_usage(directory).free
     if free < needed:
         raise DeployError(
             f"A copy of the database needs {filesizeformat(needed)}, and the disk has {filesizeformat(free)} free."
         )
+    if together_with:
+        others = {alias: directory / names()[alias] for alias in chosen}
+        call_command("litefs_export", together_with, directory / together_with, verbosity=0, others=others)
+        return chosen
     for alias in chosen:
         target = directory / names()[alias]
         call_command("litefs_export", alias, target, interactive=False, verbosity=0, is_checked=is_checked)
@@ -70,17 +86,38 @@ def copy_all() -> dict[str, str]:
     directory = layout.DOWNLOAD
     mount = LiteFSMount(settings.mount_path, settings.run_path)
     try:
-        aliases = export(directory)
+        has_directories = mount.has_file(database.NAME)
+        aliases = export(directory, together_with=database.NAME if has_directories else "")
         # LiteFS may have further databases, which are not in the settings.
         for path in (settings.data_path / "dbs").iterdir():
-            if path.name not in names().values() and mount.has_file(path.name):
+            if path.name not in (*names().values(), database.NAME) and mount.has_file(path.name):
                 call_command("litefs_export", path.name, directory / path.name, interactive=False, verbosity=0)
-        if apps.is_installed("litefs_django.files"):
+        if has_directories:
+            _unpack_directories(directory)
+        if apps.is_installed("litefs_django.files") and not is_on_disk("default"):
             _export_uploads(directory)
     except BaseException:
         shutil.rmtree(directory, ignore_errors=True)
         raise
     return {alias: names()[alias] for alias in aliases}
+
+
+def _unpack_directories(directory: Path) -> None:
+    """Replace the copy of the shared directories' database by their files."""
+    copy = directory / database.NAME
+    if shutil.disk_usage(directory).free < layout.SPARE_SPACE + copy.stat().st_size:
+        raise DeployError("The disk has too little free space for a copy of the shared directories.")
+    paths = dict(conf.read().shared_directories)
+    with database.plain_file(copy):
+        for name in copying.directory_names():
+            if name not in paths:  # an earlier release has shared it
+                target = directory / "no_longer_shared" / quote(name, safe="")
+            elif name == MEDIA and is_on_disk("default"):
+                target = directory / "media"
+            else:
+                target = directory / "directories" / os.path.relpath(paths[name], layout.CURRENT.resolve() / "site")
+            copying.write_out(Store(name), target)
+    copy.unlink()
 
 
 def _export_uploads(directory: Path) -> None:

@@ -12,9 +12,11 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Literal, NamedTuple
 
+from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.supervisor.os_signals import FORWARDED
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.system.atomic_file import write_atomically
@@ -24,6 +26,7 @@ from litefs_django.deploy.on_machine.changes import Changes
 from litefs_django.deploy.on_machine.generations import Peers, read_number, read_text
 from litefs_django.deploy.on_machine.ready_lease import ReadyLease
 from litefs_django.deploy.on_machine.reporter import Reporter
+from litefs_django.deploy.on_machine.sharing import mount_shared
 from litefs_django.deploy.on_machine.status_socket import serve_status
 from litefs_django.deploy.on_machine.variables import without_site_variables
 from litefs_django.deploy.on_machine.waiting_room import WaitingRoom
@@ -68,8 +71,15 @@ class ServerRunner:
     """
 
     def __init__(
-        self, peers: Peers, reporter: Reporter, room: WaitingRoom, second_socket: socket.socket, changes: Changes
+        self,
+        peers: Peers,
+        reporter: Reporter,
+        room: WaitingRoom,
+        second_socket: socket.socket,
+        changes: Changes,
+        mount_shared: Callable[[Path], None] = lambda release: None,
     ) -> None:
+        self._mount_shared = mount_shared
         self._changes = changes
         self._reporter = reporter
         self._room = room
@@ -187,6 +197,11 @@ class ServerRunner:
         if self._release == self._order.release and not self._is_server_gone():
             return True
         self._write_state("starting")
+        try:
+            self._mount_shared(self._order.release)
+        except (OSError, SupervisorError) as error:
+            logger.error("cannot mount the shared directories: %s", error)
+            return False
         is_migrated = self._migrate()
         if not is_migrated:
             return False
@@ -330,7 +345,8 @@ def main() -> None:
     peers = Peers(config, changes.wake)
     reporter = Reporter(config, peers)
     room = WaitingRoom(socket.socket(fileno=_SOCKET), layout.SERVER_SOCKET)
-    runner = ServerRunner(peers, reporter, room, _listen(layout.SERVER_SOCKET), changes)
+    mount = partial(mount_shared, run_path=config.run_path)
+    runner = ServerRunner(peers, reporter, room, _listen(layout.SERVER_SOCKET), changes, mount)
     for number in (signal.SIGTERM, *FORWARDED):
         signal.signal(number, runner.on_signal)
     peers.start()

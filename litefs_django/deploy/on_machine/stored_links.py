@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import html
 import json
+import os
 import posixpath
 import re
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from importlib import import_module
 from typing import Any
 from urllib.parse import parse_qs, unquote, urlsplit
@@ -19,7 +20,7 @@ from django.db.models import TextField
 from django.db.models.functions import Cast
 from django.urls import Resolver404, resolve
 
-from litefs_django.checks.media_root import has_uploads_in_database
+from litefs_django.checks.caches_sessions_uploads import is_on_disk, uploads_directory
 
 _CODE = "W122"
 _ID = f"litefs_django.{_CODE}"
@@ -35,7 +36,7 @@ _JSON_ESCAPES = re.compile(r"(\\u[0-9a-fA-F]{4})+")
 
 def check_stored_links(file: str = "the machines' settings") -> list[str]:
     """Return a warning with the number of such links, and a line for the settings in `file`."""
-    if not hasattr(settings, "SITE_URLCONF") or not has_uploads_in_database() or _ID in settings.SILENCED_SYSTEM_CHECKS:
+    if not hasattr(settings, "SITE_URLCONF") or _ID in settings.SILENCED_SYSTEM_CHECKS:
         return []
     uploads = _Uploads()
     if not uploads.private:
@@ -73,17 +74,25 @@ def _texts_with(part: str) -> Iterator[tuple[str, str]]:
                 continue
 
 
+def _upload_names() -> Iterable[str | None]:
+    root = uploads_directory()
+    if root is not None and is_on_disk("default"):
+        return [os.path.relpath(f"{parent}/{name}", root) for parent, _, names in os.walk(root) for name in names]
+    if not apps.is_installed("litefs_django.files"):
+        return []
+    return list(apps.get_model("litefs_files", "MediaFile")._default_manager.values_list("name", flat=True))
+
+
 class _Uploads:
-    """The uploads in the database. `private` has the names that PUBLIC_UPLOADS lacks."""
+    """The site's uploads. `private` has the names that PUBLIC_UPLOADS lacks."""
 
     def __init__(self) -> None:
-        self._rules: Any = import_module("litefs_django.files.deployed_storage")  # only if that app is installed
+        self._rules: Any = import_module("litefs_django.files.signed_storage")  # only if that app is installed
         self._deploy = getattr(settings, "LITEFS_DEPLOY", {})
         url = urlsplit(settings.MEDIA_URL)
         self._hosts = self._deploy.get("DOMAINS", ())
         self.prefix = "/" + (url.path.lstrip("/") or "media/")
-        names = apps.get_model("litefs_files", "MediaFile")._default_manager.values_list("name", flat=True)
-        self.private = {name for name in names if name and not self._rules.is_listed(name)}
+        self.private = {name for name in _upload_names() if name and not self._rules.is_listed(name)}
 
     def refused_links(self, text: str) -> Iterator[str]:
         """Yield the upload's name for each link in HTML, Markdown, JSON or plain text."""

@@ -20,12 +20,13 @@ from litefs_django.db.evidence import confirmed_reads
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.site import check_texts
 from litefs_django.deploy.errors import DeployError
-from litefs_django.deploy.on_machine import copies, migrations, unapplying
+from litefs_django.deploy.on_machine import copies, migrations, moved_uploads, unapplying
 from litefs_django.deploy.on_machine.key_hash import record_key
 from litefs_django.deploy.on_machine.migrations import plan_way_back
 from litefs_django.deploy.on_machine.old_uploads import import_uploads
 from litefs_django.deploy.on_machine.rehearsal import rehearse
 from litefs_django.deploy.on_machine.restored_data import inspect_restored
+from litefs_django.deploy.on_machine.sharing import mount_shared
 from litefs_django.deploy.on_machine.stored_domains import check_stored_domains
 from litefs_django.deploy.on_machine.stored_links import check_stored_links
 from litefs_django.deploy.on_machine.trial import try_server
@@ -50,6 +51,7 @@ def trial(release: str, domain: str, path: str) -> dict[str, Any]:
     is_migrated = False
     has_later = False
     if is_litefs_mounted(conf.read()):
+        mount_shared(Path(release), conf.read().run_path, is_trial=True)
         try:
             migrations.refuse_partly_unapplied()
             is_migrated = not any(migrations.pending_migrations(alias) for alias in conf.databases())
@@ -102,6 +104,9 @@ _ALL: list[Callable[..., object]] = [
     import_uploads,
     inspect_restored,
     migrations.known_migrations,
+    moved_uploads.copy_uploads,
+    moved_uploads.delete_uploads,
+    moved_uploads.size_of_uploads,
     plan_way_back,
     record_key,
     rehearse,

@@ -20,6 +20,7 @@ from litefs_django._litefs.system.json_records import from_json
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.site import Site
 from litefs_django.deploy.common.visit import PROXY_FIX
+from litefs_django.deploy.node_settings import MEDIA
 from litefs_django.deploy.packing import own_package
 from litefs_django.deploy.packing.commits import find_commit
 from litefs_django.deploy.packing.environment_file import as_shell
@@ -56,6 +57,7 @@ class Release:
     directories: Sequence[str] = ()
     uploads: str = ""
     not_uploads: Sequence[str] = ()
+    shared: Mapping[str, str] = field(default_factory=dict)  # the path of each shared directory, by name
     replaced_secrets: Sequence[str] = ()
     readers: Sequence[str] = ()
     requirements_time: str = ""
@@ -65,6 +67,11 @@ class Release:
     commit: str = ""
     has_uncommitted_changes: bool = False
     packed_at: int = 0  # a Unix time; 5fa90df5 and older store none
+
+    @property
+    def shares_uploads(self) -> bool:
+        """True if MEDIA_ROOT is a shared directory, and the default storage is not in the database."""
+        return MEDIA in self.shared and not self.uploads
 
     @classmethod
     def read(cls, archive: Path) -> Release:
@@ -106,6 +113,7 @@ class ReleaseBuilder:
             "directory": shlex.quote(site.project.relative_to(self._requirements.root).as_posix()),
             "import_paths": [shlex.quote(each) for each in site.import_paths],
             "directories": shlex.join(deploy.directories),
+            "shared_paths": [shlex.quote(f"{layout.DIRECTORIES}/{path}") for path in site.shared.values()],
             "run_path": shlex.quote(site.run_path),
             "wheel": shlex.quote(wheel),
             "static_releases": ("current", "next", "previous"),
@@ -171,6 +179,7 @@ class ReleaseBuilder:
             directories=self._outermost_directories(),
             uploads=site.media_root if site.stores_uploads else "",
             not_uploads=site.not_uploads,
+            shared=site.shared,
             replaced_secrets=replaced_secrets,
             readers=site.readers,
             requirements_time=requirements_time,

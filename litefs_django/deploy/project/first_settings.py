@@ -10,7 +10,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from django.conf import settings
+from django.conf import global_settings, settings
+from django.core.files.storage import FileSystemStorage
+from django.utils.module_loading import import_string
 
 from litefs_django import conf
 from litefs_django._litefs.config import validators
@@ -22,6 +24,7 @@ from litefs_django.deploy.machines.machine import resolve_destination
 from litefs_django.deploy.packing.environment_file import readable_variables
 from litefs_django.deploy.packing.import_paths import is_in_project
 from litefs_django.deploy.packing.rendering import render
+from litefs_django.deploy.packing.requirements import find_requirements
 from litefs_django.deploy.project.loading import LoadedSettings, Loader, base_module
 from litefs_django.deploy.project.project import DATABASE_EXTENSIONS, Project
 from litefs_django.deploy.project.settings_file import SettingsFile, is_default_module
@@ -97,7 +100,11 @@ def settings_module(file: SettingsFile, first: FirstArguments, checkout: Loader,
         deploy=deploy,
         loaded=loaded,
     )
+    uploads = _place_of_uploads(project)
+    media = project.path(loaded.values.get("MEDIA_ROOT") or "")
     values = {
+        "uploads": uploads,
+        "replaces_media_root": uploads == "directory" and not media.is_relative_to(_deployed_root(file.project)),
         "module": module,
         "env_file": file.env_file,
         "key_variable": key_variable,
@@ -112,10 +119,16 @@ def settings_module(file: SettingsFile, first: FirstArguments, checkout: Loader,
         "bind_address": "::" if any(map(_has_only_ipv6, deploy.machines.values())) else "0.0.0.0",
         "database_names": json.dumps(_database_names(loaded, console), ensure_ascii=False),
         "directories": json.dumps(_directories(project), ensure_ascii=False),
-        "workers": json.dumps(loaded.values.get("LITEFS_DEPLOY", {}).get("WORKERS", []), ensure_ascii=False),
+        **{key.lower(): _own_value(loaded, key) for key in ("WORKERS", "PUBLIC_UPLOADS", "SHARED_DIRECTORIES")},
         "build": json.dumps([f"python manage.py {command}" for command in _build_commands(loaded)]),
     }
     return render(file.project, "litefs_settings.py-tpl", values)
+
+
+def _own_value(loaded: LoadedSettings, key: str) -> str:
+    """Return the code of a value that the site's own settings have for litefs_local."""
+    value = loaded.values.get("LITEFS_DEPLOY", {}).get(key, [])
+    return str(value) if isinstance(value, bool) else json.dumps(value, ensure_ascii=False)
 
 
 def _choose_module(file: SettingsFile, first: FirstArguments) -> str:
@@ -176,9 +189,28 @@ def _database_names(loaded: LoadedSettings, console: Console) -> dict[str, str]:
     return names
 
 
+def _place_of_uploads(project: Project) -> str:
+    """Return "directory", unless the site needs none, or its MEDIA_ROOT also has the code."""
+    values = project.loaded.values
+    if values.get("MEDIA_ROOT") and project.directory.is_relative_to(project.path(values["MEDIA_ROOT"])):
+        return "database"
+    backend = values.get("STORAGES", {}).get("default", global_settings.STORAGES["default"]).get("BACKEND")
+    with suppress(Exception):  # the checks report a storage that cannot be imported
+        if not issubclass(import_string(backend), FileSystemStorage):
+            return "database"
+    return "directory"
+
+
+def _deployed_root(directory: Path) -> Path:
+    with suppress(DeployError):  # the checks report it
+        return find_requirements(directory).root
+    return directory
+
+
 def _directories(project: Project) -> list[str]:
     """Return the directories to keep. Several machines do not share them, so they get only those of logs and caches."""
-    written = project.written_paths.items()
+    written = [(place, path) for place, path in project.written_paths.items() if not project.is_in_media_root(path)]
+    written = [(place, path) for place, path in written if not project.shares(path)]
     paths = {path for place, path in written if not project.is_cluster or place.startswith(("LOG", "CACHES"))}
     return sorted(project.name(path) for path in paths if path.suffix not in DATABASE_EXTENSIONS)
 

@@ -14,6 +14,7 @@ from django.apps import apps
 
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.common.site import local_databases, local_uploads
+from litefs_django.deploy.node_settings import shared_directories
 from litefs_django.deploy.packing.import_paths import is_in_project
 from litefs_django.deploy.packing.project_files import ProjectFiles
 from litefs_django.deploy.project.loading import LoadedSettings
@@ -55,7 +56,29 @@ class Project:
         return [self.path(name) for name in glob.glob(pattern, root_dir=self.directory, recursive=True)]
 
     def keeps(self, path: Path) -> bool:
-        return any(path.is_relative_to(self.path(each)) for each in self.deploy.directories)
+        return any(map(path.is_relative_to, self.kept))
+
+    def shares(self, path: Path) -> bool:
+        return any(map(path.is_relative_to, self.shared.values()))
+
+    def is_local_data(self, place: str) -> bool:
+        """Return True if the setting names a log, a cache or a SQLite database, which machines cannot share."""
+        is_database = any(it == place and path.suffix in DATABASE_EXTENSIONS for _, it, path in self.named_paths())
+        return is_database or place.startswith(("LOG", "CACHES"))
+
+    def is_in_media_root(self, path: Path) -> bool:
+        root = self.path(self.loaded.values.get("MEDIA_ROOT") or "")
+        return path.is_relative_to(root) and not self.directory.is_relative_to(root)
+
+    @cached_property
+    def shared(self) -> dict[str, Path]:
+        """The directories that all machines share, by name."""
+        return {name: self.path(path) for name, path in shared_directories(self.loaded.values).items()}
+
+    @property
+    def kept(self) -> list[Path]:
+        """The directories that outlive a release."""
+        return [*map(self.path, self.deploy.directories), *self.shared.values()]
 
     @property
     def is_cluster(self) -> bool:
@@ -68,7 +91,7 @@ class Project:
             self.root,
             private=[self.deploy.environment_path(self.directory), *self.foreign, *map(Path, databases)],
             uploads=local_uploads(),
-            kept=[self.path(each) for each in self.deploy.directories],
+            kept=self.kept,
             included=self._included(),
         )
 

@@ -154,3 +154,11 @@ def is_default_module(project: Path, module: str) -> bool:
     text = (project / "manage.py").read_text("utf-8", "replace")
     named = re.findall(r"""^[^#\n]*DJANGO_SETTINGS_MODULE["']\]?\s*[,=]\s*["']([\w.]+)["']""", text, re.MULTILINE)
     return set(named) == {module}
+
+
+def with_shared_uploads(text: str) -> str:
+    """Return the text with uploads="directory" in its call of configure_machine()."""
+    text, count = re.subn(r"""\buploads=(["'])(database|directory)\1""", 'uploads="directory"', text)
+    if count:
+        return text
+    return re.sub(r"^(configure_machine\(\s*globals\(\),)", r'\1 uploads="directory",', text, flags=re.MULTILINE)

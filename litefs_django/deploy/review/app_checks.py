@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shlex
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -15,20 +16,16 @@ from django.conf import settings
 from django.contrib.staticfiles import finders
 from django.core.files.storage import FileSystemStorage
 from django.core.management import BaseCommand, CommandError, get_commands, load_command_class
+from django.db.models import FileField
 from django.test import RequestFactory
 from django.urls import NoReverseMatch, reverse
 from django.utils.module_loading import import_string
-from django.views import static
 
-from litefs_django.checks import media_root
-from litefs_django.checks.caches_sessions_uploads import file_fields
+from litefs_django.checks.caches_sessions_uploads import file_fields, media_prefixes, uploads_directory
 from litefs_django.deploy import layout, node_settings
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.common.schedule import in_zone, lacks_zone
 from litefs_django.deploy.review.findings import Finding, listing
-from litefs_django.deploy.review.routes import site_routes
-
-EXAMPLE = "example.png"  # the name of an upload
 
 
 def stores_uploads(module: str = "litefs_django.files.storage") -> bool:
@@ -42,27 +39,32 @@ def field_directories() -> Iterator[Path]:
     """Yield the directory of each field whose files are on the disk."""
     for field in file_fields():
         if isinstance(field.storage, FileSystemStorage):
-            fixed = "" if callable(field.upload_to) else f"{field.upload_to}/".partition("%")[0].rpartition("/")[0]
-            yield Path(field.storage.location, fixed)
+            yield Path(field.storage.location, _fixed_directory(field))
+
+
+def _fixed_directory(field: FileField) -> str:
+    """Return the directory in which all names of a field begin, or ""."""
+    return "" if callable(field.upload_to) else f"{field.upload_to}/".partition("%")[0].rpartition("/")[0].strip("/")
 
 
 def check_uploads(deploy: DeploySettings, file: str) -> Iterator[Finding]:
     """`file` is the name of the deployment's settings file."""
-    if stores_uploads():
-        yield from _check_disk_views()
     if not hasattr(settings, "SITE_URLCONF"):
         return
     if file_fields() and (settings.STATIC_URL or "/") != "/" and settings.MEDIA_URL.startswith(settings.STATIC_URL):
         message = "MEDIA_URL is below STATIC_URL, where the machines serve only static files."
         yield Finding("E121", message, f"Add to {file}:", ['MEDIA_URL = "/media/"'])
     yield from _check_access(deploy, file)
+    if uploads_directory() is not None:
+        yield from _check_unsigned_storages(deploy, file)
+        yield from _check_mixed_storages(file)
     if deploy.public_uploads and apps.is_installed("litefs_django.files"):
         yield from _check_login()
 
 
 def _check_login() -> Iterator[Finding]:
     with suppress(ImportError):  # a middleware may need PACKAGES, which only the machines have
-        if import_string("litefs_django.files.deployed_storage.requires_login")():
+        if import_string("litefs_django.files.signed_storage.requires_login")():
             yield Finding(
                 "W121",
                 'LoginRequiredMiddleware also applies to "PUBLIC_UPLOADS": a URL without a signature needs a login.',
@@ -78,13 +80,13 @@ def _check_access(deploy: DeploySettings, file: str) -> Iterator[Finding]:
     elif deploy.public_uploads is True:
         hint = f'If some are private, list the public directories in "PUBLIC_UPLOADS" in {file}, like ["avatars/"].'
         yield Finding("W109", "Everyone who knows the name of an uploaded file can read it.", hint)
-    is_signed = stores_uploads(node_settings.STORAGE.rpartition(".")[0])
+    is_signed = stores_uploads("litefs_django.files.signed_storage")
     if deploy.public_uploads is not True and not is_signed and (settings.MEDIA_ROOT or file_fields()):
         message = 'Under MEDIA_URL, only superusers can read uploads and thumbnails that are not in "PUBLIC_UPLOADS".'
         if stores_uploads():
             hint = f"To give uploads signed URLs, which visitors can read, and a read-only path, add to {file}:"
             yield Finding("W110", message, hint, [f'STORAGES["default"] = {{"BACKEND": "{node_settings.STORAGE}"}}'])
-        else:
+        elif not any(_unsigned_prefixes()):  # otherwise, a later finding has the line
             yield Finding("W110", message, f'List the public directories there, in {file}, like ["avatars/"].')
 
 
@@ -93,27 +95,48 @@ def _check_documents(are_public: bool, file: str) -> Iterator[Finding]:
     if are_public:
         message = "Everyone can read Wagtail's documents under MEDIA_URL, also the private ones."
         yield Finding("W111", message, f"Add to {file}:", ['LITEFS_DEPLOY["PUBLIC_UPLOADS"] = []', line])
-    elif stores_uploads() and getattr(settings, "WAGTAILDOCS_SERVE_METHOD", None) != "serve_view":
+    elif (stores_uploads() or uploads_directory()) and getattr(
+        settings, "WAGTAILDOCS_SERVE_METHOD", None
+    ) != "serve_view":
         message = "Wagtail may send visitors to MEDIA_URL for documents, where its permissions do not apply."
         yield Finding("E121", message, f"Add to {file}:", [line])
 
 
-def _check_disk_views() -> Iterator[Finding]:
-    """Find Django's view for MEDIA_ROOT in the URLconf. The visit may be skipped, or lack the view's permission."""
-    uses = []
-    with suppress(Exception):  # a broken URLconf has its own error, and that of a CMS may need the database
-        for route in site_routes():
-            root = route.options.get("document_root")
-            if root and media_root.upload_name(root) and route.calls(static.serve):
-                path = route.path_for(EXAMPLE)
-                if path:
-                    uses.append(f"{route.file} serves {path.removesuffix(EXAMPLE)} from MEDIA_ROOT")
-    if uses:
-        yield as_disk_uses(uses)
+def _check_unsigned_storages(deploy: DeploySettings, file: str) -> Iterator[Finding]:
+    """Find the other storages in MEDIA_ROOT whose URLs lead to MEDIA_URL, but have no signature."""
+    if deploy.public_uploads is True:
+        return
+    public = tuple(deploy.public_uploads or ())
+    prefixes = {prefix for prefix, is_served in media_prefixes().items() if is_served} | set(_unsigned_prefixes())
+    if private := sorted(prefix for prefix in prefixes if not prefix.startswith(public)):
+        message = f"Only superusers can read the files in {listing(private)}, because their URLs have no signature."
+        line = f'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = {json.dumps([*public, *private], ensure_ascii=False)}'
+        yield Finding("W110", message, f"If everyone may read them, add to {file}:", [line])
 
 
-def as_disk_uses(uses: Iterable[str]) -> Finding:
-    return Finding("W119", f"{media_root.PROBLEM}: {listing(uses)}.", media_root.FIX)
+def _unsigned_prefixes() -> Iterator[str]:
+    """Yield the fixed beginning of the names of each field that has MEDIA_ROOT, but a storage without signatures."""
+    if apps.is_installed("photologue"):  # it builds the URLs of its resized pictures itself
+        yield f"{getattr(settings, 'PHOTOLOGUE_DIR', 'photologue')}/photos/cache/"
+    for field in file_fields():
+        storage = field.storage
+        if not isinstance(storage, FileSystemStorage) or getattr(storage, "is_signed", False):
+            continue
+        directory = _fixed_directory(field)
+        if directory and storage.location == os.path.abspath(settings.MEDIA_ROOT):
+            yield f"{directory}/"
+
+
+def _check_mixed_storages(file: str) -> Iterator[Finding]:
+    """Find storages that use the database, whose files a deploy would move into the shared MEDIA_ROOT."""
+    if not stores_uploads(node_settings.SHARED_STORAGE.rpartition(".")[0]):
+        return
+    used = {f'STORAGES["{alias}"]': each.get("BACKEND", "") for alias, each in settings.STORAGES.items()}
+    used |= {str(field): field.storage.__class__.__module__ for field in file_fields()}
+    modules = ("litefs_django.files.storage", "litefs_django.files.deployed_storage")
+    if places := [place for place, name in used.items() if str(name).startswith(modules)]:
+        message = f"{listing(places)}: the files are in the database, but the default storage is a shared directory."
+        yield Finding("E127", message, f'Use the default storage there, or write uploads="database" in {file}.')
 
 
 def check_debugging_tools(domain: str) -> Iterator[Finding]:

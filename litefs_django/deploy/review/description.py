@@ -23,7 +23,13 @@ from litefs_django._litefs.config.changed_settings import as_text
 from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.install.extras import pip_command
-from litefs_django.checks.caches_sessions_uploads import cache_warnings, local_storages, session_warnings
+from litefs_django.checks.caches_sessions_uploads import (
+    cache_warnings,
+    further_storages,
+    is_shared,
+    local_storages,
+    session_warnings,
+)
 from litefs_django.checks.configuration import engine_warnings, other_sqlite_files
 from litefs_django.checks.forwarding import channels_warnings
 from litefs_django.checks.other_packages import dbbackup_warnings, scheduler_warnings
@@ -33,7 +39,6 @@ from litefs_django.deploy.common.site import check_texts
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.review import app_checks, mail_checks
 from litefs_django.deploy.review.findings import Finding
-from litefs_django.deploy.review.media_root_calls import find_calls
 
 
 def describe(
@@ -45,7 +50,7 @@ def describe(
     checks = _system_checks(len(litefs.cluster.data_nodes) == 1, has_several_processes)
     own: Any = settings
     deploy = parse_deploy_settings(json.loads(json.dumps({**own.LITEFS_DEPLOY, "ENV_FILE": env_file}, default=str)))
-    storages = {place: Path(storage.location) for place, storage in local_storages().items()}
+    storages = {place: Path(storage.location) for place, storage in (local_storages() | further_storages()).items()}
     inside = {place: os.path.relpath(path, copy) for place, path in storages.items() if _is_in_release(path, copy)}
     foreign = {it: str(path).replace(str(Path.home()), "~", 1) for it, path in storages.items() if it not in inside}
     findings = [
@@ -64,7 +69,6 @@ def describe(
         "foreign_storages": foreign,
         "uncollected_files": app_checks.uncollected_files(copy, static_root or ""),
         "modules": sorted({name.partition(".")[0] for name in (*settings.INSTALLED_APPS, *settings.MIDDLEWARE)}),
-        "disk_calls": find_calls(copy),
         "findings": [asdict(each) for each in findings],
     }
 
@@ -117,6 +121,7 @@ def _site_fields(litefs: LiteFSSettings, copy: Path) -> dict[str, Any]:
         "readers": [node.name for node in litefs.cluster.data_nodes if not node.priority],
         "has_database_cache": any(map(_is_database_cache, settings.CACHES.values())),
         "time_zone": (settings.TIME_ZONE or "") if hasattr(settings, layout.SETTINGS_VERSION) else "",
+        "shared": {name: os.path.relpath(path, copy) for name, path in litefs.shared_directories},
         "stores_uploads": app_checks.stores_uploads(),
         "media_root": media.relative_to(copy).as_posix() if copy in media.parents else "",
     }
@@ -144,11 +149,18 @@ def _check_databases(copy: Path, kept: Iterable[str], file: str) -> Iterator[Fin
     """Find databases that were added after the first deploy."""
     for alias, database in other_sqlite_files().items():
         path = Path(os.path.abspath(database["NAME"]))
-        if _is_in_release(path, copy) and not any(path.is_relative_to(os.path.abspath(each)) for each in kept):
+        if _is_in_release(path, copy) and not _is_local(path, kept):
             place = f"DATABASES[{json.dumps(alias)}]"
             line = f"{place} |= {json.dumps({'ENGINE': conf.ENGINE, 'NAME': path.name})}"
             message = f"{place} is a file of the release. The next release would not have its data."
+            if is_shared(path):
+                message = f"{place} is in a shared directory, where SQLite cannot write."
             yield Finding("E101", message, f"Add to {file}:", [line])
+
+
+def _is_local(path: Path, kept: Iterable[str]) -> bool:
+    """Return True if each machine keeps this file for itself. SQLite cannot write in a shared directory."""
+    return not is_shared(path) and any(path.is_relative_to(os.path.abspath(each)) for each in kept)
 
 
 def _check_records(deploy: DeploySettings, file: str) -> Iterator[Finding]:

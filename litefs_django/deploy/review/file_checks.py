@@ -8,11 +8,15 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import chain, filterfalse
 from pathlib import Path
 
+from django.conf import global_settings
+
+from litefs_django.checks.caches_sessions_uploads import SHARES_MEDIA_ROOT
 from litefs_django.deploy import node_settings
 from litefs_django.deploy.common.site import local_uploads
 from litefs_django.deploy.project.project import DATABASE_EXTENSIONS, Project
 from litefs_django.deploy.review.findings import Finding, listing
 
+_DEFAULT = 'STORAGES["default"]'
 _ONE_MACHINE_EACH = (
     "Each machine has its own files, so a file that one writes is missing on the others, and no backup has it."
 )
@@ -29,6 +33,17 @@ def adding(project: Project, key: str, paths: Iterable[Path]) -> str:
     if key in project.loaded.values["LITEFS_DEPLOY"]:
         return f'LITEFS_DEPLOY["{key}"] += {names}'
     return f'LITEFS_DEPLOY.setdefault("{key}", []).extend({names})'
+
+
+def sharing_call(*, media_root: bool = False) -> list[str]:
+    """Return the lines that do what configure_machine() does for shared directories."""
+    call = f"share_directories(globals(){', media_root=True' if media_root else ''})"
+    return [f"from {node_settings.__name__} import share_directories", call]
+
+
+def _adding_lines(project: Project, key: str, paths: Iterable[Path]) -> list[str]:
+    needs_call = key == "SHARED_DIRECTORIES" and SHARES_MEDIA_ROOT not in project.loaded.values
+    return [adding(project, key, paths), *(sharing_call() if needs_call else ())]
 
 
 def check_left_out(project: Project) -> Iterator[Finding]:
@@ -104,21 +119,27 @@ def check_written(project: Project, storages: Mapping[str, Path]) -> Iterator[Fi
         message = f"{place}: each release would begin with an empty {project.name(path)}."
         lines = [f"{place} = {json.dumps(f'data/{path.name}')}", adding(project, "DIRECTORIES", [project.path("data")])]
         yield Finding("E112", message, f"Move it into a directory that outlives releases, in {project.file}:", lines)
-    if others:
-        message = f"{listing(others)}: files that the site writes there would be missing in the next release."
-        hint = f'If the site only reads there, use "INCLUDE". To keep the files, add to {project.file}:'
-        if project.is_cluster:
-            hint = f"{_ONE_MACHINE_EACH} If all requests need these files, deploy to one machine. {hint}"
-        yield Finding("E112", message, hint, [adding(project, "DIRECTORIES", others.values())])
+    local = {place: path for place, path in others.items() if project.is_local_data(place)}
+    if shared := {place: path for place, path in others.items() if place not in local}:
+        yield _as_lost_files(project, shared, "SHARED_DIRECTORIES", "To share the files and back them up")
+    if local:
+        yield _as_lost_files(project, local, "DIRECTORIES", "To let each machine keep its own")
+
+
+def _as_lost_files(project: Project, paths: Mapping[str, Path], key: str, purpose: str) -> Finding:
+    message = f"{listing(paths)}: files that the site writes there would be missing in the next release."
+    hint = f'If the site only reads there, use "INCLUDE". {purpose}, add to {project.file}:'
+    return Finding("E112", message, hint, _adding_lines(project, key, paths.values()))
 
 
 def check_kept(project: Project) -> Iterator[Finding]:
     if kept := project.deploy.directories:
         limit = _ONE_MACHINE_EACH if project.is_cluster else _NO_BACKUP
         seeds = [it for it in project.files.shipped.values() if it.name[0] != "." and project.keeps(it)]
+        seeds = [path for path in seeds if not project.shares(path)]
         if seeds:
             limit += f" A deploy does not update {listing(map(project.name, seeds))}."
-        hint = "Store what must not be lost in the database or in object storage."
+        hint = 'List a directory whose files must not be lost in "SHARED_DIRECTORIES" instead.'
         hint += " Only the site's own views can serve these files, and not under STATIC_URL."
         if any(place.startswith("HUEY") for place in project.written_paths):
             hint += " For Huey's queue, use litefs_django.huey.DatabaseHuey."
@@ -126,21 +147,15 @@ def check_kept(project: Project) -> Iterator[Finding]:
 
 
 def _as_lost_storage(project: Project, place: str, path: Path) -> Finding:
+    """The fix keeps the storage, and so each of its URLs."""
     message = f"{place} stores uploads in {project.name(path)!r} of the release. The next release would not have them."
-    can_keep = project.root in path.parents and not project.directory.is_relative_to(path)
-    keeping = adding(project, "DIRECTORIES", [path if can_keep else project.path("uploads")])
-    on_disk = "keep them on the disk" if can_keep else "set the storage's location to 'uploads', and keep that"
-    limit = f" {_ONE_MACHINE_EACH}" if project.is_cluster else ""
-    if place != 'STORAGES["default"]':
-        hint = f"Use object storage or {node_settings.STORAGE}, or {on_disk}.{limit}"
-        return Finding("E101", message, f"{hint} For the disk, add to {project.file}:", [keeping])
-    lines = list(_using_the_database(project))
-    if not can_keep:
-        message += " Existing uploads need a copy in a directory of their own,"
-        message += " and `litefs_deploy manage litefs_files import`."
-    elif path != project.path(project.loaded.values.get("MEDIA_ROOT") or ""):  # the deploy imports uploads from there
-        lines.append(f"MEDIA_ROOT = os.path.abspath({json.dumps(project.name(path))})")
-    hint = f'Store them in the database, or {on_disk} with "DIRECTORIES". For the database, add to {project.file}:'
+    can_share = project.root in path.parents and not project.directory.is_relative_to(path)
+    lines = _adding_lines(project, "SHARED_DIRECTORIES", [path if can_share else project.path("uploads")])
+    if can_share:
+        if place == _DEFAULT and path == project.path(project.loaded.values.get("MEDIA_ROOT") or ""):
+            lines = sharing_call(media_root=True)
+        return Finding("E101", message, f"Let the machines share this directory. Add to {project.file}:", lines)
+    hint = f"Move its files to 'uploads', set the storage's location to that directory, and add to {project.file}:"
     return Finding("E101", message, hint, lines)
 
 
@@ -148,24 +163,15 @@ def check_foreign_storages(project: Project, storages: Mapping[str, str]) -> Ite
     """`storages` has the directories outside of the release."""
     for place, name in storages.items():
         message = f"{place} stores uploads in {name}, which litefs_deploy does not create, share or back up."
-        hint = "Use another storage, or a disk that all machines share and that the user litefs-site can write to."
-        if place == 'STORAGES["default"]':
-            hint += f" For the database, add to {project.file}:"
-            yield Finding("E124", message, hint, list(_using_the_database(project)))
+        hint = "Mount a disk there that all machines share and that the user litefs-site can write to. Or "
+        if place == _DEFAULT:
+            lines = ['MEDIA_ROOT = os.path.abspath("media")', *sharing_call(media_root=True)]
+            if "STORAGES" in project.loaded.values:
+                lines.insert(1, f"{_DEFAULT} = {json.dumps(global_settings.STORAGES['default'])}")
+            yield Finding("E124", message, f"{hint}use a shared directory. For that, add to {project.file}:", lines)
         else:
+            hint += 'set its location to a directory of the project, and list that in "SHARED_DIRECTORIES".'
             yield Finding("E124", message, hint)
-
-
-def _using_the_database(project: Project) -> Iterator[str]:
-    """Yield the lines that make the database the default storage."""
-    values = project.loaded.values
-    if "STORAGES" not in values:
-        yield 'STORAGES = {"staticfiles": {"BACKEND": "django.contrib.staticfiles.storage.StaticFilesStorage"}}'
-    yield f'STORAGES["default"] = {{"BACKEND": "{node_settings.STORAGE}"}}'
-    if "litefs_django.files" not in values["INSTALLED_APPS"]:
-        yield 'INSTALLED_APPS = [*INSTALLED_APPS, "litefs_django.files"]'
-    if "SITE_URLCONF" not in values:
-        yield 'SITE_URLCONF, ROOT_URLCONF = ROOT_URLCONF, "litefs_django.files.deployed_urls"'
 
 
 def check_assets(project: Project, uncollected: Collection[str], missing: Mapping[str, str]) -> Iterator[Finding]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import tempfile
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from litefs_django.deploy.common import tracebacks
@@ -27,7 +27,6 @@ class Visited:
     missing: Mapping[str, str] = field(default_factory=dict)
     obstacles: Sequence[str] = ()
     repeats_migration: bool = False  # an empty database may not show that
-    disk_uses: Sequence[str] = ()  # of uploads, which are in the database
 
 
 def visit_release(project: Project, loader: Loader, shipped: LoadedSettings, temporary: Path) -> Visited:
@@ -43,7 +42,7 @@ def visit_release(project: Project, loader: Loader, shipped: LoadedSettings, tem
     if not files or not visited.findings or visited.repeats_migration:
         return visited
     empty = _visit(project, loader, temporary, {})
-    return visited if empty.findings else replace(empty, disk_uses=[*visited.disk_uses, *empty.disk_uses])
+    return visited if empty.findings else empty
 
 
 def _small_databases(shipped: LoadedSettings) -> dict[str, Path]:
@@ -69,4 +68,4 @@ def _visit(project: Project, loader: Loader, temporary: Path, files: Mapping[str
     hint = "Correct the site. If only production's data or PACKAGES are missing here, silence this check."
     texts = (tracebacks.shorten(each).replace(f"{temporary}/site/", "").strip() for each in found["failures"])
     findings = [Finding("E126", f"With {data}, {text}".replace("\n", "\n\t"), hint) for text in texts]
-    return Visited(findings, found["missing"], found["obstacles"], disk_uses=found["disk_uses"])
+    return Visited(findings, found["missing"], found["obstacles"])

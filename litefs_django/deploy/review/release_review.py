@@ -9,15 +9,16 @@ from typing import Any
 
 from litefs_django._litefs.system.json_records import from_json
 from litefs_django._litefs.system.threads import run_in_thread
+from litefs_django.checks.caches_sessions_uploads import SHARES_MEDIA_ROOT
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.site import Site
 from litefs_django.deploy.errors import DeployError, MissingPackage, Refusals
+from litefs_django.deploy.node_settings import MEDIA
 from litefs_django.deploy.packing.import_paths import import_paths
 from litefs_django.deploy.packing.requirements import Requirements
 from litefs_django.deploy.project.loading import LoadedSettings, Loader, as_loading_error, base_module, example_value
 from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.review import file_checks
-from litefs_django.deploy.review.app_checks import as_disk_uses
 from litefs_django.deploy.review.findings import Finding
 from litefs_django.deploy.review.local_visit import Visited, visit_release
 from litefs_django.deploy.review.settings_checks import SettingsChecks
@@ -73,7 +74,6 @@ class ReleaseReview:
                 visited = visit.result()
         if found and not found["errors"]:  # otherwise, the visit has failed for the same reason
             self.findings += visited.findings
-            self._add_disk_uses(visited, found["disk_calls"])
             self.warnings += [f"The visit on this computer is incomplete: {it}" for it in visited.obstacles[:1]]
         for error in found.get("errors", ()):
             refusals.add(f"{error}\n\tThe check ran with {project.file} and {env_file}.")
@@ -82,14 +82,6 @@ class ReleaseReview:
             self._check_requirements(requirements, lacking, refusals)
         silenced = project.loaded.values.get("SILENCED_SYSTEM_CHECKS", ())
         self.findings = [each for each in self.findings if each.id not in silenced]
-
-    def _add_disk_uses(self, visited: Visited, calls: Mapping[str, str]) -> None:
-        seen = {each.partition(" ")[0] for each in visited.disk_uses}
-        uses = [*visited.disk_uses, *(call for place, call in calls.items() if place not in seen)]
-        if any(each.code == "W119" for each in self.findings):  # it names the URLconf with Django's view
-            uses = [each for each in uses if not each.startswith("django/views/static.py:")]
-        if uses:
-            self.findings.append(as_disk_uses(uses))
 
     def _check_files(self, found: Mapping[str, Any], visited: Visited) -> None:
         project = self._project
@@ -114,23 +106,39 @@ class ReleaseReview:
 
     def _check_directories(self) -> None:
         project = self._project
-        for name in project.deploy.directories:
+        listed = [("DIRECTORIES", name) for name in project.deploy.directories]
+        listed += [("SHARED_DIRECTORIES", name) for name in project.deploy.shared_directories]
+        for key, name in listed:
             path = project.path(name)
             has_code = project.directory.is_relative_to(path) or any(
                 it.suffix == ".py" and path in it.parents for it in project.files.shipped.values()
             )
             if project.root not in path.parents or has_code or os.path.isfile(path):
                 raise DeployError(
-                    f'LITEFS_DEPLOY["DIRECTORIES"]: {name!r} is not valid. Name a directory in {project.root} that '
+                    f'LITEFS_DEPLOY["{key}"]: {name!r} is not valid. Name a directory in {project.root} that '
                     "contains no code."
                 )
+            if key == "DIRECTORIES" and project.shares(path):
+                raise DeployError(
+                    f'LITEFS_DEPLOY["DIRECTORIES"]: {name!r} is in a directory that all machines share. Remove the '
+                    "entry: the deploy then shares the files that the machines have there."
+                )
+        if project.shared and SHARES_MEDIA_ROOT not in project.loaded.values:
+            lines = "".join(f"\n\t    {line}" for line in file_checks.sharing_call())
+            raise DeployError(f'LITEFS_DEPLOY["SHARED_DIRECTORIES"] has no effect yet. Add to {project.file}:{lines}')
+        media = project.shared.get(MEDIA)
+        if media is not None and (project.root not in media.parents or project.directory.is_relative_to(media)):
+            raise DeployError(
+                f"MEDIA_ROOT is {media}, but the machines share only a directory in {project.root} that contains no "
+                f'code. Add to {project.file}:\n\t    MEDIA_ROOT = os.path.abspath("media")'
+            )
 
     def _unpack(self) -> Loader:
         project = self._project
         loader = Loader.for_release(project.directory, project.root, self.files, self._import_paths, self._temporary)
         # Also those that the owner has not named yet: the site may not load without them, which would hide findings.
         written = [path for path in project.written_paths.values() if not path.suffix]
-        for path in (*map(project.path, project.deploy.directories), *written):
+        for path in (*project.kept, *written):
             if project.root in path.parents and not os.path.isfile(path):
                 (self._copy / path.relative_to(project.root)).mkdir(parents=True, exist_ok=True)
         return loader.having(self._environment)

@@ -19,6 +19,7 @@ from litefs_django.deploy.rollout.first_data import LocalData
 from litefs_django.deploy.rollout.history import History, is_any_pinned
 from litefs_django.deploy.rollout.installing import names, page_arguments
 from litefs_django.deploy.rollout.migrating import Migrations, rehearse
+from litefs_django.deploy.rollout.moving_uploads import AFTER_FAILURE, UploadMove
 from litefs_django.deploy.rollout.rollback import roll_back_failure
 from litefs_django.deploy.rollout.starting import start_nodes
 from litefs_django.deploy.rollout.switching import Switch, can_forward_page
@@ -33,6 +34,7 @@ class Rollout:
         self._directory = directory
         self._history = History(cluster)
         self._current = self._history.deployed
+        self._move: UploadMove | None = None  # while the deployed release still has its uploads in the database
         self._migrated: list[Machine] = []  # those that had all migrations in the trial, if the primary had them, too
 
     def deploy(
@@ -60,6 +62,9 @@ class Rollout:
         is_up = bool(self._current and cluster.primary)
         if has_database_cache and is_up:  # the trial's page may use the cache
             cluster.wait_for_primary().manage("createcachetable", release=release.id)
+        self._move = self._plan_move(release, has_backup=bool(backup))
+        if self._move and is_up:
+            self._move.begin()
         is_migrated = self._try(release)
         if has_alert_urls:
             self._check_alerts(release)
@@ -73,14 +78,29 @@ class Rollout:
         if has_database_cache and not is_up:
             cluster.wait_for_primary().manage("createcachetable", release=release.id)
         self._rehearse_and_switch(release, running, is_migrated=is_migrated, keeps_serving=keeps_serving)
-        if not self._current:
-            self._check_data(release, "check_stored_domains", "The domain in the database was not checked")
-        if data is not None and data.uploads is not None:
-            self._check_data(release, "check_stored_links", "The links to uploads were not checked")
+        if release.shares_uploads:  # also after an interrupted move or restore
+            UploadMove(cluster, self._console, release).finish()
+        self._check_first_data(release, data)
         dns.hand_over()
         if backup:
             rebuilding.record_key(cluster, self._console, release)
         finish(cluster, self._console, release, dns)
+
+    def _check_first_data(self, release: Release, data: LocalData | None) -> None:
+        if not self._current:
+            self._check_data(release, "check_stored_domains", "The domain in the database was not checked")
+        if data is not None and data.uploads is not None:
+            self._check_data(release, "check_stored_links", "The links to uploads were not checked")
+
+    def _plan_move(self, release: Release, *, has_backup: bool) -> UploadMove | None:
+        """Return None unless the site may still use uploads in its database. On new machines, a backup brings them."""
+        if not release.shares_uploads:
+            return None
+        is_needed = has_backup
+        if self._current:
+            deployed = installing.find_stored(self._cluster, self._current).read_release(self._current)
+            is_needed = not deployed.shares_uploads
+        return UploadMove(self._cluster, self._console, release) if is_needed else None
 
     def _rehearse_and_switch(
         self, release: Release, running: list[Machine], *, is_migrated: bool, keeps_serving: bool
@@ -97,7 +117,10 @@ class Rollout:
             switch.complete(cluster.machines)
         except NotServing as error:
             new = migrations.names if migrations else []
-            raise roll_back_failure(cluster, self._console, self._directory, error, running, new) from error
+            failure = roll_back_failure(cluster, self._console, self._directory, error, running, new)
+            if self._move and self._current:
+                failure = DeployError(f"{failure}\n{AFTER_FAILURE}")
+            raise failure from error
 
     def _check_data_is_settled(self) -> None:
         last = self._history.last
@@ -128,7 +151,11 @@ class Rollout:
 
     def _switch(self, switch: Switch, migrations: Migrations | None) -> None:
         if not self._current:
-            switch.together("Migrating, and starting the servers")
+            switch.together("Migrating, and starting the servers", self._move.catch_up if self._move else lambda: None)
+        elif self._move is not None:
+            self._cluster.wait_until_healthy(self._cluster.running)
+            aliases = migrations.aliases if migrations else []
+            switch.together("Switching to the shared directory, while writes wait", self._move.catch_up, aliases)
         elif migrations is not None and migrations.needs_hold:
             self._cluster.wait_until_healthy(self._cluster.running)
             switch.together("Migrating and switching, while writes wait", aliases=migrations.aliases)

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import os
 import tarfile
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
+from operator import methodcaller
 from pathlib import Path
+
+from django.conf import settings
 
 from litefs_django.deploy.common.site import Site, copy_database, local_databases, local_uploads
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Machine
+from litefs_django.deploy.node_settings import MEDIA
 from litefs_django.deploy.on_machine.site_files.moving import SQLITE_SUFFIXES
 from litefs_django.deploy.packing.release import Release
 
@@ -28,6 +32,8 @@ class LocalData:
         """Return None if there is no database and no directory with content."""
         files = {alias: path for alias, path in _replicated(site).items() if path.is_file() and path.stat().st_size}
         media = local_uploads() if site.stores_uploads else None
+        if MEDIA in site.shared and not site.stores_uploads and settings.MEDIA_ROOT:
+            media = Path(settings.MEDIA_ROOT).absolute()
         directories = LocalDirectories(site)
         if not files and not directories.filled:
             return None
@@ -39,11 +45,12 @@ class LocalData:
 
     def copy_to(self, cluster: Cluster, primary: Machine, release: Release, directory: Path, console: Console) -> None:
         """Fill the databases that are empty, and the directories. `directory` is for temporary files."""
-        if self.directories.filled:
-            archive = self.directories.pack(release, directory)
-            cluster.each(
-                lambda each: each.change_files("import_directories", release.id, data=archive), cluster.data_nodes
-            )
+        shared = [path for name, path in release.shared.items() if name != MEDIA]
+        for names, machines in ((release.directories, cluster.data_nodes), (shared, [primary])):
+            if names and self.directories.filled:
+                archive = self.directories.pack(release, names, directory)
+                send = methodcaller("change_files", "import_directories", release.id, data=archive)
+                cluster.each(send, machines)
         filled = primary.task(release.id, "databases_with_tables") if self.databases else []
         for alias, path in self.databases.items():
             if alias in filled:
@@ -52,7 +59,7 @@ class LocalData:
                 primary.change("import_data", release.id, alias, data=copy_database(path, directory / "database"))
         if self.uploads is not None:
             root = self.uploads.resolve()
-            others = {f"./{prefix.rstrip('/')}" for prefix in release.not_uploads}
+            others = {f"./{prefix.rstrip('/')}" for prefix in release.not_uploads if not release.shares_uploads}
             others |= {f"./{path.relative_to(root)}" for path in self.directories.private if root in path.parents}
             with tarfile.open(directory / "uploads.tar", "w", dereference=True) as tar:
                 tar.add(root, ".", filter=lambda it: None if it.name in others else it)
@@ -60,14 +67,15 @@ class LocalData:
 
 
 class LocalDirectories:
-    """LITEFS_DEPLOY["DIRECTORIES"] on this computer. `filled` are those with something to copy.
+    """The directories that LITEFS_DEPLOY lists, on this computer. `filled` are those with something to copy.
 
     `private` are the environment file and the replicated databases, which are never copied as files.
     """
 
     def __init__(self, site: Site) -> None:
         self._project = site.project
-        self._named = [Path(os.path.normpath(site.project / each)) for each in site.deploy.directories]
+        listed = (*site.deploy.directories, *site.deploy.shared_directories)
+        self._named = [Path(os.path.normpath(site.project / each)) for each in listed]
         databases = [Path(f"{path}{end}") for path in _replicated(site).values() for end in ("", *SQLITE_SUFFIXES)]
         self.private = {path.resolve() for path in (*databases, site.deploy.environment_path(site.project))}
         self.filled = [each for each in self._named if any(map(os.path.isfile, self._walk(each)))]
@@ -90,14 +98,18 @@ class LocalDirectories:
         is_private = path.resolve() in self.private or f"{path.name}.".startswith(".env.")
         return not is_private and path.name not in (".gitignore", ".gitkeep")
 
-    def pack(self, release: Release, directory: Path) -> Path:
-        """Return a tar in `directory`. Its names are relative to the deployed directory, as in the release."""
+    def pack(self, release: Release, names: Sequence[str], directory: Path) -> Path:
+        """Return a tar in `directory`. All names are relative to the deployed directory, as in the release."""
         roots = (self._project, *self._project.parents)
-        root = next(each for each in roots if all(each / name in self._named for name in release.directories))
+        root = next(each for each in roots if all(each / name in self._named for name in names))
+        # A shared directory may be inside one that each machine keeps.
+        others = [root / name for name in release.shared.values() if name not in names]
         archive = directory / "directories.tar"
         try:
             with tarfile.open(archive, "w", dereference=True) as tar:
-                for path in (path for name in release.directories for path in self._walk(root / name)):
+                for path in (path for name in names for path in self._walk(root / name)):
+                    if any(map(path.is_relative_to, others)):
+                        continue
                     source = copy_database(path, directory / "database") if _is_sqlite(path) else path
                     tar.add(source, path.relative_to(root).as_posix(), recursive=False, filter=_writable)
         except OSError as error:

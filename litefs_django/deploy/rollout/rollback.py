@@ -22,6 +22,7 @@ from litefs_django.deploy.rollout.data_change import change_data
 from litefs_django.deploy.rollout.final_check import finish
 from litefs_django.deploy.rollout.history import History
 from litefs_django.deploy.rollout.installing import names
+from litefs_django.deploy.rollout.moving_uploads import check_sharing
 from litefs_django.deploy.rollout.old_secrets import OldSecrets
 from litefs_django.deploy.rollout.rebuilding import record_key
 from litefs_django.deploy.rollout.starting import start_nodes
@@ -74,9 +75,17 @@ def roll_back(cluster: Cluster, console: Console, directory: Path, *, replaces_s
         console.confirm(f"The last rollback, to release {history.good}, is complete. Go further back, to {target}")
     is_begun = last.action == "--rollback" and not last.is_done
     OldSecrets.find(cluster, history.deployed, target).confirm(console, has_consent=replaces_secrets or is_begun)
+    if not is_begun:
+        _check_sharing(cluster, console, history.deployed, target)
     release = _go_back(cluster, console, directory, history, (target, previous), cluster.machines)
     record_key(cluster, console, release)
     finish(cluster, console, release)
+
+
+def _check_sharing(cluster: Cluster, console: Console, deployed: str, target: str) -> None:
+    if any(deployed in machine.facts.stored for machine in cluster.machines):
+        present, earlier = (installing.find_stored(cluster, id).read_release(id) for id in (deployed, target))
+        check_sharing(cluster, console, present, earlier, "Roll back nevertheless")
 
 
 def choose_links(cluster: Cluster, history: History) -> tuple[str, str]:

@@ -1,9 +1,10 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
 
@@ -26,15 +27,21 @@ _WRITE_VERSION = 18  # offset in SQLite's header: 1 with a rollback journal, 2 i
 
 class Command(LiteFSCommand):
     help = "Copies a database to a plain SQLite file, on any node, while the site runs."
-    stealth_options = ("is_checked",)  # False for a temporary copy
+    # `is_checked` is False for a temporary copy. `others` has a path for each further database of the same moment.
+    stealth_options = ("is_checked", "others")
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("name", metavar="NAME", help="The database's alias in DATABASES, or its file name.")
         parser.add_argument("file", type=Path, metavar="FILE", help="The copy. Only its owner may read it.")
         add_noinput_argument(parser, "Replace FILE without asking.")
 
-    def handle(self, *, name: str, file: Path, interactive: bool, is_checked: bool = True, **options: object) -> None:
+    def handle(self, *, name: str, file: Path, interactive: bool, is_checked: bool = True, **options: Any) -> None:
         database = copying.find_database(name)
+        if "others" in options:
+            targets = {copying.find_database(alias): path for alias, path in options["others"].items()}
+            with command_errors("Nothing was exported."), self.progress() as progress:
+                _export_together({**targets, database: file}, progress)
+            return
         with command_errors(f"{file} was not written."):
             target = _resolve_target(database, file)
         is_there = exists(target)
@@ -102,6 +109,22 @@ def _export(database: DatabaseWrapper, target: Path, progress: InterruptibleProg
         role = "a replica that has never heard from a primary"
     node = database_file.settings.cluster.this_name
     return f"{name} at {position}, from {node!r}, {role}; {size}, {checked}."
+
+
+def _export_together(targets: Mapping[DatabaseWrapper, Path], progress: InterruptibleProgress) -> None:
+    """Write checked copies of one moment. The shared directories must be last: a view locks them in atomic()."""
+    with ExitStack() as stack:
+        readers = [stack.enter_context(copying.open_reader(database)) for database in targets]
+        with ExitStack() as locks:
+            for database in targets:
+                locks.enter_context(_block_commits(database))
+            snapshots = list(map(begin_snapshot, readers))
+        for (database, target), snapshot in zip(targets.items(), snapshots, strict=True):
+            with AtomicFile(target) as part:
+                copying.copy(snapshot.connection, part.path, progress, "Copying")
+                with copying.open_like_site(database, part.path) as (cursor, schema):
+                    copying.check_integrity(cursor, f"The database {database.alias!r}", schema)
+                part.put(target)
 
 
 @contextmanager

@@ -229,7 +229,7 @@ def _keep(database: DatabaseWrapper, old: Snapshot, directory: Path, progress: I
 
 def _expected_rows(content: _Content, imported: Path) -> dict[str, int]:
     """Return the number of rows per table: those of FILE, and the markers that its copy has received."""
-    with_markers = {upload_names.FILES_TABLE, upload_names.WAITING_TABLE}
+    with_markers = {upload_names.FILES_TABLE, upload_names.WAITING_TABLE, upload_names.SHARED_TABLE}
     rows = {table: count for table, count in content.rows.items() if table not in with_markers}
     with closing(copying.open_plain_file(imported, "mode=ro")) as file:
         for table in with_markers.intersection(copying.table_names(file.cursor(), "main")):

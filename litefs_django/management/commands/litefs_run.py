@@ -121,6 +121,7 @@ class Command(LiteFSCommand):
                     migrate=migration,
                     reload=_manage(options, "litefs_reload"),
                     alert=alert,
+                    directory_settings=conf.settings_for_directories(),
                     is_bootstrap=bootstrap,
                     report=self._report,
                 )

@@ -48,9 +48,11 @@ def test_slow_download_does_not_block_replication(site: Cluster, view: str) -> N
 READ = """
 import sys, django
 django.setup()
-from litefs_django.files import direct_read
+from django.db import connection
+from litefs_django.db import direct_read
 from litefs_django.files.models import Chunk
-found = direct_read.read(Chunk.objects.filter(file__name=sys.argv[1]))
+rows = Chunk.objects.filter(file__name=sys.argv[1]).values_list("pk", "start")
+found = direct_read.read(connection, Chunk._meta.db_table, "content", lambda: list(rows))
 print(found and found[0][1].decode())
 """
 

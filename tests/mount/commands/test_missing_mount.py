@@ -45,7 +45,7 @@ def test_a_tenant_is_not_unknown(node: Node) -> None:
 
 
 def test_a_download_does_not_omit_a_tenant(node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def stop_after_the_aliases(directory: Path) -> list[str]:
+    def stop_after_the_aliases(directory: Path, together_with: str) -> list[str]:
         node.stop()
         return []
 

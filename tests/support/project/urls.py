@@ -82,5 +82,6 @@ urlpatterns = [
     path("failing/", views.failing),
     # Unlike include(), this imports REST framework only when it is used: the tests start hundreds of servers.
     URLResolver(RoutePattern("rest/"), "tests.support.project.rest_views"),
+    URLResolver(RoutePattern("disk/"), "tests.support.project.disk_views"),
     path("admin/", admin.site.urls),
 ]

@@ -24,14 +24,13 @@ from django.core.signals import got_request_exception, request_finished
 from django.db import models, transaction
 from django.db.models.fields.files import FieldFile, FileDescriptor, ImageFieldFile
 from django.http import HttpRequest, HttpResponse
-from django.http.response import ResponseHeaders
 from django.test import RequestFactory, override_settings, utils
 from django.urls import ResolverMatch, URLResolver
 from django.urls.resolvers import RegexPattern
 from django.utils._os import safe_join
 from django.utils.log import log_response
 
-from tests.unit.contracts import covers, spy
+from tests.unit.contracts import covers
 
 
 def view(request: HttpRequest) -> HttpResponse:
@@ -92,13 +91,10 @@ def test_a_marked_response_is_not_logged(is_marked: bool) -> None:
     assert logger.error.called != is_marked
 
 
-@covers("ResponseHeaders.__setitem__")
-def test_each_header_passes_one_method() -> None:
-    with spy(ResponseHeaders, "__setitem__") as set_header:
-        response = HttpResponse(headers={"A": "1"})
-        response["B"] = "2"
-        response.setdefault("C", "3")
-    assert {call.args[1] for call in set_header.call_args_list} >= {"A", "B", "C"}
+@covers("FileSystemStorage._allow_overwrite")
+@pytest.mark.parametrize("allowed", [False, True])
+def test_a_storage_records_whether_it_overwrites(allowed: bool) -> None:
+    assert vars(FileSystemStorage(allow_overwrite=allowed))["_allow_overwrite"] is allowed
 
 
 @covers("session.save")

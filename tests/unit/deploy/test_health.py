@@ -56,14 +56,6 @@ def cluster(address: str = "127.0.0.1", *, balancer: bool = False, tls: str = ""
     return found
 
 
-def test_recorded_uses_of_media_root(monkeypatch: pytest.MonkeyPatch) -> None:
-    site = cluster()
-    monkeypatch.setattr(site.machines[0], "call", Mock(return_value=b"a.py:1 lists 'MEDIA_ROOT'\n\x1b[2J\n"))
-    problems, (warning,) = health.visit_site(site, RELEASE)
-    assert not problems
-    assert "on the disk: a.py:1 lists 'MEDIA_ROOT'. Use " in warning
-
-
 def test_authorities_of_the_machine() -> None:
     assert health.visit_site(cluster(), RELEASE) == ([], [])
 

@@ -96,10 +96,9 @@ class OwnStorage(FileSystemStorage):
 
 def test_a_default_storage_that_stays_on_the_disk(tmp_path: Path) -> None:
     storages = {"default": {"BACKEND": f"{__name__}.OwnStorage"}}
-    with override_settings(STORAGES=storages, MEDIA_ROOT=tmp_path):
+    with override_settings(STORAGES=storages, MEDIA_ROOT=tmp_path / "media"):
         found = next(each for each in findings.of_node(tmp_path) if each.id == "litefs_django.W006")
-    assert "DEBUG is off" in found.message
-    assert "Django's own default storage" in found.hint
+    assert found.lines == ['LITEFS_DEPLOY.setdefault("SHARED_DIRECTORIES", []).extend(["media"])']
 
 
 def test_an_application_that_imports_models_first(tmp_path: Path) -> None:

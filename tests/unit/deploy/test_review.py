@@ -22,8 +22,8 @@ MODELS = """
 MEDIA = 'MEDIA_ROOT, MEDIA_URL = BASE_DIR / "media", "/media/"'
 ON_DISK = """
     STORAGES["default"] = {"BACKEND": "django.core.files.storage.FileSystemStorage"}
-    LITEFS_DEPLOY["DIRECTORIES"] += ["media"]
 """
+SHARED = 'print(*settings.ONLINE_LITEFS["SHARED_DIRECTORIES"])'
 GET_UPLOADS = """
     import io
     from django.core.files.storage import default_storage
@@ -103,7 +103,7 @@ def test_one_refusal_whose_lines_are_enough(checkout: Checkout) -> None:
     result = checkout.deploy(*FIRST, "--dry-run", REGION="west")
     assert result.refusal == ""
     assert result.warnings == {"W004", "W103", "W107", "W108", "W110", "W112", "W114", "W120"}
-    assert "keeps data, media, scans, var/exports." in result.stdout
+    assert "keeps data, var/exports" in result.stdout, re.findall("W103.*", result.stdout)
     assert "notes.txt" not in result.file("files of the project")
     checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = ["public/"]'})
     printed = checkout.printed_on_machine(GET_UPLOADS, API_KEY="a", API_PORT="1", EMAIL_PASSWORD="a")
@@ -240,7 +240,19 @@ def test_uploads_that_are_added_later(checkout: Checkout) -> None:
     checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = ["public/"]'})
     result = checkout.deploy()
     assert result.has_begun, result.refusal
-    assert checkout.printed_on_machine(GET_UPLOADS) == "DeployedStorage text 403 403 404 404"
+    assert checkout.printed_on_machine(GET_UPLOADS) == "SharedStorage text 403 403 404 404"
+    assert checkout.printed_on_machine(SHARED) == "MEDIA_ROOT"
+
+
+@pytest.mark.slow
+def test_shared_directories_in_an_old_settings_file(checkout: Checkout) -> None:
+    checkout.use_old_settings_file()
+    checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["SHARED_DIRECTORIES"] = ["data"]'})
+    result = checkout.deploy(*FIRST)
+    assert "has no effect yet" in result.refusal
+    checkout.follow(result)
+    assert checkout.deploy(*FIRST).has_begun
+    assert checkout.printed_on_machine(SHARED) == "data"
 
 
 @pytest.mark.slow
@@ -258,7 +270,7 @@ def test_a_lazy_storage_outside_of_the_project(checkout: Checkout) -> None:
     result = checkout.deploy(*FIRST)
     assert result.errors == {"E124"}, result.refusal
     checkout.follow(result)
-    assert checkout.printed_on_machine(GET_UPLOADS).startswith("DeployedStorage ")
+    assert checkout.printed_on_machine(GET_UPLOADS).startswith("SharedStorage ")
 
 
 @pytest.mark.slow

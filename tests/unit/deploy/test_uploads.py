@@ -68,7 +68,7 @@ def test_only_a_url_that_the_site_has_shown(checkout: Checkout) -> None:
     checkout.add(ARCHIVE)
     result = checkout.deploy(*FIRST)
     assert result.has_begun, result.refusal
-    assert result.warnings.isdisjoint({"W110", "W119"})
+    assert "W110" not in result.warnings
     assert checkout.printed_on_machine(VISIT) == "200 200 302 302 418"
 
 

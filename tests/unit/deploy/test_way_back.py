@@ -116,7 +116,8 @@ def test_a_partly_unapplied_migration(shop: MigratingSite) -> None:
     assert unapply(shop).startswith("Unapplying shop.0002 failed: OperationalError: no such column: typo")
     assert "perhaps some or all of operation 2" in (error := unapply(shop))
     assert "Finish the rollback" in shop.migrate()
-    fakes = "tasks.run_checks = lambda **_: []; tasks.conf.read = dict; tasks.is_litefs_mounted = lambda _: True"
+    fakes = "tasks.run_checks = lambda **_: []; tasks.is_litefs_mounted = lambda _: True"
+    fakes += "\nfrom unittest.mock import Mock; tasks.conf.read = tasks.mount_shared = Mock()"
     trial = shop.run(f"{fakes}\ntasks.trial('', '', '')")
     assert "DeployError: Migration shop.0002 is partly unapplied" in trial.stderr
     assert not shop.manage("litefs_migrate", "--record", re.findall(r"--record (\S+) COUNT", error)[0], "1")

@@ -31,7 +31,7 @@ from tests.unit.deploy.disk import Disk, read, write
 
 __all__ = ["django_db_setup"]
 
-RELEASE: Any = SimpleNamespace(id="new", uploads="media", directories=["src/data"])
+RELEASE: Any = SimpleNamespace(id="new", uploads="media", directories=["src/data"], shared={})
 DEPLOY = DeploySettings(domains=[], machines={}, directories=["data/"], env_file="data/secrets")
 
 
@@ -109,7 +109,9 @@ def test_other_files_are_not_copied_as_uploads(tmp_path: Path, monkeypatch: pyte
         project=tmp_path, deploy=replace(DEPLOY, directories=[]), node_settings=['DATABASES["default"]["NAME"]']
     )
     data = first_data.LocalData({}, tmp_path / "data", first_data.LocalDirectories(site))
-    data.copy_to(Mock(), primary := Mock(), Mock(not_uploads=["scans/"]), tmp_path, Mock())
+    data.copy_to(
+        Mock(), primary := Mock(), Mock(not_uploads=["scans/"], shared={}, shares_uploads=False), tmp_path, Mock()
+    )
     with tarfile.open(primary.change.call_args.kwargs["data"]) as archive:
         assert archive.getnames() == [".", "./a", "./scans.txt"]
 
@@ -126,7 +128,11 @@ def test_copy_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     local = tmp_path / "checkout/src/data"
     monkeypatch.setattr(first_data, "local_databases", lambda: {"default": local / "site.db"})
     site: Any = SimpleNamespace(
-        project=local.parent, deploy=DEPLOY, stores_uploads=False, node_settings={'DATABASES["default"]["NAME"]': ""}
+        project=local.parent,
+        deploy=DEPLOY,
+        stores_uploads=False,
+        shared={},
+        node_settings={'DATABASES["default"]["NAME"]': ""},
     )
     write(local, {"site.db": "", "secrets": "A=1", ".env.staging": "A=2", ".gitkeep": ""})
     assert first_data.LocalData.find(site) is None

@@ -17,7 +17,8 @@ from django.core.files.uploadedfile import SimpleUploadedFile
 from django.db import transaction
 from django.test import AsyncClient, RequestFactory, modify_settings, override_settings
 
-from litefs_django.files import read_only_copies, thumbnails, used_names
+from litefs_django.db.handed_out.upload_names import marker
+from litefs_django.files import read_only_copies, thumbnails
 from litefs_django.files.deployed_storage import DeployedStorage
 from litefs_django.files.deployed_views import uploaded_file
 from litefs_django.files.models import MediaFile
@@ -62,7 +63,7 @@ def test_a_visitor_never_chooses_a_deleted_name() -> None:
 def test_a_name_that_is_used_and_deleted_during_an_upload() -> None:
     class Slow(ContentFile):  # type: ignore[type-arg]
         def chunks(self, chunk_size: int | None = None) -> Iterator[bytes]:
-            used_names.mark("a/slow.pdf")
+            MediaFile.objects.create(name=marker("a/slow.pdf"))
             yield b"text"
 
     assert storage.save("a/slow.pdf", Slow(b"")) != "a/slow.pdf"

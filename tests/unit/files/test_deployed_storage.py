@@ -20,8 +20,9 @@ from django.core.management import call_command
 from django.test import override_settings
 
 from litefs_django.files import read_only_copies
-from litefs_django.files.deployed_storage import DeployedStorage, is_signed
+from litefs_django.files.deployed_storage import DeployedStorage
 from litefs_django.files.models import MediaFile
+from litefs_django.files.signed_storage import is_signed
 
 pytestmark = pytest.mark.django_db
 storage = DeployedStorage()
@@ -82,7 +83,7 @@ def test_a_form_cannot_name_an_upload() -> None:
 
 def test_an_app_that_saves_a_file_at_its_import(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(apps, "ready", False)
-    with pytest.raises(ImproperlyConfigured, match=r"'a/TAG' while Django starts.* keep the uploads on the disk"):
+    with pytest.raises(ImproperlyConfigured, match=r"'a/TAG' while Django starts.* move-uploads"):
         storage.save("a/TAG", ContentFile(b""))
 
 

@@ -1,6 +1,6 @@
 """The same calls on Django's FileSystemStorage and on the deployed storage.
 
-Each exception in this file is in the list "Differences from a disk" of docs/howto/uploads.md.
+The manual has each exception: in "DatabaseStorage" of docs/howto/files.md, or in "Uploads" of docs/reference/deploy.md.
 """
 
 from __future__ import annotations

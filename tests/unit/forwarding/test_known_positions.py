@@ -20,7 +20,7 @@ from litefs_django.forwarding.flow_runner import run_steps
 def is_behind(txid: int) -> bool:
     value = signing.dumps({"default": txid}, salt=read_your_writes._SALT)
     request = RequestFactory().get("/", headers={read_your_writes.HEADER: value})
-    settings = Mock(wraps=conf.get_settings(), databases=[Mock(alias="default")])
+    settings = Mock(wraps=conf.get_settings(), all_databases=[Mock(alias="default")])
     return run_steps(read_your_writes.PositionCookie(request, settings)._is_behind(), Mock())
 
 

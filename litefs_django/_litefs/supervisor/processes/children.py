@@ -203,16 +203,16 @@ class RestartedProcess:
             children.start, name, command, parent_death_signal=death_signal, descriptors=descriptors
         )
         self._backoff = Backoff()
-        self._child: ChildProcess | None = None
+        self.child: ChildProcess | None = None
 
     def ensure_running(self) -> None:
-        if self._child is not None and not self._child.is_running:
-            child = self._child
-            self._child = None
+        if self.child is not None and not self.child.is_running:
+            child = self.child
+            self.child = None
             self._handle_exit(child)
-        if self._child is None and self._backoff.may_start:
+        if self.child is None and self._backoff.may_start:
             try:
-                self._child = self._start_child()
+                self.child = self._start_child()
             except OSError as error:
                 logger.error("cannot start the %s process: %s", self._name, error)
                 self._backoff.record_exit(time.monotonic())
@@ -223,6 +223,6 @@ class RestartedProcess:
 
     def stop_within(self, grace: float, status: str) -> Iterator[str]:
         """Yield `status` until the process is gone."""
-        while self._child is not None and not self._child.is_gone:
-            self._child.stop(grace)
+        while self.child is not None and not self.child.is_gone:
+            self.child.stop(grace)
             yield status

@@ -61,13 +61,13 @@ class LeaseProcess(RestartedProcess):
     def ensure_running(self) -> None:
         """Start or restart the process if necessary. Raise SupervisorError if it refuses to start."""
         beat = self._node_file.lease_heartbeat
-        if self._child is None or not self._child.is_running:
+        if self.child is None or not self.child.is_running:
             self._stall_detector = StallDetector(_HANG_TIMEOUT)
             super().ensure_running()
         elif self._stall_detector.is_stalled(beat, time.monotonic(), is_due=beat > 0):
-            if not self._child.is_stopping:
+            if not self.child.is_stopping:
                 logger.error("lease process not responding for %g s, restarting it", _HANG_TIMEOUT)
-            self._child.stop(_GRACE)
+            self.child.stop(_GRACE)
 
     def _handle_exit(self, child: ChildProcess) -> None:
         super()._handle_exit(child)
@@ -77,8 +77,8 @@ class LeaseProcess(RestartedProcess):
 
     def kill(self) -> None:
         """Send SIGKILL. `ensure_running` starts the next process."""
-        if self._child is not None:
-            self._child.send_signal(signal.SIGKILL)
+        if self.child is not None:
+            self.child.send_signal(signal.SIGKILL)
 
     def listen_again(self) -> None:
         """Replace a socket that was removed, and restart the process. Raise OSError."""

@@ -82,7 +82,8 @@ def _suggest_directories(release: InstalledRelease, names: Iterable[str]) -> set
 def main(site: str, state: str, command: str, argument: str = "") -> None:
     places = Places(Path(site), Path(state))
     commands: dict[str, Callable[[], object]] = {
-        "link": lambda: link(places, places.release(argument)),
+        "link": lambda: link(places, places.release(argument), places.release(argument).directories),
+        "link_shared": lambda: link(places, places.release(argument), places.release(argument).shared),
         "list": lambda: {name: digest(path) for name, path in places.release(argument).files()},
         "rescue": lambda: rescue(places, places.release(argument)),
         "survey": lambda: survey(places, Path(argument)),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import tempfile
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -20,9 +21,9 @@ from litefs_django.deploy.on_machine.site_files.moving import (
 from litefs_django.deploy.on_machine.site_files.places import ASIDE, InstalledRelease, Places, files_in, store
 
 
-def link(places: Places, release: InstalledRelease) -> None:
-    """Make this release's directories links in all releases. The first file with a name gets it."""
-    for directory in release.directories:
+def link(places: Places, release: InstalledRelease, directories: Iterable[str]) -> None:
+    """Make these directories of a release links in all releases. The first file with a name gets it."""
+    for directory in directories:
         _create(places.kept / directory, places.current.site / directory)
         for installed in (places.current, *places.other_releases()):
             if installed.may_have_run:

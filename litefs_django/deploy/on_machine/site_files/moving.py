@@ -84,7 +84,28 @@ def place(source: Path, target: Path) -> bool:
     except OSError:
         if os.path.lexists(target):
             return not differ(source, target)
+        if _is_shared(target.parent):
+            return _copy_to_shared(source, target)
         _copy(source, target)
+    return True
+
+
+def _is_shared(directory: Path) -> bool:
+    device = directory.stat().st_dev
+    with open("/proc/self/mountinfo", "rb") as mounts:
+        devices = [line.split()[2].decode() for line in mounts if b" - fuse litefs_directory " in line]
+    return f"{os.major(device)}:{os.minor(device)}" in devices
+
+
+def _copy_to_shared(source: Path, target: Path) -> bool:
+    """A shared directory has no links, and shows a file to other machines only when it is complete."""
+    if source.is_symlink():
+        return False
+    try:
+        with source.open("rb") as original, target.open("xb") as copy:
+            shutil.copyfileobj(original, copy)
+    except FileExistsError:  # another machine was quicker
+        return not differ(source, target)
     return True
 
 

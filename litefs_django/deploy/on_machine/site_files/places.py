@@ -88,12 +88,16 @@ class InstalledRelease:
 
     @cached_property
     def _manifest(self) -> dict[str, Any]:
-        """The content of release.json. That of 5aab46b lacks the three keys below."""
+        """The content of release.json. That of 5aab46b lacks the keys below."""
         return dict(json.loads((self.path / "release.json").read_bytes()))
 
     @cached_property
     def directories(self) -> list[str]:
         return list(self._manifest.get("directories", ()))
+
+    @cached_property
+    def shared(self) -> list[str]:
+        return list(self._manifest.get("shared", {}).values())
 
     @cached_property
     def uploads(self) -> str:

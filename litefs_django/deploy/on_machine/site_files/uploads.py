@@ -48,6 +48,7 @@ def find_uploads(places: Places) -> Iterator[tuple[str, str, Path]]:
     prefix = f"site/{root}/"
     # A directory below MEDIA_ROOT that the owner has named belongs to another storage, which may be private.
     named = [places.kept / each for each in places.current.directories if each != root]
+    named += [places.kept / each for each in places.current.shared]
     in_releases = (release.written(prefix) for release in places.other_releases())
     for name, path in chain(*in_releases, places.kept_files(root, named), places.rescued_files(prefix)):
         storage_name = name.removeprefix(prefix)

@@ -1,11 +1,15 @@
 from __future__ import annotations
 
+import glob
 import hashlib
+import os
+import posixpath
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 from django.apps import apps
 from django.conf import settings
@@ -16,12 +20,15 @@ from django.db import DataError, connections, router
 from django.db.models import FileField, Model
 from django.utils.timezone import now
 
+from litefs_django import conf
+from litefs_django.checks.caches_sessions_uploads import is_shared, media_prefixes, uploads_directory
 from litefs_django.db.evidence import confirmed_reads
 from litefs_django.db.handed_out.upload_names import DELETED
 from litefs_django.files import thumbnails
 from litefs_django.files.directory_walk import walk
 from litefs_django.files.models import MediaFile
 from litefs_django.files.storage import DatabaseStorage
+from litefs_django.management.base import command_errors
 from litefs_django.management.progress import InterruptibleProgress
 
 # A form may save its file long before the row that refers to it.
@@ -29,16 +36,23 @@ _MIN_AGE = timedelta(days=1)
 
 
 class Command(BaseCommand):
-    help = "Copies files into the database or out of it, and finds files that are no longer used."
+    help = "Copies files into the storage of uploads or out of it, and finds files that are no longer used."
 
     def add_arguments(self, parser: CommandParser) -> None:
         actions = parser.add_subparsers(dest="action", required=True, metavar="ACTION")
-        importing = actions.add_parser("import", help="Copy the files of a directory into the database.")
+        importing = actions.add_parser("import", help="Copy the files of a directory into the storage.")
         importing.add_argument(
             "directory", nargs="?", default=settings.MEDIA_ROOT, help="Default: MEDIA_ROOT.", metavar="DIRECTORY"
         )
         exporting = actions.add_parser("export", help="Copy all files into a directory.")
         exporting.add_argument("directory", metavar="DIRECTORY")
+        exporting.add_argument(
+            "--from",
+            dest="file",
+            type=Path,
+            metavar="FILE",
+            help="Extract all shared directories from this copy of litefs_directories.sqlite3 instead.",
+        )
         unused = actions.add_parser(
             "unused", help="List files that no FileField and no known thumbnail package refers to."
         )
@@ -52,7 +66,12 @@ class Command(BaseCommand):
         )
 
     def handle(self, *, action: str, verbosity: int, **options: Any) -> None:
-        if action == "unused":
+        shared = _shared_storage()
+        if options.get("file"):
+            self._unpack(options["file"], Path(options["directory"]), verbosity)
+        elif action == "unused" and shared is not None:
+            self._find_unused_on_disk(shared, options["delete"], options["keep"], verbosity)
+        elif action == "unused":
             with confirmed_reads([router.db_for_write(MediaFile)] if options["delete"] else []):
                 self._find_unused(options["delete"], options["keep"], verbosity)
         elif action == "import":
@@ -61,7 +80,12 @@ class Command(BaseCommand):
                 raise CommandError("MEDIA_ROOT is not set. Name the directory that contains the files.")
             if not Path(directory).is_dir():
                 raise CommandError(f"{str(directory)!r} is not a directory. Name the one that contains the files.")
-            self._copy(FileSystemStorage(directory), DatabaseStorage(), dict(walk(Path(directory))), verbosity)
+            self._copy(
+                FileSystemStorage(directory), shared or DatabaseStorage(), dict(walk(Path(directory))), verbosity
+            )
+        elif shared is not None:
+            target = FileSystemStorage(options["directory"], allow_overwrite=True)
+            self._copy(shared, target, dict(walk(Path(shared.location))), verbosity)
         else:
             files = MediaFile.objects.exclude(name=None).exclude(name__startswith=DELETED)
             stored = files.order_by("name").values_list("name", flat=True)
@@ -100,19 +124,45 @@ class Command(BaseCommand):
                 f"{len(failed)} of {len(names)} files were not copied. Fix the errors above, and try again."
             )
 
+    def _unpack(self, file: Path, directory: Path, verbosity: int) -> None:
+        from litefs_django.directories import copying, database  # needs Linux
+        from litefs_django.directories.store import Store
+
+        if not file.is_file():
+            raise CommandError(f"{file} is not a file. Create it with litefs_export or litefs_restore.")
+        if os.path.lexists(directory):
+            raise CommandError(f"{directory} already exists. Name a new directory.")
+        with command_errors(f"{directory} may be incomplete."), database.plain_file(file.absolute()):
+            names = copying.directory_names()
+            if not names:
+                raise CommandError(f"{file} has no shared directory. Name a copy of {database.NAME}.")
+            for name in names:
+                target = directory / quote(name, safe="")
+                count = copying.write_out(Store(name), target)
+                if verbosity > 0:
+                    self.stdout.write(f"Wrote {count} files into {target}.")
+
+    def _find_unused_on_disk(
+        self, shared: FileSystemStorage, delete: bool, keep: Sequence[str], verbosity: int
+    ) -> None:
+        with confirmed_reads(conf.databases() if delete else []):
+            used = {posixpath.normpath(name) for name in _used_names() if name}
+        keep = [*keep, *thumbnails.patterns(), *(f"{glob.escape(prefix)}*" for prefix in media_prefixes())]
+        deleted = 0
+        for name, _ in walk(Path(shared.location)):
+            if name in used or any(fnmatchcase(name, pattern) for pattern in keep):
+                continue
+            # The time of the last change, because a copy keeps the time of its original.
+            if shared.get_created_time(name) < now() - _MIN_AGE:
+                if delete:
+                    shared.delete(name)
+                    deleted += 1
+                if verbosity > 0:
+                    self.stdout.write(name)
+        self._report_deleted(deleted, verbosity)
+
     def _find_unused(self, delete: bool, keep: Sequence[str], verbosity: int) -> None:
-        columns = [
-            (model, field.name)
-            for model in apps.get_models(include_auto_created=True)
-            for field in model._meta.concrete_fields
-            if isinstance(field, FileField)
-        ]
-        used = {
-            name
-            for model, column in [*columns, *thumbnails.name_columns()]
-            for alias in _databases_with(model)
-            for name in model._base_manager.using(alias).values_list(column, flat=True).iterator()
-        }
+        used = _used_names()
         keep = [*keep, f"{DELETED}*", *thumbnails.patterns()]
         deleted = 0
         for file in MediaFile.objects.filter(created__lt=now() - _MIN_AGE).order_by("pk"):
@@ -127,8 +177,35 @@ class Command(BaseCommand):
                 deleted += 1
             if verbosity > 0:
                 self.stdout.write(name or str(file))
+        self._report_deleted(deleted, verbosity)
+
+    def _report_deleted(self, deleted: int, verbosity: int) -> None:
         if deleted and verbosity > 0:
             self.stderr.write(f"Deleted these {deleted} files.", style_func=str)  # stdout has only names
+
+
+def _shared_storage() -> FileSystemStorage | None:
+    """Return a storage for MEDIA_ROOT if the uploads are there, and not in the database."""
+    if isinstance(default_storage, FileSystemStorage) and (
+        uploads_directory() or is_shared(settings.MEDIA_ROOT or "/")
+    ):
+        return FileSystemStorage(settings.MEDIA_ROOT)
+    return None
+
+
+def _used_names() -> set[str]:
+    columns = [
+        (model, field.name)
+        for model in apps.get_models(include_auto_created=True)
+        for field in model._meta.concrete_fields
+        if isinstance(field, FileField)
+    ]
+    return {
+        name
+        for model, column in [*columns, *thumbnails.name_columns()]
+        for alias in _databases_with(model)
+        for name in model._base_manager.using(alias).values_list(column, flat=True).iterator()
+    }
 
 
 def _copy_file(source: Storage, target: Storage, name: str) -> bool:
@@ -138,7 +215,7 @@ def _copy_file(source: Storage, target: Storage, name: str) -> bool:
     with source.open(name) as file:
         # Not save(), which replaces backslashes: the rows refer to this name.
         saved = target._save(name, file)  # type: ignore[attr-defined]
-    if isinstance(target, DatabaseStorage) and saved != name:
+    if saved not in (name, name.replace("\\", "/")):  # FileSystemStorage reports the name with slashes
         target.delete(saved)
         raise FileExistsError("a different file has this name. Rename this one, or call default_storage.delete().")
     return True

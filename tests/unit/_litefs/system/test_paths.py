@@ -22,4 +22,10 @@ def test_the_package_does_not_ask_pathlib() -> None:
     package = Path(litefs_django.__file__).parent
     users = {file.name for file in package.rglob("*.py") if re.search(r"(?<!Path)\.exists\(\)", file.read_text())}
     # These call QuerySet.exists().
-    assert users == {"deployed_storage.py", "deployed_views.py", "used_names.py", "storage.py", "resumable_migrate.py"}
+    assert users == {
+        "deployed_storage.py",
+        "deployed_views.py",
+        "moved_uploads.py",
+        "storage.py",
+        "resumable_migrate.py",
+    }

@@ -17,7 +17,8 @@ from litefs_django._litefs.peers.control import ControlServer, ask
 from litefs_django._litefs.system import threads
 from litefs_django._litefs.system.async_tasks import BackgroundTasks, on_task_error
 from litefs_django._litefs.system.threads import Loop, failing_loops
-from tests.support.machine import ROOT, wait_until
+from tests.support.machine import ROOT, libfuse_problem, wait_until
+from tests.support.requirements import require
 
 # The modules that start a thread or a task without `Loop`, `run_in_thread` or `BackgroundTasks`, and the test for it.
 STARTERS = {
@@ -33,6 +34,7 @@ STARTERS = {
     "db/backends/sqlite3/reading/read_lock.py": "test_the_thread_dies",
     "db/backends/sqlite3/writing/group_queue.py": "test_the_thread_fails",
     "deploy/on_machine/waiting_room.py": "test_an_error_ends_only_its_visit",
+    "directories/process.py": "test_a_thread_of_the_directories_ends_its_process",
     "forwarding/aiohttp_client.py": "",  # only waits until the event loop ends
     "forwarding/slow_responses.py": "test_slow_view",  # for one health check
     "monitoring/signal_sender.py": "test_the_thread_survives_an_error",
@@ -113,6 +115,14 @@ process.Job._step = lambda self: 1 / 0 if self._name == "a" else threading.Event
 paths = dict.fromkeys(["mount_path", "data_path", "run_path"], path)
 process.run(BackupConfig(name="", url="", keep=1, databases=("b", "a"), litefs_url="", is_raft=False, **paths))
 """
+
+
+def test_a_thread_of_the_directories_ends_its_process() -> None:
+    require(libfuse_problem())
+    code = "from litefs_django.directories import process; process._start(lambda: 1 / 0); process.time.sleep(60)"
+    ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
+    assert ended.returncode == 1
+    assert "ZeroDivisionError" in ended.stderr
 
 
 def test_a_thread_of_the_backup_ends_its_process(tmp_path: Path) -> None:

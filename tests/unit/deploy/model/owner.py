@@ -145,7 +145,7 @@ class Owner:
         deployment = object.__new__(Deployment)
         settings = file.load()[0]
         vars(deployment).update(_console=console, _temporary=self._directory, _file=file, _settings=settings)
-        vars(deployment).update(_checkout=None, _is_saved=True, _is_new_site=False, _replace_settings=save)
+        vars(deployment).update(_checkout=None, _is_saved=True, _is_new_site=False, replace_settings=save)
         deployment.cluster = cluster.Cluster(settings, console)
         return deployment
 

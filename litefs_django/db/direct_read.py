@@ -8,42 +8,48 @@ neither LiteFS nor a checkpoint can change it.
 from __future__ import annotations
 
 import sqlite3
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
-from django.db import connections, transaction
-from django.db.models import QuerySet
+from django.db import transaction
 
-from litefs_django.files.models import Chunk
+MIN_SIZE = 1 << 18  # bytes; for less, a direct read saves less time than it takes
 
 
-def read(chunks: QuerySet[Chunk]) -> list[tuple[int, bytes]] | None:
-    """Return the start and the content of each chunk; None if they have to be read in the usual way."""
-    database: Any = connections[chunks.db]
+def read(
+    database: Any, table: str, column: str, find_rows: Callable[[], Sequence[tuple[int, int]]]
+) -> list[tuple[int, bytes]] | None:
+    """Return each row's number and blob; None if they have to be read in the usual way.
+
+    `find_rows` makes a query, and returns the rowid and any number for each row.
+    """
     if not getattr(database, "is_on_litefs", False):
         return None
     database.ensure_connection()
     if database.connection.is_writable:  # the primary's WAL is hardly ever empty, and atomic() would take its lock
         return None
     file = database.database_file
-    with transaction.atomic(chunks.db):
-        found = _read_copy(file.settings.data_path / "dbs" / file.path.name, list(chunks.values_list("pk", "start")))
+    with transaction.atomic(database.alias):
+        found = _read_copy(file.settings.data_path / "dbs" / file.path.name, table, column, find_rows())
         # The query fails if the read lock was lost, because LiteFS has stopped or the transaction was canceled.
         with database.cursor() as cursor:
             cursor.execute("SELECT 1")
     return found
 
 
-def _read_copy(directory: Path, rows: list[tuple[int, int]]) -> list[tuple[int, bytes]] | None:
+def _read_copy(
+    directory: Path, table: str, column: str, rows: Sequence[tuple[int, int]]
+) -> list[tuple[int, bytes]] | None:
     with suppress(OSError, sqlite3.Error):  # for example, the application's user has no access to DATA_PATH
         with suppress(FileNotFoundError):
             if (directory / "wal").stat().st_size:
                 return None
         found = []
         with closing(sqlite3.connect(f"{(directory / 'database').as_uri()}?immutable=1", uri=True)) as copy:
-            for row, start in rows:
-                with copy.blobopen(Chunk._meta.db_table, "content", row, readonly=True) as blob:
-                    found.append((start, blob.read()))
+            for row, number in rows:
+                with copy.blobopen(table, column, row, readonly=True) as blob:
+                    found.append((number, blob.read()))
         return found
     return None

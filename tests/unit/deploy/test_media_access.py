@@ -1,4 +1,4 @@
-"""Sites that expect their uploads on the disk, and links to uploads that visitors cannot open."""
+"""Who can open an upload on the machines, and the lines that a deploy suggests for it."""
 
 from __future__ import annotations
 
@@ -10,9 +10,8 @@ from django.test import override_settings
 
 from litefs_django.deploy.local.disks import Disk
 from litefs_django.deploy.local.preparing import _not_uploads
-from litefs_django.deploy.review.media_root_calls import find_calls
+from tests.support.variants import slow
 from tests.unit.deploy.checkout import FIRST, Checkout
-from tests.unit.files.deployed_site import deployed
 
 SETTINGS = "shop/settings.py"
 MEDIA = 'MEDIA_ROOT, MEDIA_URL = BASE_DIR / "media", "/media/"'
@@ -24,47 +23,6 @@ START = """
     from django.test import Client
     call_command("migrate", verbosity=0)
     client = Client(headers={"host": "site.test", "x-forwarded-proto": "https"}, raise_request_exception=False)
-"""
-VIEWS = """
-    import os
-    from django.http import FileResponse, HttpResponse
-    from django.views import View, static
-    from shop.settings import MEDIA_ROOT as TOP
-
-    def index(request):
-        if not os.path.exists(TOP / "new"):
-            os.makedirs(TOP / "new")
-        if not os.listdir(TOP):
-            os.rmdir(TOP)
-        (TOP / "kept/a.txt").exists()
-        return HttpResponse((TOP / "logo.png").exists())  # found
-
-    def calls(request, name):
-        return static.serve(request, name, TOP)  # found
-
-    class Opens(View):
-        def get(self, request, pk):
-            return FileResponse(open(f"media/{pk}", "rb"))  # found
-
-    def sends(request, name):
-        return HttpResponse(headers={"X-Accel-Redirect": name})  # found
-
-    def lists(request):
-        return HttpResponse(list(TOP.glob("*")))  # found
-
-    def writes(request):
-        open(TOP / "new/a", "w").close()  # found
-
-    def task(image):
-        image.save(TOP / "kept" / "a.png")
-        image.save(TOP / "a.png")  # found
-"""
-URLS = """
-    from django.contrib.auth.decorators import login_required
-    from shop import views
-    urlpatterns += [path("", views.index), path("media/<path:name>", login_required(views.calls))]
-    urlpatterns += [path("opens/<int:pk>/", views.Opens.as_view()), path("sends/<name>", views.sends)]
-    urlpatterns += [path("lists", views.lists), path("writes", views.writes)]
 """
 GUARDED = """
     from django.conf import settings
@@ -80,80 +38,43 @@ GUARDED = """
         path("manual/<path:path>", serve, {"document_root": settings.BASE_DIR / "manual"}),
     ]
 """
+STORAGES = """
+    from django.conf import settings
+    from django.core.files.storage import FileSystemStorage
+    from django.db import models
+
+    class Paper(models.Model):
+        image = models.FileField(storage=FileSystemStorage(settings.MEDIA_ROOT / "shop/editor", "/media/shop/editor/"))
+        bill = models.FileField(storage=FileSystemStorage(settings.MEDIA_ROOT / "shop/bills", "/guarded/"))
+        scan = models.FileField(storage=FileSystemStorage(settings.BASE_DIR / "scans", "/scans/"))
+"""
+
+both_places = pytest.mark.parametrize("uploads", ["directory", slow("database")])
 
 
-def configure(checkout: Checkout) -> None:
+def configure(checkout: Checkout, uploads: str = "directory") -> None:
     """Write the machines' settings, without the time that a deploy takes."""
-    text = """
+    text = f"""
         from shop.settings import *
         from litefs_django.deploy.node_settings import configure_machine
-        LITEFS_DEPLOY = {"DOMAINS": ["site.test"], "MACHINES": {"web1": "root@127.0.0.1"}, "BALANCER": True}
-        configure_machine(globals(), databases={"default": "db.sqlite3"})
+        LITEFS_DEPLOY = {{"DOMAINS": ["site.test"], "MACHINES": {{"web1": "root@127.0.0.1"}}, "BALANCER": True}}
+        configure_machine(globals(), databases={{"default": "db.sqlite3"}}, uploads="{uploads}")
     """
     checkout.add({SETTINGS: MEDIA, "litefs_settings.py": text})
 
 
-def add_views(checkout: Checkout) -> None:
-    configure(checkout)
-    checkout.add({"shop/views.py": VIEWS, "shop/urls.py": URLS, SETTINGS: "SILENCED_SYSTEM_CHECKS = []"})
-    checkout.add({"litefs_settings.py": 'LITEFS_DEPLOY["DIRECTORIES"] = ["media/kept"]'})
-
-
-def test_the_visit_finds_what_views_do(checkout: Checkout) -> None:
-    add_views(checkout)
-    (warning,) = re.findall(r"W119\) (.*)", checkout.deploy("--dry-run").stdout)
-    marked = {f"shop/views.py:{number}" for number, line in enumerate(VIEWS.split("\n"), 1) if "# found" in line}
-    assert set(re.findall(r"\S+\.py:\d+", warning)) == marked
-
-
-@pytest.mark.parametrize(
-    ("code", "count"),
-    [
-        ("def post(): open(settings.MEDIA_ROOT + '/a', 'w').write('')", 1),
-        ("TOP: Path = Path(conf.MEDIA_ROOT)\nasync def task(): (TOP / name).write_text('')", 1),
-        ("def task(): table.to_csv(place())\ndef place(): return f'{MEDIA_ROOT}/a'", 1),
-        ("class A:\n top = MEDIA_ROOT\n def post(self): os.remove(os.path.join(self.top, name))", 1),
-        ("def a(): path = MEDIA_ROOT\ndef b(path): open(path)", 0),
-        ("path = MEDIA_ROOT; os.makedirs(path); open(file.path)", 0),
-        ("default_storage.open(MEDIA_ROOT / name); serve(request, name, MEDIA_ROOT)", 0),
-        ("files = FileSystemStorage(MEDIA_ROOT); files.save(name, content)", 0),
-        ("print open(MEDIA_ROOT)", 0),
-    ],
-)
-def test_code_that_the_visit_does_not_run(tmp_path: Path, code: str, count: int) -> None:
-    (tmp_path / "tasks.py").write_text(code)
-    with deployed(tmp_path):
-        assert len(find_calls(tmp_path)) == count
-
-
 def test_a_local_node_keeps_static_files_in_media_root(tmp_path: Path) -> None:
-    with override_settings(STATICFILES_DIRS=[tmp_path]):
+    with override_settings(STATICFILES_DIRS=[tmp_path], LITEFS_DEPLOY={"DIRECTORIES": []}):
         assert ".." in _not_uploads(tmp_path / "images")
 
 
-def test_a_machine_records_each_line_once_and_fails_no_request(checkout: Checkout) -> None:
-    add_views(checkout)
-    record = checkout.machine / "uses"
-    code = """
-    import os, pickle
-    assert pickle.loads(pickle.dumps(os.stat)) in os.supports_fd
-    statuses = [client.get("/").status_code for _ in range(2)]
-    os.environ["LITEFS_MEDIA_ROOT_USES"] += "/impossible"
-    print(*statuses, client.get("/lists").status_code, client.get("/sends/a").status_code)
-    """
-    assert checkout.printed_on_machine(START + code, LITEFS_MEDIA_ROOT_USES=str(record)) == "200 200 200 200"
-    assert record.read_text() == "shop/views.py:13 looks for 'MEDIA_ROOT/logo.png'\n"
-
-
 @pytest.mark.slow
-def test_a_guarded_view_and_its_fix(checkout: Checkout) -> None:
-    checkout.add({SETTINGS: MEDIA, "shop/urls.py": GUARDED})
-    found = re.findall(r"shop/urls.py serves (\S+) from MEDIA_ROOT", checkout.deploy(*FIRST).stdout)
-    assert found == ["/bills/", "/media/"]
-    urls = checkout.path / "shop/urls.py"
-    urls.write_text(urls.read_text().replace("django.views.static", "litefs_django.files.static"))
-    checkout.add({SETTINGS: 'SILENCED_SYSTEM_CHECKS = []\nALLOWED_HOSTS = ["site.test"]', "manual/a": ""})
-    assert "W119" not in checkout.deploy("--dry-run").warnings
+@pytest.mark.parametrize(
+    ("uploads", "module"), [("directory", "django.views.static"), ("database", "litefs_django.files.static")]
+)
+def test_a_guarded_view(checkout: Checkout, uploads: str, module: str) -> None:
+    configure(checkout, uploads)
+    checkout.add({"shop/urls.py": GUARDED.replace("django.views.static", module), "manual/a": ""})
     code = """
     url, _ = (storage.url(storage.save(name, io.BytesIO())) for name in ("own/a", "bills/b"))
     urls = [url, "/bills/b", "/bills/c", "/bills/../own/a", "/manual/a"]
@@ -161,13 +82,44 @@ def test_a_guarded_view_and_its_fix(checkout: Checkout) -> None:
     client.force_login(User.objects.create())
     print(*statuses, client.get(url).status_code)
     """
-    assert checkout.printed_on_machine(START + code) == "302 200 404 404 200 200"
-    in_development = checkout.manage("shell", "-v0", f"--command=if True:{START}{code}")
-    assert in_development.stdout == "302 200 404 404 200 200\n"
+    refused = 400 if uploads == "directory" else 404
+    assert checkout.printed_on_machine(START + code) == f"302 200 404 {refused} 200 200"
 
 
-def test_links_in_stored_text_and_their_fix(checkout: Checkout) -> None:
+@pytest.mark.slow
+def test_the_hints_for_other_storages_change_no_url(checkout: Checkout) -> None:
     configure(checkout)
+    checkout.add({"shop/models.py": STORAGES})
+    code = """
+    from shop.models import Paper
+    for field in (Paper.image.field, Paper.bill.field, Paper.scan.field):
+        field.storage.delete("a")
+        print(field.storage.url(field.storage.save("a", io.BytesIO())), end=" ")
+    print(*(client.get(url).status_code for url in ("/media/shop/editor/a", "/media/shop/bills/a", "/scans/a")))
+    """
+    urls = "/media/shop/editor/a /guarded/a /scans/a"
+    assert checkout.printed_on_machine(START + code) == f"{urls} 403 403 404"
+    result = checkout.deploy(*FIRST)
+    assert result.errors == {"E101"}
+    checkout.follow(result)
+    (line,) = re.findall(r'LITEFS_DEPLOY\["PUBLIC_UPLOADS"\] = .*', result.stdout)
+    checkout.add({"litefs_settings.py": line})
+    assert checkout.printed_on_machine(START + code) == f"{urls} 200 403 404"
+    assert checkout.deploy(*FIRST, "--noinput", "--no-copy-data").has_begun
+    for public, statuses in {"True": "200 403", '["shop/"]': "200 403", '["shop/bills/"]': "403 200"}.items():
+        checkout.add({"litefs_settings.py": f'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = {public}'})
+        assert checkout.printed_on_machine(START + code) == f"{urls} {statuses} 404"
+
+
+def test_the_line_for_photologue(checkout: Checkout) -> None:
+    configure(checkout)
+    checkout.add({"photologue/__init__.py": "", SETTINGS: 'INSTALLED_APPS += ["photologue"]'})
+    assert '["PUBLIC_UPLOADS"] = ["photologue/photos/cache/"]' in checkout.deploy("--dry-run").stdout
+
+
+@both_places
+def test_links_in_stored_text_and_their_fix(checkout: Checkout, uploads: str) -> None:
+    configure(checkout, uploads)
     code = r"""
     import json
     from litefs_django.deploy.on_machine.tasks import TASKS
@@ -200,8 +152,9 @@ def test_links_in_stored_text_and_their_fix(checkout: Checkout) -> None:
     assert lines[5].endswith('"editor/2026/"] 200 403 200')
 
 
-def test_public_uploads_that_need_a_login(checkout: Checkout) -> None:
-    configure(checkout)
+@both_places
+def test_public_uploads_that_need_a_login(checkout: Checkout, uploads: str) -> None:
+    configure(checkout, uploads)
     view = """
         from django.contrib.auth.decorators import login_not_required
         from litefs_django.files.static import serve
@@ -231,3 +184,12 @@ def test_a_local_node_removes_only_its_own_uploads(tmp_path: Path) -> None:
     disk.empty(real, ["old/kept"])
     assert set(tmp_path.rglob("a")) == {real / "linked/a", copy / "old/kept/a"}
     assert list(copy.iterdir()) == [copy / "old"]
+
+
+@pytest.mark.slow
+def test_the_first_deploy_copies_the_keys_of_the_local_nodes(checkout: Checkout) -> None:
+    own = 'LITEFS_DEPLOY = {"PUBLIC_UPLOADS": True, "SHARED_DIRECTORIES": ["var/exports"]}'
+    checkout.add({SETTINGS: f'{own}\nEXPORTS = BASE_DIR / "var" / "exports"'})
+    assert checkout.deploy(*FIRST).has_begun
+    code = 'print(settings.LITEFS_DEPLOY["PUBLIC_UPLOADS"], *settings.ONLINE_LITEFS["SHARED_DIRECTORIES"])'
+    assert checkout.printed_on_machine(code) == "True var/exports"

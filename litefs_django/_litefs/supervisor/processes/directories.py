@@ -1,0 +1,135 @@
+"""Keeps the shared directories mounted (../../../directories/DESIGN.md)."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import signal
+import sys
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from litefs_django._litefs import shared_mounts
+from litefs_django._litefs.errors import SupervisorError
+from litefs_django._litefs.health.rules import Problem, Rule
+from litefs_django._litefs.peers.control import ProgressCallback
+from litefs_django._litefs.supervisor.processes.children import GRACE, ProcessManager, RestartedProcess
+from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+from litefs_django._litefs.supervisor.watch import Watch
+
+logger = logging.getLogger(__name__)
+
+# Seconds.
+_ANSWER_TIMEOUT = 6.0
+_INTERVAL = 2.0
+_INTERVAL_AFTER_FAULT = 0.1
+_MOUNT_TIMEOUT = 60.0
+
+
+class SharedDirectories:
+    """One process serves the directories of the settings. Those that a deploy adds get another, until a restart."""
+
+    def __init__(self, config: SupervisorConfig, children: ProcessManager) -> None:
+        self._config = config
+        self._children = children
+        self._configured = {path: name for name, path in config.directories.items()}
+        self._wanted: dict[Path, str] = {}
+        self._processes: list[_DirectoryProcess] = []
+
+    def mount(self) -> Iterator[str]:
+        """Yield the status until the directories of the settings work. Raise SupervisorError."""
+        self._wanted = {**self._wanted, **self._configured}
+        while not self._are_working(self._configured):
+            yield "waiting for the shared directories"
+
+    def share(self, request: Mapping[str, Any], report: ProgressCallback) -> None:
+        """Handle a request for further directories. Return when they work. Thread-safe. Raise SupervisorError."""
+        requested = {Path(path): name for name, path in request["directories"].items()}
+        paths = {path: name for path, name in requested.items() if path not in self._configured}
+        self._wanted = {**paths, **self._wanted}
+        deadline = time.monotonic() + _MOUNT_TIMEOUT
+        while not self._are_working(paths):
+            if time.monotonic() > deadline:
+                raise SupervisorError("The shared directories cannot be mounted. The log of litefs_run has the reason.")
+            time.sleep(_INTERVAL_AFTER_FAULT)
+
+    def _are_working(self, paths: Mapping[Path, str]) -> bool:
+        working = {path for process in self._processes if not process.fault for path in process.paths}
+        return working.issuperset(paths)
+
+    def ensure_running(self) -> None:
+        """Call this in the main thread. Raise SupervisorError."""
+        started = {path for process in self._processes for path in process.paths}
+        new = {path: name for path, name in self._wanted.items() if path not in started}
+        if new:
+            self._processes.append(_DirectoryProcess(self._config, self._children, new).start())
+        for process in self._processes:
+            process.ensure_running()
+
+    def problems(self) -> list[Problem]:
+        return [Rule.NODE_FAULT.problem(process.fault) for process in self._processes if process.fault]
+
+    def stop(self) -> Iterator[str]:
+        """Yield the status until the processes have ended, and the directories are local again."""
+        self._wanted = {}
+        processes = self._processes
+        self._processes = []
+        for process in processes:
+            yield from process.end()
+
+
+class _DirectoryProcess(Watch):
+    """The process that serves some directories. `fault` is "" while they respond."""
+
+    name = "directories"
+    interval = _INTERVAL_AFTER_FAULT
+
+    def __init__(self, config: SupervisorConfig, children: ProcessManager, paths: Mapping[Path, str]) -> None:
+        self.paths = paths
+        self.fault = "The shared directories are not mounted yet."
+        self._has_worked: object = None  # the last child process that has responded
+        # Each mount hides a local directory. The process copies the files in there through its descriptor.
+        self._descriptors = {path: _open_and_seal(path) for path in paths}
+        mounts = json.dumps([[name, str(path), self._descriptors[path]] for path, name in paths.items()])
+        command = (sys.executable, "-P", "-m", "litefs_django.directories", str(config.run_path), mounts)
+        self._process = RestartedProcess("directories", command, children, signal.SIGTERM, *self._descriptors.values())
+
+    def ensure_running(self) -> None:
+        child = self._process.child
+        self._process.ensure_running()
+        if self._process.child is not child:
+            self.wake()
+
+    def check(self) -> None:
+        child = self._process.child
+        self.fault = shared_mounts.find_fault(self.paths, _ANSWER_TIMEOUT)
+        self._loop.interval = _INTERVAL_AFTER_FAULT if self.fault else _INTERVAL
+        if not self.fault:
+            self._has_worked = child
+        elif child is not None and child is self._has_worked and child.is_running:
+            logger.error("%s Restarting its process.", self.fault)
+            self._has_worked = None
+            child.send_signal(signal.SIGKILL)
+
+    def end(self) -> Iterator[str]:
+        self.stop()
+        yield from self._process.stop_within(GRACE, "unmounting the shared directories")
+        for path, descriptor in self._descriptors.items():
+            os.close(descriptor)
+            with suppress(OSError):  # the next start tries again, and reports the error
+                shared_mounts.release(path)
+
+
+def _open_and_seal(path: Path) -> int:
+    try:
+        shared_mounts.release(path)
+        path.mkdir(parents=True, exist_ok=True)
+        descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+        shared_mounts.seal(path)
+    except OSError as error:
+        raise SupervisorError(f"The shared directory {path} cannot be mounted: {error}.") from error
+    return descriptor

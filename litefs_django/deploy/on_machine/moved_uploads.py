@@ -1,0 +1,144 @@
+"""Moves uploads from the site's database into the shared MEDIA_ROOT. Each step can run again."""
+
+from __future__ import annotations
+
+import errno
+import re
+import shutil
+import stat
+import tempfile
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import islice
+from typing import Any
+
+from django.apps import apps
+from django.db import connections, router
+from django.db.models import Sum
+from django.utils.module_loading import import_string
+
+from litefs_django.db.handed_out.upload_names import DELETED, marker
+from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.node_settings import MEDIA
+from litefs_django.directories import copying
+from litefs_django.directories.store import Store
+from litefs_django.directories.tree import Entry
+
+_BATCH = 500  # markers in one transaction
+_NAME_MAX = 255  # bytes
+_MAX_LISTED = 10
+_ROW = "row "  # begins the mark of a copied file: "row KEY TIME NAME"
+
+
+def size_of_uploads() -> int | None:
+    """Return the bytes of the files in the site's database; None if it has neither files nor markers."""
+    size: int | None = _rows().aggregate(size=Sum("size"))["size"]
+    return size
+
+
+def copy_uploads(*, is_in_use: bool, is_restored: bool = False) -> int:
+    """Copy the files that are new or replaced since the last call. Return their number.
+
+    While the site still uses the database, `is_in_use` also removes the copies of files that it has deleted.
+    `is_restored` lets them replace any file, because the database is from before their move.
+    """
+    store = Store(MEDIA)
+    copied = 0
+    failures = []
+    try:
+        _copy_markers(store)
+        replaceable = _copied_names(store)
+        for file in _rows().exclude(name=None).exclude(name__startswith=DELETED).order_by("pk"):
+            mark = f"{_ROW}{file.pk} {file.created.timestamp()} {file.name}"
+            if not _has_mark(store, mark):
+                problem = _copy(store, file, mark, may_replace=is_restored or file.name in replaceable)
+                failures += [f"{file.name!r}: {problem}"] if problem else []
+                copied += 1
+        if is_in_use:
+            _remove_deleted(store)
+    except OSError as error:
+        raise DeployError(f"The uploads cannot be copied: {error.strerror}. Run the command again.") from error
+    if failures:
+        listed = "".join(f"\n  {line}" for line in failures[:_MAX_LISTED])
+        raise DeployError(f"These uploads cannot be moved. Rename or delete them, and try again:{listed}")
+    return copied
+
+
+def delete_uploads() -> int:
+    """Delete the rows of files that the directory has, now that the site uses it. Return their number."""
+    copy_uploads(is_in_use=False)
+    # The markers go first. Without its file, a marker would tell `_remove_deleted` that the site has deleted it.
+    _rows().filter(name__startswith=DELETED).delete()
+    count: int = _rows().exclude(name=None).count()
+    for file in list(_rows()):
+        file.delete()
+    Store(MEDIA).change("remove_marks", _ROW)
+    return count
+
+
+def _rows() -> Any:
+    model = apps.get_model("litefs_files", "MediaFile")
+    has_table = model._meta.db_table in connections[router.db_for_write(model)].introspection.table_names()
+    return model._default_manager.all() if has_table else model._default_manager.none()
+
+
+def _has_mark(store: Store, mark: str) -> bool:
+    return store.query(lambda tree: tree.has_mark(mark))
+
+
+def _copy_markers(store: Store) -> None:
+    names = list(_rows().filter(name__startswith=DELETED).values_list("name", flat=True))
+    missing: Iterator[str] = (name for name in names if not _has_mark(store, name))
+    while batch := list(islice(missing, _BATCH)):
+        store.change("add_marks", batch)
+
+
+def _copy(store: Store, file: Any, mark: str, *, may_replace: bool) -> str:
+    """Return why a directory cannot have this file, or ""."""
+    name = _name_on_disk(file.name)
+    parts = name.split("/")
+    if not {"", ".", ".."}.isdisjoint(parts) or "\0" in name or any(len(it.encode()) > _NAME_MAX for it in parts):
+        return "no file can have this name"
+    if name != file.name and _rows().filter(name=name).exists():
+        return f"{name!r} is another upload"
+    entry = Entry(stat.S_IFREG | 0o644, file.size, int(file.created.timestamp() * 1e9), 0, None)
+    other = store.find(f"/{name}")
+    if other and not may_replace and (other.size, other.modified) != (entry.size, entry.modified):
+        return "the shared directory has another file with this name"
+    with tempfile.TemporaryFile() as copy:
+        try:
+            with import_string("litefs_django.files.storage.open_file")(file) as content:
+                shutil.copyfileobj(content, copy)
+        except FileNotFoundError:
+            if _rows().filter(pk=file.pk, name=file.name).exists():
+                return "a part of it is missing"
+            return ""  # the site has just deleted it
+        copy.flush()
+        try:
+            copying.put(store, name, copy, entry, replaces=None, mark=mark)
+        except OSError as error:
+            if error.errno not in (errno.EISDIR, errno.ENOTDIR, errno.EFBIG):
+                raise
+            return str(error.strerror)
+    return ""
+
+
+def _name_on_disk(name: str) -> str:
+    """Format 5 and older store a name like "a//b" as it is. The view redirects its URL."""
+    return re.sub("/+", "/", name)
+
+
+def _copied_names(store: Store) -> set[str]:
+    """Return the names that this move has copied so far."""
+    sql = "SELECT mark FROM litefs_marks WHERE directory = %s AND mark LIKE %s"
+    marks = store.query(lambda tree: tree.rows(sql, MEDIA, f"{_ROW}%"))
+    return {mark.split(" ", 3)[3] for (mark,) in marks}
+
+
+def _remove_deleted(store: Store) -> None:
+    stored = set(_rows().values_list("name", flat=True))
+    for name in _copied_names(store) - stored:
+        path = f"/{_name_on_disk(name)}"
+        if marker(name) in stored and store.find(path) is not None:
+            with suppress(FileNotFoundError, IsADirectoryError):
+                store.change("remove", path, False)

@@ -1,0 +1,1 @@
+"""Directories that all nodes share (DESIGN.md)."""

@@ -1,0 +1,33 @@
+"""`python -m litefs_django.directories RUN_PATH MOUNTS`: the supervisor starts this to serve shared directories."""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+import sys
+from pathlib import Path
+
+from django.conf import settings
+
+from litefs_django._litefs import shared_mounts
+from litefs_django._litefs.peers import applications
+from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
+
+
+def main(run_path: str, mounts: str) -> None:
+    config = SupervisorConfig.read(Path(run_path, "node.json"))
+    # The site's own settings and apps may use the directories, and need much memory.
+    settings.configure(**json.loads(config.directory_settings), SECRET_KEY=secrets.token_hex(), USE_I18N=False)
+    os.environ["PATH"] = config.search_path
+    os.environ["FUSE_LIBRARY_NAME"] = shared_mounts.LIBRARY  # mfusepy prefers libfuse 2
+    sys.modules["prometheus_client"] = None  # type: ignore[assignment]  # its metrics are those of the site's processes
+    if config.https_identity is not None:
+        applications.issued_identity.append(config.https_identity)
+    from litefs_django.directories import process
+
+    process.run([process.Mount(name, Path(path), descriptor) for name, path, descriptor in json.loads(mounts)])
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,123 @@
+"""Runs a change on the primary, exactly once. A replica calls the primary's server, like @runs_on_primary."""
+
+from __future__ import annotations
+
+import base64
+import errno
+import logging
+import math
+import secrets
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from django.db import DatabaseError, transaction
+
+from litefs_django import conf, node
+from litefs_django._litefs.config.directories import free_space
+from litefs_django._litefs.errors import MountError
+from litefs_django.db.backends.sqlite3.error_handling import DiskFull
+from litefs_django.directories import database
+from litefs_django.directories.changes import Changes
+from litefs_django.directories.tree import as_error
+from litefs_django.exceptions import CommitOutcomeUnknown
+from litefs_django.forwarding import function_calls
+
+logger = logging.getLogger("litefs_django.directories")
+
+SPARE_SPACE = 32 << 20  # bytes that files leave free for the other databases
+_PAUSE = 0.05  # seconds between two attempts
+_KEEP_CALLS = 86400 * 10**9  # nanoseconds
+
+
+class Outcome(NamedTuple):
+    txid: int  # of a transaction at or after the change
+    seconds_until_sweep: float | None
+
+
+class _Outage:
+    """The time.monotonic() at which a change has last found no primary."""
+
+    noticed_at = -math.inf
+
+
+def run(directory: str, name: str, arguments: Sequence[Any], data: bytes = b"") -> Outcome:
+    """Call a method of `Changes`. Raise its OSError, EROFS if nothing was saved, or EIO if that is unknown."""
+    call = f"{time.time_ns():020}-{secrets.token_hex(8)}"
+    if not database.is_on_litefs():
+        return _apply(call, directory, name, arguments, data)
+    timeout = conf.get_settings().forwarding_timeout
+    deadline = time.monotonic() + timeout
+    # While a change waits, Linux blocks lookups in its directory. So only the first ones of an outage wait.
+    if time.monotonic() < _Outage.noticed_at + timeout and node.primary() is None:
+        _Outage.noticed_at = time.monotonic()
+        raise as_error(errno.EROFS)
+    number = errno.EROFS
+    while True:
+        try:
+            outcome = _attempt(call, directory, name, arguments, data)
+        except (DatabaseError, MountError) as error:
+            if isinstance(error.__cause__, DiskFull) and number != errno.EIO:
+                raise as_error(errno.ENOSPC) from error
+            if isinstance(error, CommitOutcomeUnknown):
+                number = errno.EIO
+            if time.monotonic() > deadline:
+                logger.error("cannot change the shared directory %r: %s", directory, error)
+                _Outage.noticed_at = time.monotonic()
+                raise as_error(number) from error
+            time.sleep(_PAUSE)
+        else:
+            _Outage.noticed_at = -math.inf
+            return outcome
+
+
+def _attempt(call: str, directory: str, name: str, arguments: Sequence[Any], data: bytes) -> Outcome:
+    if node.is_primary() or len(conf.get_settings().cluster.data_nodes) == 1:
+        return _apply(call, directory, name, arguments, data)
+    from litefs_django.forwarding import function_caller  # a primary never needs its memory
+
+    encoded = base64.b64encode(data).decode()
+    return Outcome(*function_caller.call(_REMOTE_NAME, [call, directory, name, arguments, encoded], {}))
+
+
+def apply_change(call: str, directory: str, name: str, arguments: Sequence[Any], encoded: str) -> Outcome:
+    return _apply(call, directory, name, arguments, base64.b64decode(encoded))
+
+
+_REMOTE_NAME = function_calls.register(apply_change)
+
+
+def _apply(call: str, directory: str, name: str, arguments: Sequence[Any], data: bytes) -> Outcome:
+    if data and database.is_on_litefs():
+        check_space(len(data))
+    with database.connected() as connection:
+        with transaction.atomic(database.ALIAS), connection.cursor() as cursor:
+            changes = Changes(cursor, directory)
+            changes.data = data
+            _create_tables(changes)
+            # A repeated call writes, too. Its commit then confirms that of the first one.
+            sql = "INSERT INTO litefs_calls VALUES (%s, 1) ON CONFLICT (id) DO UPDATE SET attempts = attempts + 1"
+            changes.rows(sql, call)
+            if changes.rows("SELECT attempts FROM litefs_calls WHERE id = %s", call) == [(1,)]:
+                getattr(changes, name)(*arguments)
+            changes.rows("DELETE FROM litefs_calls WHERE id < %s", f"{time.time_ns() - _KEEP_CALLS:020}")
+            seconds_until_sweep = changes.seconds_until_sweep()
+        txid = 0
+        if database.is_on_litefs():
+            with suppress(MountError):  # LiteFS has stopped since, but the change is saved
+                txid = connection.database_file.last_txid()
+    return Outcome(txid, seconds_until_sweep)
+
+
+def _create_tables(changes: Changes) -> None:
+    if changes.rows("PRAGMA user_version") == [(0,)]:
+        for sql in (*database.SCHEMA, f"PRAGMA user_version = {database.VERSION}"):
+            changes.rows(sql)
+
+
+def check_space(size: int) -> None:
+    """Raise ENOSPC unless this node can store so many bytes: in the database, and in LiteFS's transaction files."""
+    free = free_space(conf.get_settings().data_path)
+    if free is not None and free < 2 * size + SPARE_SPACE:
+        raise as_error(errno.ENOSPC)

@@ -1,0 +1,162 @@
+"""The changes of a shared directory. Each is one transaction on the primary, and raises OSError as a disk would."""
+
+from __future__ import annotations
+
+import errno
+import stat
+import time
+from collections.abc import Sequence
+
+from litefs_django.db.handed_out.upload_names import marker
+from litefs_django.directories.database import CHUNK_SIZE
+from litefs_django.directories.tree import Entry, Tree, as_error, split
+
+# Seconds for which content stays without an entry.
+KEEP_REPLACED = 60  # so that running reads can finish
+_KEEP_UNFINISHED = 3600
+_SWEPT_CHUNKS = 32  # in one transaction
+
+
+class Changes(Tree):
+    """Nodes call these methods by name, so their names and arguments stay the same in later versions.
+
+    `data` is the part of a file that comes with the call.
+    """
+
+    data = b""
+
+    def add_part(self, content: str, offset: int) -> None:
+        """Add `data` to a content that no entry has yet."""
+        self._add_chunks(content, offset)
+        self._expire(content, _KEEP_UNFINISHED)
+
+    def store(
+        self, path: str, content: str, size: int, mode: int, modified: int, replaces: str | None, mark: str = ""
+    ) -> None:
+        """Give `path` a content, which ends with `data`.
+
+        `replaces` is the content that the path must have until now: "" for no file, or None for any.
+        """
+        old = self.find(path)
+        if old is not None and old.is_directory:
+            raise as_error(errno.EISDIR)
+        if replaces is not None and replaces != (old.content if old else ""):
+            raise as_error(errno.ESTALE if replaces else errno.EEXIST)
+        self._add_chunks(content, size - len(self.data))
+        # A failover without a standby, or a restore, can lose earlier parts.
+        if self.rows("SELECT total(length(data)) FROM litefs_chunks WHERE content = %s", content) != [(size,)]:
+            raise as_error(errno.EIO)
+        self.rows("DELETE FROM litefs_unlinked WHERE content = %s", content)
+        self._put(path, Entry(mode, size, modified, time.time_ns(), content), old)
+        if mark:
+            self.add_marks([mark])
+
+    def make_directory(self, path: str, mode: int) -> None:
+        if self.find(path) is not None:
+            raise as_error(errno.EEXIST)
+        now = time.time_ns()
+        self._put(path, Entry(stat.S_IFDIR | mode, 0, now, now, None), None)
+
+    def remove(self, path: str, is_directory: bool) -> None:
+        entry = self._get(path)
+        self._check_replaceable(path, entry, is_directory=is_directory)
+        self._delete(path, entry)
+        if entry.content:
+            self._expire(entry.content, KEEP_REPLACED)
+
+    def rename(self, old: str, new: str) -> None:
+        entry = self._get(old)
+        if f"{new}/".startswith(f"{old}/"):
+            raise as_error(errno.EINVAL)
+        replaced = self.find(new)
+        if replaced is not None:
+            self._check_replaceable(new, replaced, is_directory=entry.is_directory)
+        for path, each in ((old, entry), *self.descendants(old)):
+            self._delete(path, each, touches_parent=path == old)
+            if path == old:
+                self._put(new, entry._replace(changed=time.time_ns()), replaced)
+            else:
+                self._write(new + path.removeprefix(old), each)
+
+    def set_attributes(self, path: str, permissions: int | None, modified: int | None) -> None:
+        entry = self._get(path)._replace(changed=time.time_ns())
+        if permissions is not None:
+            entry = entry._replace(mode=stat.S_IFMT(entry.mode) | permissions)
+        if modified is not None:
+            entry = entry._replace(modified=modified)
+        self._write(path, entry)
+
+    def add_marks(self, marks: Sequence[str]) -> None:
+        for mark in marks:
+            self.rows("INSERT OR IGNORE INTO litefs_marks VALUES (%s, %s)", self.directory, mark)
+
+    def remove_marks(self, prefix: str) -> None:
+        self.rows("DELETE FROM litefs_marks WHERE directory = %s AND mark LIKE %s", self.directory, f"{prefix}%")
+
+    def abandon(self, content: str) -> None:
+        """Let the next sweep delete the parts of a file that could not be stored."""
+        self.rows("UPDATE litefs_unlinked SET expires = 0 WHERE content = %s", content)
+
+    def sweep(self) -> None:
+        """Delete some of the content that has expired."""
+        left = _SWEPT_CHUNKS
+        expired = self.rows("SELECT content FROM litefs_unlinked WHERE expires <= %s LIMIT %s", time.time(), left)
+        for (content,) in expired:
+            chunks = self.rows("SELECT id FROM litefs_chunks WHERE content = %s LIMIT %s", content, left)
+            for (chunk,) in chunks:
+                self.rows("DELETE FROM litefs_chunks WHERE id = %s", chunk)
+            left -= len(chunks)
+            if not left:
+                return
+            self.rows("DELETE FROM litefs_unlinked WHERE content = %s", content)
+
+    def seconds_until_sweep(self) -> float | None:
+        ((expires,),) = self.rows("SELECT min(expires) FROM litefs_unlinked")
+        return None if expires is None else max(0.0, expires - time.time())
+
+    def _get(self, path: str) -> Entry:
+        entry = self.find(path)
+        if entry is None:
+            raise as_error(errno.ENOENT)
+        return entry
+
+    def _check_replaceable(self, path: str, entry: Entry, *, is_directory: bool) -> None:
+        if entry.is_directory != is_directory:
+            raise as_error(errno.ENOTDIR if is_directory else errno.EISDIR)
+        if is_directory and self.children(path, limit=1):
+            raise as_error(errno.ENOTEMPTY)
+
+    def _add_chunks(self, content: str, offset: int) -> None:
+        for start in range(0, len(self.data), CHUNK_SIZE):
+            sql = "INSERT INTO litefs_chunks (content, number, data) VALUES (%s, %s, %s)"
+            self.rows(sql, content, (offset + start) // CHUNK_SIZE, self.data[start : start + CHUNK_SIZE])
+
+    def _expire(self, content: str, seconds: int) -> None:
+        self.rows("INSERT OR REPLACE INTO litefs_unlinked VALUES (%s, %s)", content, int(time.time()) + seconds)
+
+    def _put(self, path: str, entry: Entry, replaced: Entry | None) -> None:
+        self._touch_parent(path)
+        self._write(path, entry)
+        if replaced is not None and replaced.content:
+            self._expire(replaced.content, KEEP_REPLACED)
+
+    def _write(self, path: str, entry: Entry) -> None:
+        sql = "INSERT OR REPLACE INTO litefs_entries VALUES (%s, %s, %s, %s, %s, %s, %s, %s)"
+        self.rows(sql, self.directory, *split(path), *entry)
+
+    def _delete(self, path: str, entry: Entry, *, touches_parent: bool = True) -> None:
+        sql = "DELETE FROM litefs_entries WHERE directory = %s AND parent = %s AND name = %s"
+        self.rows(sql, self.directory, *split(path))
+        if touches_parent:
+            self._touch_parent(path)
+        if not entry.is_directory:
+            self.add_marks([marker(path.removeprefix("/"))])
+
+    def _touch_parent(self, path: str) -> None:
+        """Raise OSError if another node has removed the parent."""
+        parent, _ = split(path)
+        entry = self._get(parent)
+        if not entry.is_directory:
+            raise as_error(errno.ENOTDIR)
+        now = time.time_ns()
+        self._write(parent, entry._replace(modified=now, changed=now))

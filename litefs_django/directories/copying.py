@@ -1,0 +1,132 @@
+"""Copies files between a local directory and a shared one, without its mount."""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import os
+import stat
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import IO
+
+from litefs_django.db.handed_out.upload_names import DELETED, marker
+from litefs_django.directories.store import PART_SIZE, Store
+from litefs_django.directories.tree import Entry, as_error, split
+
+# These errors are not caused by a single file.
+_OF_THE_CLUSTER = (errno.EROFS, errno.EIO, errno.ENOSPC)
+
+
+@dataclass
+class Brought:
+    """The names of the files that were copied, of those whose name another file has, and the reasons for the rest."""
+
+    copied: list[str] = field(default_factory=list)
+    conflicts: list[str] = field(default_factory=list)
+    failures: dict[str, str] = field(default_factory=dict)
+
+
+def bring_along(store: Store, directory: str | Path, changed_after: int = 0) -> Brought:
+    """Copy each local file once, so that one which the site deletes does not come back. Replace nothing.
+
+    Skip the files whose st_ctime_ns is below `changed_after`. Raise OSError if the cluster cannot save anything.
+    """
+    brought = Brought()
+    for name, path in _walk(str(directory), brought):
+        try:
+            if os.lstat(path).st_ctime_ns >= changed_after:
+                _bring_file(store, name, path, brought)
+        except UnicodeError:
+            brought.failures[name] = "its name is not UTF-8"
+        except OSError as error:
+            if error.errno in _OF_THE_CLUSTER:
+                raise
+            brought.failures[name] = str(error.strerror)
+    return brought
+
+
+def _walk(directory: str, brought: Brought) -> Iterator[tuple[str, str]]:
+    """Yield the name and the path of each entry that is not a directory."""
+
+    def record(error: OSError) -> None:
+        brought.failures[os.path.relpath(error.filename, directory)] = str(error.strerror)
+
+    for parent, directories, files in os.walk(directory, onerror=record):
+        links = [name for name in directories if os.path.islink(f"{parent}/{name}")]
+        for name in sorted(files + links):
+            yield os.path.relpath(f"{parent}/{name}", directory), f"{parent}/{name}"
+
+
+def _bring_file(store: Store, name: str, path: str, brought: Brought) -> None:
+    status = os.lstat(path)
+    if not stat.S_ISREG(status.st_mode):
+        brought.failures[name] = "it is a link, a pipe or a device"  # a link may lead to a secret
+        return
+    with open(path, "rb") as file:
+        digest = hashlib.file_digest(file, "sha256").digest()
+        mark = hashlib.sha256(name.encode() + digest).hexdigest()[:32]
+        if store.query(lambda tree: tree.has_mark(mark) or (tree.has_mark(marker(name)) and not tree.find(f"/{name}"))):
+            return
+        entry = Entry(status.st_mode | stat.S_IWUSR, file.tell(), status.st_mtime_ns, 0, None)
+        with suppress(FileExistsError):
+            if store.find(f"/{name}") is None:
+                put(store, name, file, entry, replaces="", mark=mark)
+                brought.copied.append(name)
+                return
+    if _digest(store, f"/{name}") == digest:
+        store.change("add_marks", [mark])
+    else:
+        brought.conflicts.append(name)
+
+
+def put(store: Store, name: str, file: IO[bytes], entry: Entry, *, replaces: str | None, mark: str) -> None:
+    """Store a file, and create its parents."""
+    if f"{name}/".startswith(DELETED):
+        raise as_error(errno.EPERM)
+    _make_directories(store, split(f"/{name}")[0])
+    store.save(f"/{name}", file.fileno(), entry, replaces, mark)
+
+
+def _make_directories(store: Store, path: str) -> None:
+    if store.find(path) is None:
+        _make_directories(store, split(path)[0])
+        with suppress(FileExistsError):  # another node has created it
+            store.change("make_directory", path, 0o755)
+
+
+def _digest(store: Store, path: str) -> bytes | None:
+    entry = store.find(path)
+    if entry is None or entry.is_directory:
+        return None
+    digest = hashlib.sha256()
+    for offset in range(0, entry.size, PART_SIZE):
+        digest.update(store.read(entry, offset, PART_SIZE))
+    return digest.digest()
+
+
+def directory_names() -> list[str]:
+    """Return the name of each shared directory that the database has, also of those that are no longer mounted."""
+    rows = Store("").query(lambda tree: tree.rows("SELECT DISTINCT directory FROM litefs_entries"))
+    return [name for (name,) in rows]
+
+
+def write_out(store: Store, target: Path) -> int:
+    """Write all files into a new local directory, and return their number. Use it only on a copy of the database."""
+    target.mkdir(parents=True)
+    count = 0
+    for name, entry in store.query(lambda tree: list(tree.descendants(""))):
+        path = Path(f"{target}{name}")
+        if ".." in path.relative_to(target).parts:  # only a forged database has such a name
+            raise as_error(errno.EINVAL)
+        if entry.is_directory:
+            path.mkdir()
+            continue
+        with path.open("xb") as file:
+            store.copy(entry, file)
+        path.chmod(entry.mode & 0o777 | stat.S_IRUSR)
+        os.utime(path, ns=(entry.modified, entry.modified))
+        count += 1
+    return count

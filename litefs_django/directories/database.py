@@ -1,0 +1,89 @@
+"""The database with the shared directories: its tables, and the connections of this process."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from django.db import DEFAULT_DB_ALIAS, connections
+from django.db.utils import ConnectionHandler
+
+from litefs_django import conf
+from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
+
+ALIAS = DIRECTORIES_DATABASE.alias
+NAME = DIRECTORIES_DATABASE.name
+VERSION = 1  # of the tables, in PRAGMA user_version
+CHUNK_SIZE = 1 << 17  # bytes; Linux reads as much at once
+
+SCHEMA = (
+    # A path is `parent`/`name`. Both are empty for the root. Only a file has `content`, the random id of its chunks.
+    """CREATE TABLE litefs_entries (
+        directory TEXT, parent TEXT, name TEXT, mode INTEGER, size INTEGER, modified INTEGER, changed INTEGER,
+        content TEXT, PRIMARY KEY (directory, parent, name)
+    ) WITHOUT ROWID""",
+    "CREATE TABLE litefs_chunks (id INTEGER PRIMARY KEY, content TEXT, number INTEGER, data BLOB)",
+    "CREATE UNIQUE INDEX litefs_chunks_number ON litefs_chunks (content, number)",
+    # Content without an entry: it is being stored, or was replaced. `expires` is a Unix time.
+    "CREATE TABLE litefs_unlinked (content TEXT PRIMARY KEY, expires INTEGER) WITHOUT ROWID",
+    # Digests of the names that files have had, and of the files that were brought along.
+    "CREATE TABLE litefs_marks (directory TEXT, mark TEXT, PRIMARY KEY (directory, mark)) WITHOUT ROWID",
+    # The changes of the last day. An id begins with its time.
+    "CREATE TABLE litefs_calls (id TEXT PRIMARY KEY, attempts INTEGER) WITHOUT ROWID",
+)
+
+_OPTIONS = {"init_command": "PRAGMA cache_size = -400"}  # kB; Linux has the pages, too
+
+# libfuse's threads lose their Python state after each call, so a connection cannot belong to a thread.
+_idle: list[Any] = []
+_file: list[Path] = []  # set by `plain_file`
+
+
+@contextmanager
+def connected() -> Iterator[Any]:
+    """Lend this thread a connection, which is `connections[ALIAS]` in the block."""
+    try:
+        connection = _idle.pop()
+    except IndexError:
+        connection = _create()
+    connections[ALIAS] = connection
+    try:
+        # The backend replaces a connection that is stale, but not one from before a fork.
+        if getattr(connection.connection, "is_inherited", False):
+            connection.close()
+        yield connection
+    finally:
+        del connections[ALIAS]
+        _idle.append(connection)
+
+
+def _create() -> Any:
+    values: dict[str, Any] = {"ENGINE": conf.ENGINE, "NAME": NAME, "OPTIONS": _OPTIONS}
+    if _file:
+        values |= {"ENGINE": "django.db.backends.sqlite3", "NAME": _file[0]}
+    connection = ConnectionHandler({DEFAULT_DB_ALIAS: {}, ALIAS: values}).create_connection(ALIAS)
+    connection.inc_thread_sharing()
+    return connection
+
+
+@contextmanager
+def plain_file(path: Path) -> Iterator[None]:
+    """In the block, this process uses a file instead of the database on LiteFS."""
+    close()
+    _file[:] = [path]
+    try:
+        yield
+    finally:
+        close()
+        _file.clear()
+
+
+def is_on_litefs() -> bool:
+    return not _file
+
+
+def close() -> None:
+    while _idle:
+        _idle.pop().close()

@@ -1,0 +1,131 @@
+"""One shared directory, as this node reads and changes it. All methods raise OSError."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+import secrets
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import IO, Any, TypeVar
+
+from django.db import DatabaseError
+
+from litefs_django import conf, node
+from litefs_django._litefs import shared_mounts
+from litefs_django._litefs.errors import MountError
+from litefs_django.directories import calls, database, replica
+from litefs_django.directories.database import CHUNK_SIZE
+from litefs_django.directories.tree import Entry, Tree, as_error
+
+logger = logging.getLogger("litefs_django.directories")
+
+T = TypeVar("T")
+
+MAX_FILE_SIZE = 1 << 30  # bytes
+PART_SIZE = 8 * CHUNK_SIZE  # bytes in one transaction; other files are stored in between
+_SENT_PART_SIZE = 2 * CHUNK_SIZE  # a call to the primary needs several copies of its data
+_READ_TIMEOUT = 5.0  # seconds for LiteFS to restart
+_PAUSE = 0.05
+
+# Each connection and each part takes memory.
+_readers = threading.BoundedSemaphore(3)
+_writers = threading.BoundedSemaphore(2)
+
+
+class Store:
+    """`on_outcome` gets the result of each change."""
+
+    def __init__(self, name: str, on_outcome: Callable[[calls.Outcome], None] = lambda outcome: None) -> None:
+        self.name = name
+        self._on_outcome = on_outcome
+
+    def query(self, read: Callable[[Tree], T]) -> T:
+        """Return the result of a function that reads this node's copy."""
+        deadline = time.monotonic() + _READ_TIMEOUT
+        while True:
+            try:
+                with _readers, database.connected() as connection:
+                    return self._query(connection, read)
+            except (DatabaseError, MountError) as error:
+                if time.monotonic() > deadline:
+                    logger.error("cannot read the shared directory %r: %s", self.name, error)
+                    raise as_error(errno.EIO) from error
+                time.sleep(_PAUSE)
+
+    def _query(self, connection: Any, read: Callable[[Tree], T]) -> T:
+        try:
+            with connection.cursor() as cursor:
+                return read(Tree(cursor, self.name))
+        except DatabaseError:
+            if _has_tables(connection):
+                raise
+        return read(Tree(None, self.name))
+
+    def find(self, path: str) -> Entry | None:
+        return self.query(lambda tree: tree.find(path))
+
+    def read(self, entry: Entry, offset: int, size: int) -> bytes:
+        return self.query(lambda tree: tree.read(entry, offset, size))
+
+    def copy(self, entry: Entry, target: IO[bytes]) -> None:
+        for offset in range(0, entry.size, PART_SIZE):
+            target.write(self.read(entry, offset, PART_SIZE))
+        target.flush()
+
+    def change(self, name: str, *arguments: Any) -> None:
+        """Call a method of `Changes`. Return when the change is saved, and this node shows it."""
+        self._announce(self._call(name, arguments))
+
+    def save(self, path: str, source: int, entry: Entry, replaces: str | None, mark: str = "") -> Entry:
+        """Store the first `entry.size` bytes of the file with this descriptor. `Changes.store` explains the rest."""
+        if entry.size > MAX_FILE_SIZE:
+            raise as_error(errno.EFBIG)
+        content = secrets.token_hex(12)
+        part_size = PART_SIZE if not database.is_on_litefs() or node.is_primary() else _SENT_PART_SIZE
+        *offsets, last = range(0, entry.size or 1, part_size)
+
+        def part(offset: int) -> Callable[[], bytes]:
+            return lambda: os.pread(source, min(part_size, entry.size - offset), offset)
+
+        try:
+            for offset in offsets:
+                self._call("add_part", [content, offset], part(offset))
+            arguments = [path, content, entry.size, entry.mode, entry.modified, replaces, mark]
+            outcome = self._call("store", arguments, part(last))
+        except OSError as error:
+            # Without a primary, this would only wait again. The parts then expire by themselves.
+            if offsets and error.errno not in (errno.EROFS, errno.EIO):
+                with suppress(OSError):
+                    self._call("abandon", [content])
+            raise
+        self._announce(outcome)
+        return entry._replace(content=content)
+
+    def sweep(self) -> None:
+        self._call("sweep", [])
+
+    def _call(self, name: str, arguments: Any, read_data: Callable[[], bytes] = bytes) -> calls.Outcome:
+        with _writers:
+            outcome = calls.run(self.name, name, arguments, read_data())
+        self._on_outcome(outcome)
+        return outcome
+
+    def _announce(self, outcome: calls.Outcome) -> None:
+        if not database.is_on_litefs():
+            return
+        settings = conf.get_settings()
+        if not replica.wait_for(outcome.txid, settings.forwarding_timeout):
+            logger.warning("a change of the shared directory %r is saved, but has not reached this node", self.name)
+        with suppress(OSError):  # the supervisor reports a RUN_PATH that is not writable
+            shared_mounts.record_change(settings.run_path)
+
+
+def _has_tables(connection: Any) -> bool:
+    """Raise MountError or DatabaseError if that is unknown."""
+    if database.is_on_litefs() and not connection.database_file.mount.has_file(database.NAME):
+        return False
+    return bool(connection.introspection.table_names())

@@ -1,0 +1,76 @@
+"""The default storage of a deployed site whose MEDIA_ROOT is a shared directory."""
+
+from __future__ import annotations
+
+import os
+from typing import IO, Any
+
+from django.conf import settings
+from django.core.files.storage import FileSystemStorage
+from django.utils.deconstruct import deconstructible
+
+from litefs_django.db.handed_out.upload_names import marker
+from litefs_django.files import shared_reads, used_names
+from litefs_django.files.signed_storage import SignedStorage
+
+
+@deconstructible(path="litefs_django.files.shared_storage.SharedStorage")
+class SharedStorage(SignedStorage, FileSystemStorage):
+    """Django's FileSystemStorage with signed URLs.
+
+    Packages create further storages of the default one's class. With another place or URL, it is just Django's.
+    """
+
+    @property
+    def is_signed(self) -> bool:
+        return self.location == os.path.abspath(settings.MEDIA_ROOT) and self.base_url == settings.MEDIA_URL
+
+    def url(self, name: str | None) -> str:
+        return super().url(name) if self.is_signed else FileSystemStorage.url(self, name)
+
+    def unsigned_url(self, name: str) -> str:
+        return super().unsigned_url(name) if self.is_signed else FileSystemStorage.url(self, name)
+
+    def generate_filename(self, filename: Any) -> str:
+        if self.is_signed and not self._overwrites:
+            return super().generate_filename(filename)
+        return FileSystemStorage.generate_filename(self, filename)
+
+    def save(self, name: str | None, content: IO[Any], max_length: int | None = None) -> str:
+        if self.is_signed and not self._overwrites:
+            return super().save(name, content, max_length)
+        return FileSystemStorage.save(self, name, content, max_length)
+
+    def exists(self, name: str) -> bool:
+        if shared_reads.find(self.path(name)) or super().exists(name):
+            return True
+        used_names.expect_replacement(self._relative(name))
+        return False
+
+    def delete(self, name: str) -> None:
+        super().delete(name)
+        used_names.expect_replacement(self._relative(name))
+
+    def is_name_available(self, name: str, max_length: int | None = None) -> bool:
+        if max_length and len(name) > max_length:
+            return False
+        if self._overwrites:
+            return True
+        # Not exists(), which would announce a replacement.
+        return not os.path.lexists(self.path(name)) and not (self.is_signed and self._is_retired(self._relative(name)))
+
+    def has_file(self, name: str) -> bool:
+        return os.path.isfile(self.path(name)) and name == self._relative(name)
+
+    def is_marked(self, name: str) -> bool:
+        return os.path.exists(self.path(marker(name)))
+
+    def _is_replacement(self, name: str) -> bool:
+        return used_names.is_replacement(name, os.stat(self.path(marker(name))).st_mtime_ns)
+
+    @property
+    def _overwrites(self) -> bool:
+        return bool(self._allow_overwrite)  # type: ignore[attr-defined]
+
+    def _relative(self, name: str) -> str:
+        return os.path.relpath(self.path(name), self.location)

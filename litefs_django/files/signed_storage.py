@@ -1,0 +1,172 @@
+"""The URLs and the names of a deployed site's uploads (DESIGN.md)."""
+
+from __future__ import annotations
+
+import os
+import posixpath
+import sys
+from contextlib import suppress
+from fnmatch import fnmatchcase
+from functools import lru_cache
+from pathlib import PurePosixPath
+from typing import IO, Any
+from urllib.parse import quote
+
+from django.conf import settings
+from django.core.exceptions import SuspiciousFileOperation
+from django.core.files.storage import Storage
+from django.core.files.uploadedfile import UploadedFile
+from django.core.files.utils import validate_file_name
+from django.core.signing import BadSignature, Signer
+from django.urls import NoReverseMatch, get_resolver, reverse
+from django.utils._os import safe_join
+from django.utils.http import RFC3986_SUBDELIMS
+from django.utils.module_loading import import_string
+
+from litefs_django.db.handed_out.upload_names import DELETED
+from litefs_django.files import media_url, thumbnails, used_names
+
+_SALT = "litefs_django.files"
+
+
+class SignedStorage(Storage):
+    """Signs the URLs of the storage that follows it in the base classes, and keeps their names from being used again.
+
+    A signature is valid for as long as SECRET_KEY or SECRET_KEY_FALLBACKS has its key: URLs end up in mails and texts.
+    """
+
+    def has_file(self, name: str) -> bool:
+        """Return True if a file has exactly this name."""
+        raise NotImplementedError
+
+    def is_marked(self, name: str) -> bool:
+        """Return True if a deleted file has had this name."""
+        raise NotImplementedError
+
+    def _stored_name(self, given: str | os.PathLike[str]) -> str:
+        """Return the name for each spelling that a disk accepts, such as a path. "." is the root."""
+        root = os.path.abspath(settings.MEDIA_ROOT)
+        name = os.path.relpath(safe_join(root, as_text(given)), root)
+        if f"{name}/".startswith(DELETED):
+            raise SuspiciousFileOperation(f"{given!r} is in {DELETED}, where the storage records deleted names.")
+        return name
+
+    def _is_replacement(self, name: str) -> bool:
+        return used_names.is_replacement(name)
+
+    def url(self, name: str | None) -> str:
+        leaves_directory = ".." in str(name).split("/")  # a visitor may have chosen the end of the name
+        name = _name_in_url(name)
+        url = self.unsigned_url(name)
+        if not name or leaves_directory or not needs_signature(name):
+            return url
+        return f"{url}?signature={Signer(salt=_SALT).signature(name)}"
+
+    def unsigned_url(self, name: str) -> str:
+        if not hasattr(settings, "SITE_URLCONF"):
+            return super().url(name)
+        if _may_have_own_view():
+            with suppress(NoReverseMatch):  # the site's own view of this name may check permissions
+                return reverse("media-file", settings.SITE_URLCONF, args=[name])  # type: ignore[misc]
+        return media_url.base_url() + quote(name, safe=f"{RFC3986_SUBDELIMS}/~:@")  # as reverse() quotes
+
+    def generate_filename(self, filename: Any) -> str:
+        """Add a random suffix if another visitor could have a signature for the name.
+
+        Each private name gets one, because an upload that is lost with its machine leaves no marker. So does a name
+        without a directory: after an invalid form, 001e453a and older have signed such names.
+        """
+        name = self._stored_name(super().generate_filename(filename))
+        if needs_signature(name) or "/" not in name or self.has_file(name) or self.is_marked(name):
+            return self._with_suffix(name)
+        return name
+
+    def save(self, name: str | None, content: IO[Any], max_length: int | None = None) -> str:
+        name = os.fspath(content.name if name is None else name)
+        validate_file_name(name, allow_relative_path=True)
+        name = self._stored_name(posixpath.normpath(name.replace("\\", "/")))
+        is_named_by_visitor = isinstance(content, UploadedFile) and content.name == posixpath.basename(name)
+        if is_named_by_visitor and self._may_be_known(name):
+            name = self._with_suffix(name)
+        try:
+            return super().save(name, content, max_length)
+        finally:
+            used_names.expect_no_replacement()
+
+    def get_available_name(self, name: str, max_length: int | None = None) -> str:
+        """Shorten a long name like "Dr. Smith ... .pdf", too. Django cuts only the part before the first dot."""
+        try:
+            return super().get_available_name(name, max_length)
+        except SuspiciousFileOperation:
+            path = PurePosixPath(name)
+            if not max_length or len(str(name)) <= max_length or len(path.suffixes) < 2:
+                raise
+        # The new name is just as long, so Django cuts it, and adds a random suffix.
+        return super().get_available_name(str(path.with_stem(path.stem.replace(".", "_"))), max_length)
+
+    def _may_be_known(self, name: str) -> bool:
+        """Return True if someone may have a signature for this name, also after the new file is gone."""
+        return self.is_marked(name)
+
+    def _is_retired(self, name: str) -> bool:
+        """Return True if a deleted file has had this name, unless the site depends on using it again."""
+        if not needs_signature(name) or not self.is_marked(name) or self._is_replacement(name):
+            return False
+        return not any(fnmatchcase(name, pattern) for pattern in thumbnails.patterns())
+
+    def _with_suffix(self, name: str) -> str:
+        path = PurePosixPath(name)
+        suffixes = "".join(path.suffixes)
+        return str(path.with_name(self.get_alternative_name(path.name.removesuffix(suffixes), suffixes)))
+
+
+def as_text(name: str | os.PathLike[str]) -> str:
+    return os.fspath(name) if isinstance(name, os.PathLike) else str(name)
+
+
+def _may_have_own_view() -> bool:
+    """Return True if the site has a URL named "media-file". This is faster than a reverse() that fails."""
+    if not hasattr(sys.modules.get(settings.ROOT_URLCONF), "urlpatterns"):  # importing the URLconf may make a query
+        return False
+    return "media-file" in get_resolver(settings.SITE_URLCONF).reverse_dict  # type: ignore[misc]
+
+
+def _name_in_url(given: str | None) -> str:
+    """Resolve "." and "..", as a browser would after the name is signed. Keep "//", which a stored name may have."""
+    parts: list[str] = []
+    for part in str(given or "").split("/"):
+        if part == "..":
+            del parts[-1:]
+        elif part != ".":
+            parts.append(part)
+    return "/".join(parts).lstrip("/")
+
+
+def needs_signature(name: str) -> bool:
+    return not is_listed(name) or requires_login()
+
+
+def is_signed(name: str, signature: str) -> bool:
+    with suppress(BadSignature):
+        # A template may append a second query, like "?v=2".
+        return Signer(salt=_SALT).unsign(f"{name}:{signature.partition('?')[0]}") == name
+    return False
+
+
+def is_listed(name: str) -> bool:
+    """Return True if PUBLIC_UPLOADS lets everyone read this file."""
+    named = getattr(settings, "LITEFS_DEPLOY", {}).get("PUBLIC_UPLOADS", False)
+    if isinstance(named, bool):
+        return named
+    return name in named or name.startswith(tuple(each for each in named if each.endswith("/")))
+
+
+def requires_login() -> bool:
+    """Return True if the site has LoginRequiredMiddleware, or a subclass."""
+    return _has_login_middleware(tuple(settings.MIDDLEWARE))
+
+
+@lru_cache(maxsize=1)
+def _has_login_middleware(names: tuple[str, ...]) -> bool:
+    classes = (each for name in names for each in getattr(import_string(name), "__mro__", ()))
+    return any(each.__name__ == "LoginRequiredMiddleware" for each in classes)

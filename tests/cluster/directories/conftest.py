@@ -1,0 +1,19 @@
+from __future__ import annotations
+
+import shutil
+
+import pytest
+
+from tests.support.cluster import Cluster
+from tests.support.fixtures import LONG_LEASE, MakeCluster
+
+
+@pytest.fixture
+def nodes(shared_cluster: MakeCluster) -> Cluster:
+    """Three nodes with Raft, whose shared directory is empty."""
+    site = {"PAGES": "all", "ALLOWED_HOSTS": [None, "*"]}  # None is a variable that is not set
+    cluster = shared_cluster(server="gunicorn", shares_media=True, LEASE_TTL=LONG_LEASE, django=site)
+    for path in cluster.primary.media.iterdir():
+        shutil.rmtree(path) if path.is_dir() else path.unlink()
+    cluster.wait_equal("litefs_directories.sqlite3")
+    return cluster

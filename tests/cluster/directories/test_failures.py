@@ -1,0 +1,154 @@
+"""The shared directory while its process, its node or the primary fails."""
+
+from __future__ import annotations
+
+import os
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from litefs_django._litefs import shared_mounts
+from litefs_django.db.handed_out.upload_names import marker
+from litefs_django.directories.database import NAME
+from tests.support.backups import wait_until_stored
+from tests.support.cluster import Cluster
+from tests.support.fixtures import MakeCluster
+from tests.support.node import Node
+from tests.support.variants import exhaustive, slow
+from tests.support.visitor import Visitor
+
+SITE = {"server": "gunicorn", "shares_media": True}
+
+
+def read(path: Path) -> str | None:
+    with suppress(OSError):
+        return path.read_text()
+    return None
+
+
+def local_files(node: Node) -> list[str]:
+    """Stop the node, and return the files that its mount has hidden."""
+    assert node.stop() == 0
+    return sorted(str(path.relative_to(node.media)) for path in node.media.rglob("*") if path.is_file())
+
+
+def test_a_dead_or_missing_mount_takes_no_file_and_is_repaired(start_cluster: MakeCluster) -> None:
+    (node,) = start_cluster(1, **SITE).nodes
+    (node.media / "a").write_text("kept")
+    for end in (partial(node.kill, "directories"), partial(shared_mounts.unmount, node.media)):
+        with node.paused("supervisor"):
+            end()
+            node.wait_for(lambda: read(node.media / "a") is None, "the mount is gone")
+            with pytest.raises(OSError, match=r"not connected|Read-only|Permission denied|aborted"):
+                (node.media / "b").write_text("lost")
+            reply = node.fetch("GET", "/litefs/readiness")
+            assert reply.status == 503
+        node.wait_for(lambda: read(node.media / "a") == "kept", "the mount is back")
+        node.wait_ready()
+    assert local_files(node) == []
+    (node.media / "c").write_text("the directory is an ordinary one again")
+
+
+@pytest.mark.slow
+def test_a_mount_that_hangs_is_replaced(start_cluster: MakeCluster) -> None:
+    (node,) = start_cluster(1, **SITE).nodes
+    (node.media / "a").write_text("kept")
+    with node.paused("directories"):
+        assert node.fetch("GET", "/litefs/readiness").json["reason"].endswith("does not respond.")
+        assert node.fetch("GET", "/litefs/serving").status == 503
+        node.wait_for(lambda: read(node.media / "a") == "kept", "the mount is back")
+    node.wait_ready()
+
+
+@pytest.mark.parametrize("election", [slow("raft"), exhaustive("static"), exhaustive("consul")])
+def test_local_files_are_brought_along_once(make_cluster: MakeCluster, election: str) -> None:
+    cluster = make_cluster(election=election, FORWARDING="replay" if election == "static" else "forward", **SITE)
+    for node in cluster.nodes:
+        (node.media / "in git").mkdir(parents=True)
+        (node.media / "in git/default.png").write_text("of all")
+        (node.media / node.name).write_text("own")
+    cluster.start()
+    expected = ["in git", *(node.name for node in cluster.nodes)]
+    cluster.wait_for(lambda: all(sorted(os.listdir(it.media)) == expected for it in cluster.nodes), "all have all")
+    replica = cluster.replica
+    (replica.media / "in git/default.png").unlink()
+    assert local_files(replica) == ["in git/default.png", replica.name], "the originals stay"
+    (replica.media / "in git/default.png").touch()
+    (replica.media / "later").write_text("written while the node was stopped")
+    cluster.start()
+    cluster.wait_for(lambda: read(cluster.primary.media / "later"), "the new file is there")
+    assert os.listdir(replica.media / "in git") == []
+
+
+@pytest.mark.slow
+def test_files_survive_the_primary_and_are_read_without_one(start_cluster: MakeCluster) -> None:
+    cluster = start_cluster(FORWARDING_TIMEOUT=10, **SITE)
+    cluster.wait_voting()
+    old = cluster.primary
+    first, second = cluster.replicas
+    (first.media / "before").write_text("1")
+    old.kill("all")
+    (second.media / "during").write_text("2")
+    cluster.wait_equal(NAME)
+    assert [read(first.media / name) for name in ("before", "during")] == ["1", "2"]
+    (last,) = cluster.others(old, cluster.primary)
+    cluster.primary.kill("all")
+    with ThreadPoolExecutor(30) as threads:
+        writes = [threads.submit((last.media / f"lost{number}").write_text, "3") for number in range(30)]
+        assert read(last.media / "before") == "1"
+        assert read(last.media / "missing") is None
+        assert all(isinstance(write.exception(), OSError) for write in writes)
+    assert sorted(os.listdir(last.media)) == ["before", "during"]
+    cluster.start()
+    (old.media / "after").write_text("4")
+    assert sorted(os.listdir(last.media)) == ["after", "before", "during"]
+
+
+@pytest.mark.slow
+def test_a_full_disk_leaves_nothing_behind(start_cluster: MakeCluster) -> None:
+    (node,) = start_cluster(1, disks=128, **SITE).nodes
+    with pytest.raises(OSError, match="No space left"):
+        (node.media / "large").write_bytes(os.urandom(100 << 20))
+    assert os.listdir(node.media) == []
+    assert node.query("SELECT count(*) FROM litefs_chunks", NAME) == [[0]]
+    (node.media / "small").write_text("fits")
+    assert Visitor().write(node).status == 200
+
+
+@pytest.mark.slow
+def test_the_backup_has_rows_and_files_of_one_moment(start_cluster: MakeCluster, tmp_path: Path) -> None:
+    (tmp_path / "backup").mkdir()
+    cluster = start_cluster(1, BACKUP=f"file://{tmp_path}/backup", django={"PAGES": "all"}, **SITE)
+    (node,) = cluster.nodes
+    node.fetch("POST", "/disk/upload/?name=a.txt", b"first")
+    moment = int(time.time()) + 1
+    cluster.wait_for(lambda: time.time() > moment + 1, "the second has passed")
+    node.fetch("POST", "/disk/change/a.txt", b"changed")
+    node.fetch("POST", "/disk/upload/?name=b.txt", b"later")
+    for name in ("db.sqlite3", NAME):
+        wait_until_stored(node, name)
+    node.succeed("litefs_export", NAME, str(tmp_path / "copy"))
+    node.succeed("litefs_files", "export", f"--from={tmp_path}/copy", str(tmp_path / "files"))
+    assert {it.name: it.read_text() for it in (tmp_path / "files/media").iterdir()} == {
+        "a.txt": "changed",
+        "b.txt": "later",
+    }
+    (node.media / "c.txt").write_text("after the export")
+    node.succeed("litefs_import", "--noinput", NAME, str(tmp_path / "copy"))
+    assert sorted(os.listdir(node.media)) == ["a.txt", "b.txt"]
+    assert (node.media / marker("c.txt")).exists()
+    assert node.stop() == 0
+    node.data.rename(tmp_path / "lost")
+    node.start_and_wait("--restore", time.strftime("%Y-%m-%d %H:%M:%S+00:00", time.gmtime(moment)))
+    assert node.tags() == ["a.txt"]
+    assert {path.name: path.read_text() for path in node.media.iterdir()} == {"a.txt": "first"}
+    assert (node.media / marker("b.txt")).exists(), "a new upload must not get the URL of a lost one"
+
+
+def test_a_node_without_shared_directories_starts_no_process(cluster: Cluster) -> None:
+    assert cluster.primary.processes("directories") == []
+    assert not (cluster.primary.data / "dbs" / NAME).exists()

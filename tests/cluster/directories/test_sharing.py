@@ -1,0 +1,268 @@
+"""What the other nodes see of a file, and what a close() means."""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import os
+import sqlite3
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import pytest
+
+from litefs_django.directories.database import NAME
+from litefs_django.directories.store import MAX_FILE_SIZE, PART_SIZE
+from tests.support.cluster import Cluster
+from tests.support.node import Node
+from tests.support.variants import slow
+from tests.support.visitor import Visitor
+
+
+def seen(nodes: Cluster, name: str) -> list[bytes | None]:
+    nodes.wait_equal(NAME)
+    paths = [node.media / name for node in nodes.nodes]
+    return [path.read_bytes() if path.exists() else None for path in paths]
+
+
+@contextmanager
+def raises_errno(number: int) -> Iterator[None]:
+    with pytest.raises(OSError, match=os.strerror(number)):
+        yield
+
+
+def test_views_that_were_written_for_a_disk(nodes: Cluster) -> None:
+    visitor = Visitor()
+    first, second = nodes.replicas
+    assert visitor.post(first, "/disk/upload/?name=people/a.txt", b"large").text == "people/a.txt"
+    assert visitor.post(second, "/disk/change/people/a.txt", b"small").status == 200
+    assert [visitor.get(node, "/disk/show/people/a.txt").body for node in nodes.nodes] == [b"small"] * 3
+    assert visitor.get(first, "/disk/note/b.txt?text=1").text == first.name, "a file makes no view run twice"
+
+
+@contextmanager
+def lagging(node: Node) -> Iterator[None]:
+    """A read transaction keeps LiteFS from applying the changes of the shared directories."""
+    code = "import sqlite3, sys; c = sqlite3.connect(sys.argv[1]); c.execute('BEGIN'); "
+    code += "c.execute('SELECT * FROM sqlite_master').fetchall(); print(flush=True); input()"
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, "-c", code, node.database(NAME)], **pipes) as reader:  # type: ignore[call-overload]
+        reader.stdout.readline()
+        try:
+            yield
+        finally:
+            reader.kill()
+
+
+def test_a_visitor_sees_their_own_change_on_a_node_that_lags(nodes: Cluster) -> None:
+    visitor = Visitor()
+    (behind,) = nodes.others(nodes.primary, nodes.standby)
+    visitor.get(nodes.standby, "/disk/note/a.txt?text=old")
+    nodes.wait_equal(NAME)
+    with lagging(behind):
+        visitor.get(nodes.standby, "/disk/note/a.txt?text=new")
+        assert visitor.get(behind, "/disk/show/a.txt").body == b"new"
+        assert Visitor().get(behind, "/disk/show/a.txt").body == b"old"
+
+
+def test_a_replica_catches_up_before_it_denies_a_name(nodes: Cluster) -> None:
+    (behind,) = nodes.others(nodes.primary, nodes.standby)
+    with ThreadPoolExecutor() as threads:
+        with lagging(behind):
+            (nodes.primary.media / "a.txt").write_text("new")
+            reading = threads.submit((behind.media / "a.txt").read_text)
+            with pytest.raises(TimeoutError):
+                reading.result(0.5)
+        assert reading.result() == "new"
+
+
+@pytest.mark.parametrize("size", [5000, slow(2 * PART_SIZE + 1)])
+def test_other_nodes_see_the_old_content_or_the_new_one(nodes: Cluster, size: int) -> None:
+    versions = [bytes([number]) * (size + 1000 * (number % 3)) for number in range(8)]
+    writer, reader = nodes.replicas
+    (writer.media / "a").write_bytes(versions[0])
+    has_ended = threading.Event()
+
+    def read(node: Node) -> set[int]:
+        found = set()
+        while not has_ended.is_set():
+            found.add(versions.index((node.media / "a").read_bytes()))
+        return found
+
+    with ThreadPoolExecutor() as threads:
+        readings = [threads.submit(read, node) for node in (reader, reader, nodes.primary)]
+        try:
+            for version in versions[1:]:
+                (writer.media / "a").write_bytes(version)
+        finally:
+            has_ended.set()
+        assert all(len(reading.result()) > 1 for reading in readings)
+    assert seen(nodes, "a") == [versions[-1]] * 3
+
+
+def test_only_the_close_of_a_writer_saves(nodes: Cluster) -> None:
+    path = nodes.replica.media / "a"
+    path.write_text("old")
+    with path.open("wb", buffering=0) as file:
+        os.close(os.dup(file.fileno()))  # as a shell does for a redirection
+        assert seen(nodes, "a").count(b"old") == 2
+        file.write(b"ne")
+        subprocess.run(["true"], pass_fds=[file.fileno()], check=True)
+        assert seen(nodes, "a").count(b"old") == 2
+        subprocess.run(["printf", "w"], stdout=file, check=True)
+        assert seen(nodes, "a") == [b"new"] * 3
+        file.write(b"er")
+        os.fsync(file.fileno())
+        assert seen(nodes, "a") == [b"newer"] * 3
+
+
+def test_other_handles_neither_hide_nor_publish_a_change(nodes: Cluster) -> None:
+    path = nodes.replica.media / "a"
+    for mode in ("rb", "r+b"):
+        path.write_text("old")
+        with path.open(mode):
+            path.open("wb").close()
+            assert seen(nodes, "a") == [b""] * 3
+    with path.open("wb", buffering=0) as file:
+        file.write(b"half")
+        subprocess.run(["sh", "-c", ': >> "$0"', path], check=True)
+        assert seen(nodes, "a").count(b"") == 2
+
+
+def test_lookups_lose_no_write(nodes: Cluster) -> None:
+    path = nodes.primary.media / "a"
+    path.touch()
+    has_ended = threading.Event()
+
+    def look() -> None:
+        while not has_ended.is_set():
+            path.stat()
+
+    with ThreadPoolExecutor() as threads:
+        lookups = [threads.submit(look) for _ in range(2)]
+        try:
+            for _ in range(60):
+                with path.open("ab") as file:
+                    file.write(b"x")
+        finally:
+            has_ended.set()
+    assert [each.exception() for each in lookups] == [None, None]
+    assert seen(nodes, "a") == [b"x" * 60] * 3
+
+
+def test_an_unsaved_file_is_renamed(nodes: Cluster) -> None:
+    first, second = (node.media for node in nodes.replicas)
+    (first / "final").write_text("old")
+    (first / "temporary").touch()
+    with (first / "temporary").open("wb", buffering=0) as file:
+        file.write(b"new")
+        (first / "temporary").replace(first / "final")
+        assert seen(nodes, "final").count(b"old") == 2
+    with (first / "both").open("xb") as file:
+        file.write(b"first")
+        (second / "both").write_text("second")
+        nodes.wait_equal(NAME)
+        (first / "both").rename(first / "own")
+    expected = {"final": b"new", "temporary": None, "both": b"second", "own": b"first"}
+    assert {name: seen(nodes, name) for name in expected} == {name: [it] * 3 for name, it in expected.items()}
+
+
+def test_a_writer_that_is_killed_leaves_the_old_content(nodes: Cluster) -> None:
+    path = nodes.replica.media / "a"
+    path.write_text("old")
+    code = "import os, sys; f = open(sys.argv[1], 'wb', 0); f.write(b'ne'); os.kill(os.getpid(), 9)"
+    subprocess.run([sys.executable, "-c", code, path], check=False)
+    assert seen(nodes, "a") == [b"old"] * 3
+
+
+def test_nodes_append_to_one_file(nodes: Cluster) -> None:
+    def append(node: Node) -> None:
+        for number in range(5):
+            with (node.media / "log").open("a") as file:
+                file.write(f"{node.name} {number}\n")
+
+    with ThreadPoolExecutor() as threads:
+        list(threads.map(append, nodes.nodes))
+    expected = [f"{node.name} {number}".encode() for node in nodes.nodes for number in range(5)]
+    assert [sorted((content or b"").splitlines()) for content in seen(nodes, "log")] == [expected] * 3
+
+
+@pytest.mark.parametrize(("mode", "number"), [("xb", errno.EEXIST), ("r+b", errno.ESTALE)])
+def test_the_second_of_two_conflicting_writers_gets_an_error(nodes: Cluster, mode: str, number: int) -> None:
+    if mode == "r+b":
+        (nodes.primary.media / "a").write_text("-")
+    first, second = ((node.media / "a").open(mode, buffering=0) for node in nodes.replicas)
+    first.write(b"1")
+    second.write(b"2")
+    first.close()
+    with raises_errno(number):
+        second.close()
+    assert seen(nodes, "a") == [b"1"] * 3
+
+
+def test_a_slow_reader_of_a_replaced_file_gets_an_error(nodes: Cluster) -> None:
+    (nodes.primary.media / "a").write_text("old content")
+    path = nodes.replica.media / "a"
+    with path.open("rb", buffering=0) as file:
+        assert file.read(3) == b"old"
+        (nodes.primary.media / "a").write_text("new")
+        assert seen(nodes, "a") == [b"new"] * 3
+        with raises_errno(errno.ESTALE):
+            file.read()
+
+
+def test_a_file_past_the_limit(nodes: Cluster) -> None:
+    file = (nodes.replica.media / "a").open("wb", buffering=0)
+    file.write(b"begin")
+    with raises_errno(errno.EFBIG):
+        os.pwrite(file.fileno(), b"x", MAX_FILE_SIZE)
+    with raises_errno(errno.EFBIG):
+        file.close()
+    assert seen(nodes, "a") == [None] * 3
+
+
+@pytest.mark.parametrize("journal", ["DELETE", "WAL", "OFF"])
+def test_a_database_is_refused(nodes: Cluster, journal: str) -> None:
+    with closing(sqlite3.connect(nodes.replica.media / "a.sqlite3")) as database, pytest.raises(sqlite3.Error):
+        database.executescript(f"PRAGMA journal_mode = {journal}; CREATE TABLE t (a)")
+    nodes.replica.wait_for_line("a.sqlite3', because the nodes share only whole files")
+    assert list(nodes.replica.media.iterdir()) == []
+
+
+def test_a_database_can_be_uploaded(nodes: Cluster, tmp_path: Path) -> None:
+    with closing(sqlite3.connect(tmp_path / "a.sqlite3")) as database:
+        database.execute("CREATE TABLE t (a)")
+    (nodes.replica.media / "a").write_bytes(content := (tmp_path / "a.sqlite3").read_bytes())
+    assert seen(nodes, "a") == [content] * 3
+
+
+def test_what_a_shared_directory_lacks(nodes: Cluster) -> None:
+    first, second = paths = [nodes.replica.media / name for name in "ab"]
+    for path in paths:
+        path.write_text(path.name)
+    for link in (os.link, os.symlink):
+        with raises_errno(errno.EPERM):
+            link(first, first.with_name("c"))
+    with raises_errno(errno.EILSEQ):
+        first.with_name(os.fsdecode(b"\xff")).write_text("")
+    exchange = 2
+    assert ctypes.CDLL(None).renameat2(0, bytes(first), 0, bytes(second), exchange) == -1
+    assert [path.read_text() for path in paths] == ["a", "b"]
+
+
+@pytest.mark.parametrize("megabytes", [slow(60)])
+def test_memory_does_not_grow_with_a_file(nodes: Cluster, megabytes: int) -> None:
+    content = os.urandom(1 << 20)
+    with (nodes.replica.media / "a").open("wb") as file:
+        file.writelines([content] * megabytes)
+    assert seen(nodes, "a") == [content * megabytes] * 3
+    for node in nodes.nodes:
+        (process,) = node.processes("directories")
+        status = Path(f"/proc/{process.pid}/status").read_text()
+        peak = int(status.partition("VmHWM:")[2].split()[0]) * 1024
+        assert peak < 70e6
