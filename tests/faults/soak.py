@@ -27,13 +27,13 @@ from typing import TextIO
 from tests.faults.false_health import PATIENCE
 from tests.faults.registers import find_not_linearizable
 from tests.faults.report import summary, table
-from tests.faults.soaking.audit import check_restore
+from tests.faults.soaking.audit import check_restore, check_restored_files
 from tests.faults.soaking.ledgers import SIZES, Ledgers
 from tests.faults.soaking.planned_round import PlannedRound
 from tests.faults.soaking.plans import OPTIONAL, draw_plans
 from tests.support.cluster import Cluster
 from tests.support.disks import disk_problem
-from tests.support.machine import aborting_mounts_every, fuse_problem
+from tests.support.machine import aborting_mounts_every, fuse_problem, libfuse_problem
 from tests.support.network import network_problem
 from tests.support.node import Node
 
@@ -91,6 +91,7 @@ class Soak:
                 network=True,
                 clocks=True,
                 disks=DISK,
+                shares_media=True,
             )
             cluster.start_services()
             cluster.network.spread(options.regions)
@@ -114,9 +115,12 @@ class Soak:
                 print("   restoring the backup", flush=True)
                 with play.reporting("not restored"):
                     play.problems.extend(check_restore(ledgers))
+                    play.problems.extend(check_restored_files(ledgers, play.file_owners))
         self._history.write(play.history)
         settling = max(play.settling, default=math.nan)
-        figures = f"{len(play.visits)} requests, {len(play.lost)} lost, settled after {settling:.1f} s"
+        files = sum(use.version is not None for owner in play.file_owners for use in owner.uses)
+        figures = f"{len(play.visits)} requests, {len(play.lost)} lost, {files} uses of files"
+        figures += f", settled after {settling:.1f} s"
         figures += f", longest pause {play.longest_pause:.1f} s"
         print(f"   {figures}; the machine's load is {os.getloadavg()[0]:.1f}", flush=True)
         if play.problems:
@@ -143,6 +147,7 @@ class Soak:
             "findings": [found.plan, *found.problems],
             "visits": found.visits,
             "calls": found.ledgers.calls,
+            "files": [use for owner in found.file_owners for use in owner.uses],
         }
         for name, lines in records.items():
             (directory / f"{name}.txt").write_text("".join(f"{line}\n" for line in lines))
@@ -191,7 +196,7 @@ def main() -> int | str:
     parser.add_argument("--without", nargs="+", default=[], choices=OPTIONAL, help="leave these out of all rounds")
     parser.add_argument("--output", type=Path, default=Path("build"), help="the directory for the history and logs")
     options = parser.parse_args()
-    if problem := fuse_problem() or network_problem() or disk_problem():
+    if problem := fuse_problem() or libfuse_problem() or network_problem() or disk_problem():
         return problem
     isolate()
     if options.asgi is None:

@@ -3,16 +3,25 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
+from litefs_django.directories.database import NAME as DIRECTORIES
 from tests.faults.rounds import at_once
+from tests.faults.soaking.files import FileOwner
 from tests.faults.soaking.judges import Content, content_of, find_different, find_lost
 from tests.faults.soaking.ledgers import TENANTS, Ledgers
 from tests.support.backups import backup_status
 from tests.support.node import Node
 from tests.support.project.ledger import WrongData
+
+_UNPACK = """
+from pathlib import Path
+from litefs_django.directories import copying, database, store
+with database.plain_file(Path({file!r})):
+    copying.write_out(store.Store("media"), Path({file!r} + ".files"))
+"""
 
 
 def audit(ledgers: Ledgers) -> Iterator[str]:
@@ -52,6 +61,16 @@ def check_restore(ledgers: Ledgers) -> Iterator[str]:
         file = cluster.directory / f"restored-{database}"
         cluster.primary.succeed("litefs_restore", database, f"--output={file}")
         yield from find_different(dict([_export(ledgers, cluster.primary, database), _consume(file)]))
+
+
+def check_restored_files(ledgers: Ledgers, owners: Sequence[FileOwner]) -> Iterator[str]:
+    cluster = ledgers.cluster
+    _wait_until_stored(ledgers, DIRECTORIES)
+    file = cluster.directory / f"restored-{DIRECTORIES}"
+    cluster.primary.succeed("litefs_restore", DIRECTORIES, f"--output={file}")
+    cluster.primary.succeed("shell", f"--command={_UNPACK.format(file=str(file))}")
+    for owner in owners:
+        yield from owner.find_lost(Path(f"{file}.files"))
 
 
 def _wait_until_stored(ledgers: Ledgers, database: str) -> None:

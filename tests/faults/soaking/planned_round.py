@@ -20,12 +20,14 @@ import psutil
 
 from litefs_django._litefs.errors import LiteFSError
 from litefs_django._litefs.peers.control import ask
+from litefs_django.directories.database import NAME as DIRECTORIES
 from tests.faults.false_health import watch_health
 from tests.faults.faults import KINDS, may_lose
 from tests.faults.rounds import HOLD, SETTLING, Round, at_once
 from tests.faults.soaking.activities import ACTIVITIES, MIGRATION, Attempt
 from tests.faults.soaking.audit import audit
 from tests.faults.soaking.clients import Server, Worker
+from tests.faults.soaking.files import FileOwner
 from tests.faults.soaking.judges import find_errors, find_stale
 from tests.faults.soaking.ledgers import TENANTS, Ledgers
 from tests.faults.soaking.machines import change_boot_id, cut_power, start_slow_copy
@@ -84,6 +86,7 @@ class PlannedRound(Round):
         self._saved: list[float] = []  # times at which the primary has acknowledged a write
         self._harmed: set[Node] = set()
         self.longest_pause = 0.0
+        self.file_owners = [FileOwner(f"{self.name}-{number}") for number in range(2)]
 
     def play(self) -> None:
         first_call = len(self.ledgers.calls)
@@ -102,6 +105,7 @@ class PlannedRound(Round):
                 probe_writes(self, self._write_interval, self._saved)
                 self._disturb()
             found.extend(audit(self.ledgers))
+            found.extend(self._audit_files())
         calls = self.ledgers.calls[first_call:]
         found += [*find_errors(calls, self._calm), *find_stale(calls), *self._find_slow(), *self._find_pauses()]
         self.problems += [each for each in found if self._is_synchronous or not each.startswith(("lost", "stale"))]
@@ -116,6 +120,15 @@ class PlannedRound(Round):
             self.problems.append(f"{kind}: {first_line[:1000]}")
         except Exception:
             self.problems.append(f"{kind}: {traceback.format_exc()}")
+
+    def _audit_files(self) -> Iterator[str]:
+        self.cluster.wait_equal(DIRECTORIES)
+        for owner in self.file_owners:
+            for node in self.cluster.nodes:
+                yield from owner.find_lost(node.media)
+            for node in self.cluster.nodes:
+                owner.visit([node], self.chance)
+            yield from owner.judge(self._calm)
 
     def _find_slow(self) -> list[str]:
         limit = SETTLING + _COPYING if self.plan.activities or SLOW_COPY in self.plan.conditions else SETTLING
@@ -166,6 +179,8 @@ class PlannedRound(Round):
         for node in self.cluster.nodes:
             self.in_thread(partial(self._use_ledgers, self.ledgers.servers[node]))
             self.in_thread(partial(self._use_ledgers, self.ledgers.busy[node]))
+        for owner in self.file_owners:
+            self.in_thread(partial(self._use_file, owner))
         for database in sorted(set(TENANTS) - self.ledgers.open):
             call = Attempt(self.ledgers, self.primary, database, self.chance, None).recreate()
             assert not call.error, call
@@ -197,6 +212,13 @@ class PlannedRound(Round):
         with self.reporting("client failed"):
             while not self.stopping.wait(chance.uniform(0, pause)):
                 self.ledgers.visit(client, chance)
+
+    def _use_file(self, owner: FileOwner) -> None:
+        chance = random.Random(owner.name)
+        pause = 4 * _FEW_WRITES if self.plan.has_few_writes else 0.5
+        with self.reporting("client failed"):
+            while not self.stopping.wait(chance.uniform(0, pause)):
+                owner.visit(self.cluster.nodes, chance)
 
     def _choose_targets(self, copying: Node | None) -> list[Node]:
         replicas = self.cluster.others(self.primary)
@@ -323,7 +345,7 @@ class PlannedRound(Round):
     def _wait_for_replicas(self) -> None:
         """Wait until each node has what the primary has now. A replica also answers while it lags, by forwarding."""
         primary = self.cluster.wait_settled()
-        goals = {database: primary.position(database) for database in self.ledgers.open}
+        goals = {database: primary.position(database) for database in (*self.ledgers.open, DIRECTORIES)}
 
         def lagging() -> list[str]:
             found = []

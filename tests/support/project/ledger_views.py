@@ -1,4 +1,4 @@
-"""The URLs of the soak test: those of visits.py, and a ledger in any database on the mount."""
+"""The URLs of the soak test: those of visits.py, a ledger in any database on the mount, and shared files."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from django.db import DatabaseError, connections, transaction
 from django.http import HttpRequest, JsonResponse
 from django.urls import path
 
-from tests.support.project import ledger, visits
+from tests.support.project import ledger, versioned_files, visits
 
 
 def alias_of(database: str) -> str:
@@ -64,6 +64,6 @@ def bad_request(request: HttpRequest, exception: BaseException) -> JsonResponse:
     return JsonResponse({"error": f"{type(exception).__name__}: {exception}"}, status=500 if is_timeout else 400)
 
 
-urlpatterns = [*visits.urlpatterns, path("ledger/", view)]
+urlpatterns = [*visits.urlpatterns, path("ledger/", view), path("file/<name>", versioned_files.view)]
 handler400 = bad_request
 handler500 = visits.server_error
