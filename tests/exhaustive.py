@@ -97,6 +97,9 @@ PARTS: dict[str, list[Tests | Program]] = {
     "machines: containers and Wagtail": [
         on_machines("test_containers.py", "test_wagtail.py"),
     ],
+    "machines: shared files": [
+        on_machines("test_files.py"),
+    ],
     "bursts and crowds": [
         Tests("tests", [LONG_COMPUTATIONS]),
         Tests("third_party", [GALLERY]),

@@ -1,0 +1,126 @@
+"""Code that was written for a disk, on three machines; and the move of uploads out of the database."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from tests.released import LAST
+from tests.support.machine import wait_until
+from tests.system.deploy.machines import Machines
+from tests.system.deploy.project import Project, request, visitors
+from tests.system.deploy.saved_site import FIRST, MODELS, URLS, primary, wait_for_problems
+from tests.system.deploy.test_first_year import passed_second, texts_in
+from tests.system.deploy.test_other_clusters import UPLOAD_VIEW, upload
+from tests.system.deploy.test_upgrade import as_site, deploy_with
+
+pytestmark = pytest.mark.exhaustive
+
+ALL = (1, 2, 3)
+DISK_VIEWS = """
+from pathlib import Path
+from django.conf import settings
+
+@csrf_exempt
+def change(request, text):
+    Path(Entry.objects.get(text=text).picture.path).write_text(request.POST["text"])
+    (settings.BASE_DIR / "data/assets/last").write_text(request.POST["text"])
+    return JsonResponse({})
+
+urlpatterns.append(path("change/<text>/", change))
+"""
+WRITE_IN_TRIAL = """
+import contextlib, os, pathlib
+def write(*arguments):
+    with contextlib.suppress(PermissionError):
+        if "LITEFS_REHEARSAL" in os.environ:
+            pathlib.Path("media/private/trial").write_text("of the trial")
+Migration.operations.append(migrations.RunPython(write, write))
+"""
+
+
+def wait_for_content(machines: Machines, url: str, text: str, *numbers: int) -> None:
+    def responses() -> list[tuple[int, str]]:
+        return [request(machines, number, url) for number in numbers or ALL]
+
+    wait_until(lambda: set(responses()) == {(200, text)}, f"{url} has {text!r}", context=lambda: str(responses()))
+
+
+def change(machines: Machines, number: int, entry: str, text: str) -> None:
+    assert request(machines, number, f"/change/{entry}/", text) == (200, "{}")
+
+
+def test_an_upload_a_change_a_power_cut_and_a_restore(project: Project, machines: Machines) -> None:
+    machines.preinstall()
+    machines.boot(*ALL)
+    project.append(URLS, UPLOAD_VIEW + DISK_VIEWS)
+    project.append(".gitignore", "data/")
+    project.write("data/assets/first", "local")
+    printed = project.deploy(*FIRST, "--backup=file:///shared", "--dry-run")
+    project.write("litefs_settings.py", printed.split("==> litefs_settings.py <==\n")[1].split("\n==> ")[0])
+    project.append("litefs_settings.py", 'LITEFS_DEPLOY["SHARED_DIRECTORIES"] = ["data/assets"]')
+    assert project.deploy(*FIRST, "--copy-data", "--noinput").endswith("Healthy.\n")
+    assert as_site(machines, 3, "cat data/assets/first") == "local"
+
+    url = upload(machines, "passport")
+    assert [request(machines, number, url) for number in ALL] == [(200, "passport")] * 3
+    assert request(machines, 2, url.partition("?")[0])[0] == 403
+    lost = primary(machines)
+    survivors = [number for number in ALL if number != lost]
+    change(machines, survivors[0], "passport", "changed")
+    machines.cut_power(lost)
+    wait_for_content(machines, url, "changed", *survivors)
+    wait_until(lambda: request(machines, survivors[1], text="again")[0] == 200, "the site saves")
+    change(machines, survivors[1], "passport", "after the cut")
+    machines.boot(lost)
+    wait_for_problems(machines, lost)
+    wait_for_content(machines, url, "after the cut")
+
+    moment = passed_second()
+    change(machines, 1, "passport", "a mistake")
+    later_url = upload(machines, "later")
+    assert project.deploy("restore", moment, "--noinput").endswith("Healthy.\n")
+    wait_for_content(machines, url, "after the cut")
+    assert request(machines, 1, later_url)[0] == 404
+    assert upload(machines, "new") not in (url, later_url)
+
+    project.next_release()
+    project.append(MODELS, "    stars = models.IntegerField(null=True)")
+    project.manage("makemigrations", "--name=stars")
+    project.append("guestbook/migrations/0002_stars.py", WRITE_IN_TRIAL)
+    assert "Trying the migrations" in project.deploy("--noinput")
+    project.deploy("rollback", "--noinput")
+    target = machines.directory / "downloaded"
+    project.deploy("download", str(target))
+    assert "later" not in texts_in(target / "db.sqlite3")
+    assert sorted(path.read_text() for path in target.glob("media/private/*")) == ["after the cut", "new"]
+    assets = {path.name: path.read_text() for path in target.glob("directories/data/assets/*")}
+    assert assets == {"first": "local", "last": "after the cut"}
+
+
+def test_the_move_keeps_each_url(project: Project, machines: Machines) -> None:
+    project.append(URLS, UPLOAD_VIEW)
+    deploy_with(LAST, project, *ALL)
+    deleted_url = upload(machines, "deleted")
+    project.deploy("manage", "shell", "--command=Entry.objects.get().picture.delete()")
+    urls = {text: upload(machines, text) for text in ("first", "second")}
+    project.variables = {}
+    with visitors(machines, *ALL) as visits:
+        with project.interrupted("move-uploads"):
+            has_copy = "/srv/litefs-site/current/run sh -c 'ls /var/lib/litefs-site/directories/media/private/*'"
+            wait_until(lambda: not machines.ssh(1, f"sleep 1; {has_copy}").returncode, "a file is copied", timeout=300)
+        urls["meanwhile"] = upload(machines, "meanwhile")
+        output = project.deploy("move-uploads", "--noinput")
+        assert "Moved 3 uploads" in output
+        assert output.endswith("Healthy.\n")
+    assert visits.failures == []
+    urls["afterwards"] = upload(machines, "afterwards")
+    for text, url in urls.items():
+        assert [request(machines, number, url) for number in ALL] == [(200, text)] * 3
+    assert request(machines, 1, deleted_url)[0] == 404
+    assert request(machines, 1, urls["first"].partition("?")[0])[0] == 403
+    count = "import json; print(json.dumps(MediaFile.objects.count()))"
+    assert json.loads(project.deploy("manage", "shell", f"--command={count}").splitlines()[-1]) == 0
+    assert len(as_site(machines, 2, "ls media/private").split()) == 4
+    assert "would lack the files" in project.deploy("rollback", answers="n\n", code=1)
