@@ -66,25 +66,30 @@ def seal(path: Path) -> None:
     if os.geteuid() == 0:  # permissions do not stop root
         system_calls.bind_read_only(path)
     else:
-        _set_writable(path, is_writable=False)
+        _set_all_writable(path, is_writable=False)
 
 
 def release(path: Path) -> None:
     """Unmount the shared directory, and undo `seal`. Raise OSError."""
     unmount(path)
     if os.geteuid() != 0:
-        _set_writable(path, is_writable=True)
+        _set_all_writable(path, is_writable=True)
         return
     mount = top_mount(path)
     if mount is not None and _SEAL_OPTIONS.issubset(mount.options):
         system_calls.unmount_lazily(path)
 
 
-def _set_writable(path: Path, *, is_writable: bool) -> None:
+def _set_all_writable(path: Path, *, is_writable: bool) -> None:
     for directory, _, _ in os.walk(path):
-        mode = stat.S_IMODE(os.stat(directory).st_mode)
-        with suppress(PermissionError):  # it belongs to another user
-            os.chmod(directory, mode | stat.S_IWUSR if is_writable else mode & ~stat.S_IWUSR)
+        set_writable(directory, is_writable=is_writable)
+
+
+def set_writable(directory: str | int, *, is_writable: bool) -> None:
+    """Change the owner's write permission. `directory` is a path or a descriptor. Raise OSError."""
+    mode = stat.S_IMODE(os.stat(directory).st_mode)
+    with suppress(PermissionError):  # it belongs to another user
+        os.chmod(directory, mode | stat.S_IWUSR if is_writable else mode & ~stat.S_IWUSR)
 
 
 def record_change(run_path: Path) -> None:

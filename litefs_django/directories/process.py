@@ -8,7 +8,6 @@ import logging
 import os
 import resource
 import signal
-import stat
 import sys
 import threading
 import time
@@ -107,9 +106,7 @@ def _serve(mount: Mount, store: Store) -> None:
 def _set_writable(descriptor: int, *, is_writable: bool) -> None:
     """fusermount3 needs write access to the local directory. Root does not, and seals it in another way."""
     if os.geteuid() != 0:
-        mode = stat.S_IMODE(os.fstat(descriptor).st_mode)
-        with suppress(PermissionError):  # the directory belongs to another user
-            os.fchmod(descriptor, mode | stat.S_IWUSR if is_writable else mode & ~stat.S_IWUSR)
+        shared_mounts.set_writable(descriptor, is_writable=is_writable)
 
 
 def _keep_trying(attempt: Callable[[], bool]) -> None:
