@@ -13,7 +13,6 @@ from time import monotonic
 from typing import Any
 
 from litefs_django._litefs.databases.positions import Positions, format_positions, has_reached, parse_positions
-from litefs_django._litefs.raft.links.hello import Hello
 from litefs_django._litefs.raft.local_member import LocalMember
 from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync, Receipt
 from litefs_django._litefs.raft.rules.layout import FAR, Layout, is_clearly_less
@@ -272,7 +271,7 @@ class Standby:
     def _find_reading(self, besides: Collection[str]) -> list[str]:
         """Return the other nodes that could be standbys as soon as their readers have made room."""
         peers = self._member.peers
-        able = [name for name in self._find_expected(peers) if self._member.may_get_lease(name)]
+        able = [name for name in self._find_expected() if self._member.may_get_lease(name)]
         return [name for name in able if name not in besides and peers[name].waits_for_readers]
 
     def _awaits_further_standby(self, names: Collection[str], candidates: Mapping[str, str]) -> bool:
@@ -291,7 +290,7 @@ class Standby:
         """
         now = monotonic()
         records = self._records()
-        expected = self._find_expected(self._member.peers)
+        expected = self._find_expected()
         if self._is_strict or self._required():
             self._awaited = tuple(expected)
         if self._missing_since is None or (self._find_reading(besides) and self._required()):
@@ -305,10 +304,10 @@ class Standby:
         elif any(record.nodes != (self._member.name,) or not record.alone_since for record in records):
             await self._replace({})
 
-    def _find_expected(self, peers: Mapping[str, Hello]) -> list[str]:
+    def _find_expected(self) -> list[str]:
         """Return the connected nodes that may soon receive writes."""
         expected = []
-        for name, hello in sorted(peers.items()):
+        for name, hello in sorted(self._member.peers.items()):
             # 955c9b4 sends no `in_sync`, and confirms no writes.
             if name in self._others and hello.in_sync is not None and hello.priority != 0:
                 expected.append(name)
