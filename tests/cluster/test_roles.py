@@ -227,6 +227,23 @@ def test_executemany_repeats_and_loses_no_row(cluster: Cluster, there: DatabaseW
     assert new_names(there) == {f"row{n}" for n in range(5)}
 
 
+@pytest.mark.parametrize("write", [create, create_in_atomic, insert_many])
+def test_the_new_connection_is_stale_too(
+    cluster: Cluster, there: DatabaseWrapper, write: Statement, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reopen = there.reopen
+
+    def reopen_and_promote() -> None:
+        monkeypatch.undo()
+        reopen()
+        promote(cluster, there)
+
+    monkeypatch.setattr(there, "reopen", reopen_and_promote)
+    there.connection.role.has_changed = True
+    write(there)
+    assert "new" in new_names(there)
+
+
 def test_a_block_begun_on_a_replica_cannot_write_after_the_promotion(cluster: Cluster, there: DatabaseWrapper) -> None:
     """The connection is read-only. When the block runs again it gets a new one."""
     with (  # noqa: PT012

@@ -11,39 +11,38 @@ from django.db.utils import OperationalError
 
 from litefs_django.db.backends.sqlite3.error_handling import raise_for_request, was_not_run
 
+# One change of the role can make two connections stale: the supervisor and the mount show it at different moments.
+_RETRIES = 3
+
 
 class RetryingCursor(utils.CursorWrapper):
     db: Any  # the DatabaseWrapper of base.py
 
     def _execute(self, *args: Any) -> Any:
-        try:
-            return super()._execute(*args)  # type: ignore[misc]
-        except OperationalError as error:
-            can_retry = self._replace_cursor(error)
-            if not can_retry:
-                return self._fail(error, args[0])
-        try:
-            return super()._execute(*args)  # type: ignore[misc]
-        except OperationalError as error:
-            return self._fail(error, args[0])
+        retries = _RETRIES
+        while True:
+            try:
+                return super()._execute(*args)  # type: ignore[misc]
+            except OperationalError as error:
+                can_retry = retries > 0 and self._replace_cursor(error)
+                if not can_retry:
+                    return self._fail(error, args[0])
+            retries -= 1
 
     def _executemany(self, sql: str, param_list: Iterable[Any], *args: Any) -> Any:
         taken: list[Any] = []
         # Call iter() outside of the `try`: an error in it must not cause a retry.
         rows = _keeping_first_two(iter(param_list), taken)
-        try:
-            return super()._executemany(sql, rows, *args)  # type: ignore[misc]
-        except OperationalError as error:
-            # All rows before the last one taken are committed.
-            if len(taken) > 1:
-                return self._fail(error, sql)
-            can_retry = self._replace_cursor(error)
-            if not can_retry:
-                return self._fail(error, sql)
-        try:
-            return super()._executemany(sql, chain(taken, rows), *args)  # type: ignore[misc]
-        except OperationalError as error:
-            return self._fail(error, sql)
+        retries = _RETRIES
+        while True:
+            try:
+                return super()._executemany(sql, chain(taken.copy(), rows), *args)  # type: ignore[misc]
+            except OperationalError as error:
+                # All rows before the last one taken are committed.
+                can_retry = retries > 0 and len(taken) <= 1 and self._replace_cursor(error)
+                if not can_retry:
+                    return self._fail(error, sql)
+            retries -= 1
 
     def _fail(self, error: OperationalError, sql: str) -> None:
         """Raise the statement's error, unless the statement can be skipped."""
