@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import gc
 import hashlib
 import os
@@ -49,6 +50,12 @@ async def poll(request: HttpRequest) -> HttpResponse:
     note("began poll")
     while not (HERE / "gate").exists():
         await asyncio.sleep(0.05)
+    return HttpResponse()
+
+
+def freeze(request: HttpRequest) -> HttpResponse:
+    """Keep the GIL, as a faulty extension does."""
+    ctypes.PyDLL(None).system(b'echo began freeze >> "$SITE_PATH/events"; sleep 600')
     return HttpResponse()
 
 
@@ -158,6 +165,7 @@ urlpatterns = [
     path("wait/<name>/", wait_for_gate),
     path("other/<name>/", wait_for_gate),
     path("poll/", poll),
+    path("freeze/", freeze),
     path("crash/", crash),
     path("port/", port),
     path("nothing/", lambda request: HttpResponse("a forbidden body", status=204)),

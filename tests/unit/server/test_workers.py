@@ -496,10 +496,12 @@ def test_the_switch_interval_is_short_only_beside_long_computations(start: Start
 
 
 def test_a_frozen_worker_logs_its_stacks(start: Start) -> None:
+    """No thread may run meanwhile: faulthandler can crash on a stack that changes."""
     server = start("")
-    hang(server, "/wait/a/", 1)
-    server.worker.send_signal(signal.SIGABRT)  # as gunicorn does after its timeout
-    server.wait_for(lambda: "in wait_for_gate" in server.log, "the stack is logged")
+    worker = server.worker
+    hang(server, "/freeze/", 1)
+    worker.send_signal(signal.SIGABRT)  # as gunicorn does after its timeout
+    server.wait_for(lambda: "in freeze" in server.log, "the stack is logged")
 
 
 def test_the_time_of_an_upload_is_no_wait(start: Start) -> None:
