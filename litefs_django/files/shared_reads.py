@@ -24,8 +24,6 @@ from litefs_django.files.chunk_reader import BLOCK_SIZE, ChunkReader
 
 T = TypeVar("T")
 
-_CHUNKS_IN_GROUP = 8  # `read_ahead` counts in megabytes
-
 
 class SharedFile(NamedTuple):
     store: Store
@@ -63,16 +61,14 @@ class _Reader(ChunkReader):
 
     def _current_chunk(self) -> tuple[int, bytes]:
         position = self._position
-        groups = [each for each in read_ahead.take(self._key) if position < each[0] + len(each[1])]
-        if not groups or position < groups[0][0]:
-            groups = self._read(position // CHUNK_SIZE, read_ahead.chunks_per_query() if position else 1)
-        read_ahead.keep(self._key, groups)
-        return groups[0]
+        chunks = [each for each in read_ahead.take(self._key) if position < each[0] + len(each[1])]
+        if not chunks or position < chunks[0][0]:
+            chunks = self._read(position // CHUNK_SIZE, read_ahead.megabytes_per_query() if position else 1)
+        read_ahead.keep(self._key, chunks)
+        return chunks[0]
 
-    def _read(self, first: int, count: int) -> read_ahead.Chunks:
-        last = min(first + count * _CHUNKS_IN_GROUP - 1, (self._size - 1) // CHUNK_SIZE)
-        chunks = _query(self._file.store, lambda tree: tree.chunks(self._file.entry, first, last))
-        return [
-            ((first + index) * CHUNK_SIZE, b"".join(chunks[index : index + _CHUNKS_IN_GROUP]))
-            for index in range(0, len(chunks), _CHUNKS_IN_GROUP)
-        ]
+    def _read(self, first: int, megabytes: int) -> read_ahead.Chunks:
+        count = megabytes * read_ahead.MEGABYTE // CHUNK_SIZE
+        last = min(first + count - 1, (self._size - 1) // CHUNK_SIZE)
+        contents = _query(self._file.store, lambda tree: tree.chunks(self._file.entry, first, last))
+        return [(number * CHUNK_SIZE, content) for number, content in enumerate(contents, first)]

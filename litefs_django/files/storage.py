@@ -177,7 +177,7 @@ class _RawReader(ChunkReader):
         kept = read_ahead.take(self._key)  # the last one that was read, and those after it
         chunks = [(start, content) for start, content in kept if position < start + len(content)]
         if kept and kept[-1][0] + len(kept[-1][1]) == position:
-            chunks = self._read(rows.filter(start__gte=position).order_by("start")[: read_ahead.chunks_per_query()])
+            chunks = self._read(rows.filter(start__gte=position).order_by("start")[: read_ahead.megabytes_per_query()])
         elif not chunks or position < chunks[0][0]:
             chunks = self._read(rows.filter(start__lte=position).order_by("-start")[:1])
         # Chunks are deleted one by one, so the queries can return those of other positions.
