@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.machine import ROOT
+from tests.support.machine import ROOT, libfuse_problem
+from tests.support.requirements import require
 from tests.unit.contracts import COVERED
 from tests.unit.contracts.search import Module, patches, private_names
 
@@ -50,6 +51,7 @@ def unlisted(module: Module, package: list[Module]) -> list[str]:
 
 
 def test_the_list_is_complete(sources: dict[Path, str]) -> None:
+    require(libfuse_problem())  # the search imports mfusepy
     modules = {path: Module(source) for path, source in sources.items()}
     package = list(modules.values())
     assert [f"{path}: {name}" for path, module in modules.items() for name in unlisted(module, package)] == []
