@@ -7,10 +7,11 @@ import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
+from typing import Any
 
 from django.db.backends.sqlite3.base import SQLiteCursorWrapper
 
-from litefs_django.db.handed_out import sequences, upload_names
+from litefs_django.db.handed_out import first_rows, sequences, upload_names
 
 
 def carry_over(newer: Path, copy: Path) -> str:
@@ -37,11 +38,18 @@ def carry_over(newer: Path, copy: Path) -> str:
     return damage
 
 
+def carry_ids_over(newer: Any, copy: Path) -> None:
+    """Carry only the ids, from the database of the cursor `newer`."""
+    with _open(copy) as target:
+        _carry_ids(newer, target)
+
+
 def _carry_ids(source: sqlite3.Cursor, target: sqlite3.Cursor) -> None:
-    last_ids = sequences.read(source)
-    sequences.advance(target, last_ids)
+    last_ids = first_rows.read_used(source)
     newer_tables = sequences.counting_tables(source)
     copied_tables = sequences.counting_tables(target)
+    new_tables = first_rows.find_new(target)
+    sequences.advance(target, last_ids)
     for table in copied_tables:
         if last := last_ids.get(sequences.DROPPED + table):
             sequences.advance(target, {table: last})
@@ -49,6 +57,7 @@ def _carry_ids(source: sqlite3.Cursor, target: sqlite3.Cursor) -> None:
     highest = max((last_ids.get(table, 0) for table in newer_tables - copied_tables), default=0)
     if highest:
         sequences.advance(target, dict.fromkeys(copied_tables - newer_tables, highest))
+    first_rows.mark(target, new_tables)
 
 
 def _carry_names(source: sqlite3.Cursor, target: sqlite3.Cursor) -> None:

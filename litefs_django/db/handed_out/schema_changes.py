@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from typing import Any, Self
 
 from django.db.backends.sqlite3 import schema
 
-from litefs_django.db.handed_out import sequences, upload_names
+from litefs_django.db.handed_out import first_rows, sequences, upload_names
 
 _DROP = re.compile(r"\s*DROP\s+TABLE\b", re.IGNORECASE)
 _RENAME = re.compile(r"\s*ALTER\s+TABLE\b.*\bRENAME\s+TO\b", re.IGNORECASE | re.DOTALL)
@@ -23,24 +24,47 @@ class DatabaseSchemaEditor(schema.DatabaseSchemaEditor):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._ids_before_drop: dict[str, int] = {}
+        self._has_lowered_ids = False
+
+    def __enter__(self) -> Self:
+        super().__enter__()
+        try:
+            # Also on a plain file, because a deploy tries the migrations on a copy.
+            if not self.collect_sql:
+                with _unlogged_cursor(self.connection) as cursor:
+                    self._has_lowered_ids = first_rows.lower(cursor, is_atomic=self.atomic_migration)
+        except BaseException as error:
+            super().__exit__(type(error), error, error.__traceback__)
+            raise
+        return self
+
+    def __exit__(self, exc_type: Any, exc_value: Any, traceback: Any) -> None:
+        try:
+            if self._has_lowered_ids and (exc_type is None or not self.connection.in_atomic_block):
+                with _unlogged_cursor(self.connection) as cursor:
+                    first_rows.restore(cursor)
+        except BaseException as error:
+            super().__exit__(type(error), error, error.__traceback__)
+            raise
+        super().__exit__(exc_type, exc_value, traceback)
 
     @property
-    def _writes_to_litefs(self) -> bool:
-        return not self.collect_sql and getattr(self.connection, "is_on_litefs", False)
+    def _keeps_ids(self) -> bool:
+        return self._has_lowered_ids or (not self.collect_sql and getattr(self.connection, "is_on_litefs", False))
 
     def delete_model(self, model: Any, *args: Any, **kwargs: Any) -> None:
         """Keep the last id for a restore. A new model of the same name starts with 1, as with Django's backend."""
         is_altering = kwargs.get("handle_autom2m") is False
-        if self._writes_to_litefs and not is_altering:
+        if self._keeps_ids and not is_altering:
             table = model._meta.db_table
             with self.connection.cursor() as cursor:
-                last = sequences.read(cursor).get(table)
+                last = first_rows.read_used(cursor).get(table)
                 if last:
                     sequences.advance(cursor, {sequences.DROPPED + table: last})
         super().delete_model(model, *args, **kwargs)
 
     def execute(self, sql: Any, params: Any = ()) -> None:
-        if not self._writes_to_litefs:
+        if not self._keeps_ids:
             super().execute(sql, params)
             return
         text = str(sql)
@@ -59,8 +83,24 @@ class DatabaseSchemaEditor(schema.DatabaseSchemaEditor):
         with self.connection.cursor() as cursor:
             before = sequences.counting_tables(cursor)
             super().execute(sql, params)
-            for table in sequences.counting_tables(cursor) - before:
+            after = sequences.counting_tables(cursor)
+            for table in after - before:
                 sequences.advance(cursor, {table: self._ids_before_drop.get(table, 0)})
+                for old in before - after:
+                    first_rows.rename(cursor, old, table)
+
+
+def finish_migrating(connection: Any) -> None:
+    with _unlogged_cursor(connection) as cursor:
+        first_rows.finish(cursor)
+
+
+@contextmanager
+def _unlogged_cursor(connection: Any) -> Iterator[Any]:
+    """Tests that count the queries of a migration must find the same ones as with Django's backend."""
+    connection.ensure_connection()
+    with connection.wrap_database_errors, closing(connection.make_cursor(connection.create_cursor())) as cursor:
+        yield cursor
 
 
 def remember_dropped(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:

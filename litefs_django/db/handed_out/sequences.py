@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+OURS = "litefs "  # begins the names of the sequences that belong to no table
 DROPPED = "litefs dropped: "  # begins the name of the sequence that keeps the last id of a deleted model
 
 

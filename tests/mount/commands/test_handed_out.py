@@ -95,6 +95,59 @@ go_to("early")
 print(insert("order"))
 """
 
+FIRST_ROWS = """
+from litefs_django.db.handed_out.schema_changes import finish_migrating
+
+def seed(model):
+    return migrations.RunSQL(f"INSERT INTO shop_{model} (id) VALUES (NULL)")
+
+def release(state, *operations):
+    for operation in operations:
+        migration = migrations.Migration("any", "shop")
+        migration.operations, migration.atomic = [operation], ATOMIC
+        with connection.schema_editor(atomic=ATOMIC) as editor:
+            state = migration.apply(state.clone(), editor)
+    finish_migrating(connection)
+    return state
+
+def visit():
+    with connection.cursor() as cursor:
+        print([row for (row,) in cursor.execute("SELECT id FROM shop_topic").fetchall()], insert("topic"))
+
+stars = migrations.AddField("subject", "stars", models.IntegerField(null=True, default=1))  # copies the table
+later = [seed("subject"), stars, migrations.RenameModel("subject", "topic"), seed("topic")]
+sql("CREATE TABLE other (x)")
+export("without")
+empty = release(ProjectState(), create("subject"))
+export("empty")
+release(empty, *later)
+visit()
+
+with connection.execute_wrapper(remember_dropped):  # a rollback
+    sql("ALTER TABLE shop_topic RENAME TO shop_subject")
+    sql("DROP TABLE shop_subject")
+release(ProjectState(), create("subject"), *later)
+visit()
+
+go_to("without")
+release(ProjectState(), create("subject"), *later)
+visit()
+
+go_to("empty")
+release(empty, *later)
+visit()
+
+go_to("empty")
+release(release(empty, *later), seed("topic"))
+visit()
+
+go_to("empty")
+insert("subject")
+sql("DELETE FROM shop_subject")
+release(empty, *later)
+visit()
+"""
+
 UPLOADS = """
 sql("CREATE TABLE other (x)")
 export("without")
@@ -185,3 +238,13 @@ def test_a_damaged_database_is_replaced_with_a_warning(node: Node, tmp_path: Pat
     assert errors.endswith(f"is damaged (database disk image is malformed). {MAY_BE_REUSED}\n")
     assert names_on(node) == ["imported"]
     assert select(node.database(), "SELECT seq FROM sqlite_sequence") == [7]
+
+
+@pytest.mark.parametrize("is_atomic", [True, False])
+def test_the_first_rows_of_migrations(node: Node, tmp_path: Path, is_atomic: bool) -> None:
+    """They get the ids that they had the first time. Those of visitors are not used again."""
+    printed = play(node, tmp_path, f"ATOMIC = {is_atomic}{FIRST_ROWS}")
+    assert printed[:3] == ["[1, 2] 3", "[1, 2] 4", "[1, 2] 5"]
+    # Without a transaction, a table that visitors can write to is not lowered.
+    in_existing_table = ["[1, 2] 6", "[1, 2, 7] 8", "[10, 11] 12"] if is_atomic else ["[6, 7] 8"]
+    assert printed[3:][: len(in_existing_table)] == in_existing_table
