@@ -19,7 +19,7 @@ class LiteFSConfig(AppConfig):
         conf.prepare_tests()
         conf.hide_alert_urls()
         install_excepthook()
-        post_migrate.connect(_delete_ended_progress, sender=self)
+        post_migrate.connect(_finish_migrating, sender=self)
         if conf.is_enabled():
             from litefs_django.forwarding.other_middleware import convert_forward_requests
 
@@ -28,9 +28,11 @@ class LiteFSConfig(AppConfig):
             from litefs_django.monitoring import query_metrics  # noqa: F401  # importing it connects a signal
 
 
-def _delete_ended_progress(using: str, **kwargs: object) -> None:
-    """Delete the progress of a migration that litefs_migrate has begun, and `migrate --fake` has recorded."""
+def _finish_migrating(using: str, **kwargs: object) -> None:
+    from litefs_django.db.handed_out.schema_changes import finish_migrating
     from litefs_django.db.migrating import progress
 
     if hasattr(connections[using], "is_on_litefs"):
+        # litefs_migrate may have begun a migration that `migrate --fake` has recorded.
         progress.delete_ended(connections[using])
+        finish_migrating(connections[using])

@@ -6,6 +6,7 @@ other threads do not. Code that still runs after the response has no request sta
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
@@ -16,7 +17,8 @@ from typing import TYPE_CHECKING, Any
 from django.db.utils import OperationalError
 
 from litefs_django import conf
-from litefs_django.exceptions import CommitOutcomeUnknown, ForwardRequest
+from litefs_django.exceptions import CommitOutcomeUnknown, ForwardRequest, NotPrimaryError
+from litefs_django.side_effects import SideEffects
 
 if TYPE_CHECKING:
     from django.http import HttpRequest
@@ -26,27 +28,45 @@ class StopReason(Enum):
     """The reason why this node could not process a request."""
 
     NODE = auto()  # it is a replica, or its LiteFS does not work
-    CACHE = auto()  # it is a replica, and the database cache tried to write
+    OPTIONAL = auto()  # it is a replica, and the write can be skipped, such as a cache entry or a log record
     LONG_READ = auto()  # a read has blocked replication, and was canceled
     STALE_SNAPSHOT = auto()  # a transaction without SQLite's write lock tried to write after another one had
+
+
+class ViewTransaction(Enum):
+    """The kinds of transactions that ATOMIC_REQUESTS begins."""
+
+    READS = auto()  # takes the writer lock at its first write, if there is one
+    WRITES = auto()  # takes it at its first statement
+
+
+# The method and the route of each view that was expected to read, but has written in that transaction.
+_writing_views: set[tuple[str | None, str]] = set()
 
 
 class RequestState:
     """One request, which can still be forwarded to the primary or run again.
 
-    `read_only_request` is the request if it is expected only to read. `skips_cache_writes` is True if no primary
-    responds: a read must not fail because the database cache cannot store anything.
+    `read_only_request` is the request if it is expected only to read. `skips_optional_writes` is True if no primary
+    responds: a read must not fail because a cache entry or a log record cannot be stored.
     """
 
-    def __init__(self, read_only_request: HttpRequest | None, *, skips_cache_writes: bool) -> None:
+    def __init__(self, read_only_request: HttpRequest | None, *, skips_optional_writes: bool) -> None:
         # False after the view. A task that the view has started may still have this state in its context.
         self.is_open = True
-        self.read_only_request = read_only_request
+        self.request = read_only_request
         self.is_write = read_only_request is None
-        self.skips_cache_writes = skips_cache_writes
+        # True if the response must wait until the standby has what the view has read.
+        self.may_answer_saved = self.is_write
+        # False if each write stops the request, also on the primary.
+        self.may_write = True
+        # True if this replica had received transactions when the view began, but had not applied them.
+        self.is_behind = False
+        self.skips_optional_writes = skips_optional_writes
         # True if a former primary has got the request, and has not responded. It must not write again.
         self.may_have_run = False
-        # Aliases for which ATOMIC_REQUESTS has begun a transaction without the writer lock.
+        # The aliases where ATOMIC_REQUESTS has begun a transaction, and those whose transaction should only read.
+        self.begun_views: set[str] = set()
         self.begun_without_lock: set[str] = set()
         # The first error that prevents this node from processing the request, and why.
         self.stopped_by: OperationalError | None = None
@@ -64,19 +84,31 @@ class RequestState:
         # For `forwarding.cache_changes`, by cache and key.
         self.cache_changes: dict[tuple[int, str], Any] = {}
         self.on_end: Callable[[], None] | None = None
-        # A replica's on_commit() hooks. They are called after the view, unless the request is forwarded or runs again.
-        self.hooks: list[Callable[[], None]] = []
+        self.side_effects = SideEffects()
+        # True if the view stops before a hook or a mail, because its next attempt would not get `side_effects`.
+        self.defers_side_effects = False
 
     def stop(self, error: OperationalError, reason: StopReason) -> ForwardRequest:
         """Record that this node cannot process the request. Return the exception that ends the view."""
         if self.stopped_by is None:
             self.stopped_by = error
             self.reason = reason
+            if reason is StopReason.STALE_SNAPSHOT or (
+                reason is StopReason.NODE and isinstance(error, NotPrimaryError)
+            ):
+                self._remember_writing_view()
         return ForwardRequest(error)
+
+    def is_stopped(self) -> bool:
+        return self.stopped_by is not None
+
+    def stop_for_side_effect(self) -> ForwardRequest:
+        return self.stop(OperationalError("Hooks and mails are left to the primary."), StopReason.OPTIONAL)
 
     def record_commit(self, alias: str) -> None:
         self.written.add(alias)
         self.commits.pop(alias, None)
+        self._remember_writing_view()
         self.record_write()
 
     def record_write(self) -> None:
@@ -90,15 +122,28 @@ class RequestState:
             self.on_end = partial(unfinished_requests.remove, id(self))
             unfinished_requests.add(conf.get_settings().run_path, id(self))
 
-    def run_hooks(self) -> None:
-        while self.hooks:
-            hook = self.hooks.pop(0)
-            hook()
+    def forget_writes(self) -> None:
+        """Let the request start again, because its next attempt will not repeat the writes so far."""
+        self.has_written = False
+        self.written.clear()
+        self.commits.clear()
+        self.cache_changes.clear()
+        if self.on_end is not None:
+            self.on_end()
+            self.on_end = None
+
+    def _remember_writing_view(self) -> None:
+        if self.begun_without_lock and self.request is not None and self.request.resolver_match is not None:
+            _writing_views.add((self.request.method, self.request.resolver_match.route))
 
 
 _current: ContextVar[RequestState | None] = ContextVar("litefs_django_request", default=None)
 _had_request: ContextVar[bool] = ContextVar("litefs_django_had_request", default=False)
 _handles_errors: ContextVar[bool] = ContextVar("litefs_django_handles_not_primary", default=False)
+
+if hasattr(os, "register_at_fork"):  # Windows imports this module, too
+    # A child of a view is no part of the request: it cannot forward it.
+    os.register_at_fork(after_in_child=partial(_current.set, None))
 
 
 def get() -> RequestState | None:
@@ -118,8 +163,8 @@ def get_forwardable() -> RequestState | None:
 
 
 @contextmanager
-def track_request(read_only_request: HttpRequest | None, *, skips_cache_writes: bool) -> Iterator[RequestState]:
-    state = RequestState(read_only_request, skips_cache_writes=skips_cache_writes)
+def track_request(read_only_request: HttpRequest | None, *, skips_optional_writes: bool) -> Iterator[RequestState]:
+    state = RequestState(read_only_request, skips_optional_writes=skips_optional_writes)
     token = _current.set(state)
     _had_request.set(True)
     try:
@@ -129,6 +174,16 @@ def track_request(read_only_request: HttpRequest | None, *, skips_cache_writes: 
         _current.reset(token)
         if state.on_end is not None:
             state.on_end()
+
+
+@contextmanager
+def suspended() -> Iterator[None]:
+    """Run the block as if outside of the request. Its writes neither stop the request nor prevent a restart."""
+    token = _current.set(None)
+    try:
+        yield
+    finally:
+        _current.reset(token)
 
 
 @contextmanager
@@ -151,8 +206,12 @@ def run_without_forwarding(work: Callable[[], object]) -> None:
 def raise_if_forwarding() -> None:
     """Raise ForwardRequest again if it has ended the view: other middleware may write after that."""
     state = get()
-    if state is not None and state.stopped_by is not None:
+    if state is None:
+        return
+    if state.stopped_by is not None:
         raise ForwardRequest(state.stopped_by)
+    if not state.may_write:
+        raise state.stop(OperationalError("Only the node that runs the view may write."), StopReason.NODE)
 
 
 def may_have_run() -> bool:
@@ -161,20 +220,33 @@ def may_have_run() -> bool:
     return state is not None and state.may_have_run
 
 
-def begin_read_only_view(alias: str) -> bool:
-    """Return True if ATOMIC_REQUESTS is beginning the transaction of a view that is expected only to read.
+def begin_view(alias: str) -> ViewTransaction | None:
+    """Return the kind of the transaction that begins, or None if it is not the one of ATOMIC_REQUESTS.
 
-    That is the first transaction after URL resolution. Return False if the request has written before, because it could
-    not run again.
+    ATOMIC_REQUESTS begins the first transaction after URL resolution.
     """
     state = get()
-    if state is None or state.read_only_request is None or state.has_written or alias in state.begun_without_lock:
-        return False
-    match = state.read_only_request.resolver_match
+    if state is None or state.request is None or alias in state.begun_views:
+        return None
+    match = state.request.resolver_match
     if match is None or alias in getattr(match.func, "_non_atomic_requests", ()):
-        return False
+        return None
+    state.begun_views.add(alias)
+    # After a commit, the request could not run again if another writer outdates the view's snapshot.
+    if state.is_write or (state.has_written and has_view_written(state.request.method, match.route)):
+        return ViewTransaction.WRITES
     state.begun_without_lock.add(alias)
-    return True
+    return ViewTransaction.READS
+
+
+def end_transaction(alias: str) -> None:
+    if state := get():
+        state.begun_without_lock.discard(alias)
+
+
+def has_view_written(method: str | None, route: str) -> bool:
+    """Return True if this process has seen the view itself write, in the transaction of ATOMIC_REQUESTS."""
+    return (method, route) in _writing_views
 
 
 def record_unknown_commit(error: CommitOutcomeUnknown) -> None:

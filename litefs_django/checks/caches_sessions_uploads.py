@@ -164,11 +164,14 @@ def local_storages() -> dict[str, Any]:
     return found
 
 
+def nodes_litefs() -> Mapping[str, Any]:
+    """Return the setting LITEFS. A deploy's checks run with LiteFS disabled, and keep it under another name."""
+    return getattr(settings, "ONLINE_LITEFS", None) or getattr(settings, "LITEFS", {})
+
+
 def is_shared(path: str | Path) -> bool:
     """Return True for a path in one of LITEFS["SHARED_DIRECTORIES"]."""
-    # A deploy's checks run with LiteFS disabled, and keep the machines' setting under another name.
-    litefs = getattr(settings, "ONLINE_LITEFS", None) or getattr(settings, "LITEFS", {})
-    named = litefs.get("SHARED_DIRECTORIES")
+    named = nodes_litefs().get("SHARED_DIRECTORIES")
     roots = [each for each in named.values() if isinstance(each, str | Path)] if isinstance(named, Mapping) else []
     return any(Path(os.path.realpath(path)).is_relative_to(os.path.realpath(root)) for root in roots)
 

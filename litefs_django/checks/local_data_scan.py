@@ -23,7 +23,7 @@ from litefs_django._litefs.system.mount_table import is_mounted
 from litefs_django.checks.caches_sessions_uploads import cache_warnings, is_shared, session_warnings, upload_warnings
 from litefs_django.checks.configuration import engine_warnings, other_sqlite_files
 from litefs_django.checks.forwarding import channels_warnings
-from litefs_django.checks.other_packages import dbbackup_warnings, scheduler_warnings
+from litefs_django.checks.other_packages import dbbackup_warnings, package_warnings, scheduler_warnings
 
 SYSTEM_CRONTABS = Path("/etc/crontab"), Path("/etc/cron.d")
 
@@ -43,6 +43,7 @@ def local_data_warnings() -> list[CheckMessage]:
         *upload_warnings(),
         *channels_warnings(),
         *dbbackup_warnings(),
+        *package_warnings(),
         *scheduler_warnings(),
         *_find_data_files(),
         *_find_data_directories(),

@@ -13,7 +13,8 @@ from django.conf import settings
 from django.core.checks import CheckMessage, Warning
 
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django.checks.base import check, valid_settings
+from litefs_django.checks.base import check, cluster_settings, valid_settings
+from litefs_django.checks.caches_sessions_uploads import is_shared, nodes_litefs
 
 _SCHEDULER = re.compile(
     rb"^[^#\n]*\b((Background|AsyncIO|Gevent|Tornado|Twisted)Scheduler\(|schedule\.run_pending\(|Rocketry\()", re.M
@@ -31,6 +32,43 @@ def check_dbbackup(configured: LiteFSSettings) -> Iterator[CheckMessage]:
 @check("project", valid_settings, deploy=True)
 def check_schedulers(configured: LiteFSSettings) -> Iterator[CheckMessage]:
     return scheduler_warnings()
+
+
+@check("project", cluster_settings, deploy=True)
+def check_packages(configured: LiteFSSettings) -> Iterator[CheckMessage]:
+    return package_warnings()
+
+
+def package_warnings() -> Iterator[CheckMessage]:
+    """Warn about packages that need another setting with several nodes (docs/reference/packages.md)."""
+    if apps.is_installed("maintenance_mode") and _has_local_maintenance_state():
+        yield Warning(
+            "django-maintenance-mode: its state is in a local file, so the mode changes on one node only.",
+            hint='Set MAINTENANCE_MODE_STATE_BACKEND = "maintenance_mode.backends.CacheBackend", with a cache that all '
+            "nodes share.",
+            id="litefs_django.W017",
+        )
+    if getattr(settings, "DRF_API_LOGGER_DATABASE", False) and not nodes_litefs().get("WRITES"):
+        yield Warning(
+            "drf-api-logger: it saves records in a thread, which cannot write on a replica, so they are lost.",
+            hint='Let the primary answer the API, for example with LITEFS["WRITES"] = ["/api/*"].',
+            id="litefs_django.W018",
+        )
+    if apps.is_installed("cacheops") and getattr(settings, "CACHEOPS_ENABLED", True):
+        yield Warning(
+            "django-cacheops: a replica that lags can put rows back into Redis that the primary has just changed. All "
+            "nodes then show the old rows until their timeout.",
+            hint="Set CACHEOPS_ENABLED = False: each node has the database on its own disk. If old rows do no harm, "
+            'silence "litefs_django.W019".',
+            id="litefs_django.W019",
+        )
+
+
+def _has_local_maintenance_state() -> bool:
+    backend = getattr(settings, "MAINTENANCE_MODE_STATE_BACKEND", "LocalFileBackend")
+    path = getattr(settings, "MAINTENANCE_MODE_STATE_FILE_PATH", "")
+    is_fixed = getattr(settings, "MAINTENANCE_MODE", None) is not None
+    return str(backend).endswith("LocalFileBackend") and not is_fixed and not is_shared(path)
 
 
 def dbbackup_warnings() -> Iterator[CheckMessage]:

@@ -16,15 +16,21 @@ from typing import Any
 
 from django.conf import settings
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+from django.core.cache.backends.dummy import DummyCache
+from django.core.cache.backends.filebased import FileBasedCache
+from django.core.cache.backends.locmem import LocMemCache
+from django.db.utils import OperationalError
 from django.utils.module_loading import import_string
 
 from litefs_django import current_request
-from litefs_django.current_request import RequestState
+from litefs_django.current_request import RequestState, StopReason
 from litefs_django.forwarding.log import logger
 
 _MISSING = object()  # the cache has no such entry
 _UNCHANGED = object()  # the view has neither replaced nor deleted the entry
 _RECORDED_METHODS = ("set", "set_many", "add", "delete", "delete_many", "incr", "decr")
+_STORING_METHODS = ("set", "set_many", "add")
+_LOCAL_CACHES = (DummyCache, FileBasedCache, LocMemCache)
 
 # True in a recorded method: backends implement some methods with others.
 _is_recording: ContextVar[bool] = ContextVar("litefs_django_cache", default=False)
@@ -42,6 +48,14 @@ class _Change:
     stored: Any = _UNCHANGED
     timeout: Any = DEFAULT_TIMEOUT
     later_increments: int = 0
+    was_added: bool = False
+
+    @property
+    def stores_data(self) -> bool:
+        """False for a deletion, and for a counter or a marker, which add() creates with a number."""
+        if self.stored is _UNCHANGED or self.stored is _MISSING:
+            return False
+        return not self.later_increments and not (self.was_added and isinstance(self.stored, int))
 
     def undo(self) -> None:
         if self.stored is _UNCHANGED:
@@ -118,6 +132,7 @@ class _Recorder:
         is_added = self._call()
         if is_added:
             self._record(key, version, _MISSING, value, timeout)
+            self._change(key, version).was_added = True
         return is_added
 
     def delete(self, key: Any, version: Any = None, *_: Any, **__: Any) -> Any:
@@ -179,11 +194,27 @@ def _wrap_methods(backend: type[BaseCache]) -> None:
 
 def undo(state: RequestState) -> None:
     """Undo the changes of a run that was stopped before its first commit."""
-    for change in reversed(state.cache_changes.values()):
+    _undo_all(list(state.cache_changes.values()))
+
+
+def undo_stores(state: RequestState) -> None:
+    """Remove what a view has stored from old data. Its response is sent, so its deletions and counts stay."""
+    _undo_all([change for change in state.cache_changes.values() if change.stores_data])
+
+
+def _undo_all(changes: list[_Change]) -> None:
+    for change in reversed(changes):
         try:
             change.undo()
         except Exception as error:
             logger.warning("Cannot undo a change of a stopped view in the cache: %r", error)
+
+
+def _stop_if_shared(cache: BaseCache) -> None:
+    """Let the primary run the request. It may have just deleted the entry that this node would fill with old data."""
+    state = current_request.get_forwardable()
+    if state is not None and not state.skips_optional_writes and not isinstance(cache, _LOCAL_CACHES):
+        raise state.stop(OperationalError("This replica lags, and must not fill a shared cache."), StopReason.OPTIONAL)
 
 
 def _recording(method: Callable[..., Any], record: Callable[..., Any]) -> Callable[..., Any]:
@@ -193,6 +224,8 @@ def _recording(method: Callable[..., Any], record: Callable[..., Any]) -> Callab
         # A request that has committed never starts again.
         if state is None or state.has_written or _is_recording.get():
             return method(cache, *args, **kwargs)
+        if state.is_behind and record.__name__ in _STORING_METHODS:
+            _stop_if_shared(cache)
         token = _is_recording.set(True)
         try:
             recorder = _Recorder(state, cache, lambda: method(cache, *args, **kwargs))

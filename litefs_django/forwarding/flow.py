@@ -22,38 +22,47 @@ do something that blocks, in this thread or with `await`. Read `yield` and `yiel
 from __future__ import annotations
 
 import time
+from functools import partial
 
 from django.http import HttpRequest, HttpResponseNotFound
 from django.http.response import HttpResponseBase
+from django.urls import ResolverMatch
 from django.utils.encoding import escape_uri_path
 
-from litefs_django import conf, node
+from litefs_django import conf, current_request, node
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django.current_request import RequestState, StopReason
 from litefs_django.db.backends.sqlite3.error_handling import DiskFull
 from litefs_django.exceptions import NotPrimaryError
 from litefs_django.forwarding import (
+    cache_changes,
     error_pages,
     function_calls,
+    log,
     long_views,
     read_or_write,
     read_your_writes,
+    receivers,
     receiving,
+    stale_responses,
     writing_views,
 )
-from litefs_django.forwarding.blocking_steps import ReadMount, RunInThread, Steps
+from litefs_django.forwarding.blocking_steps import ReadMount, RunInThread, RunSync, Steps
 from litefs_django.forwarding.error_pages import Abort, ErrorPage
 from litefs_django.forwarding.headers import MalformedRequest
 from litefs_django.forwarding.log import describe, logger
 from litefs_django.forwarding.original_request import OriginalRequest, keep_original
 from litefs_django.forwarding.read_your_writes import PositionCookie
 from litefs_django.forwarding.sending import Forwarder
-from litefs_django.forwarding.view_attempt import run_view
+from litefs_django.forwarding.view_attempt import Attempt, run_view
 from litefs_django.forwarding.waiting import Wait
 from litefs_django.monitoring.endpoints import find_endpoint
 
 # The names of the views that this process has logged for writing in a GET request.
 _logged_views: set[str] = set()
+# Seconds. If a received transaction waits longer for a replica's readers, only the primary fills shared caches.
+_USUAL_LAG = 0.1
+_STALE_LAG = 1.0  # after more, browsers and proxies must not cache its responses
 
 
 def handle(request: HttpRequest, *, holds_thread: bool) -> Steps[HttpResponseBase]:
@@ -62,6 +71,10 @@ def handle(request: HttpRequest, *, holds_thread: bool) -> Steps[HttpResponseBas
     endpoint = find_endpoint(request)
     if endpoint is not None:
         report: HttpResponseBase = yield RunInThread(endpoint)
+        # A receiver that has missed the start of this request must not record its end.
+        receivers.watch(report, None, may_write=not receivers.has_postponed(request))
+        if log.needs_logging(report):
+            yield RunSync(partial(log.log_response_or_print, request, report))
         return report
 
     settings = conf.get_settings()
@@ -69,12 +82,9 @@ def handle(request: HttpRequest, *, holds_thread: bool) -> Steps[HttpResponseBas
     # While there is no primary, the writes that wait for one must leave threads for the reads.
     max_waiting = settings.max_waiting_requests if holds_thread else None
     wait = Wait(settings.forwarding_timeout, max_waiting)
+    flow = _Flow(settings, original, wait)
     try:
-        response = yield from _Flow(settings, original, wait).respond()
-    except Abort as abort:
-        response = abort.page.response(request)
-    except MalformedRequest:
-        response = error_pages.MALFORMED.response(request)
+        response = yield from _respond(flow)
     except BaseException:
         original.close()
         raise
@@ -82,6 +92,22 @@ def handle(request: HttpRequest, *, holds_thread: bool) -> Steps[HttpResponseBas
         wait.end()
     # A streaming response may still read the request's body, so keep that until Django closes the response.
     response._resource_closers.append(original.close)  # type: ignore[attr-defined]
+    receivers.watch(response, flow.request, may_write=flow.has_run_here)
+    return response
+
+
+def _respond(flow: _Flow) -> Steps[HttpResponseBase]:
+    try:
+        return (yield from flow.respond())
+    except Abort as abort:
+        page = abort.page
+    except MalformedRequest:
+        page = error_pages.MALFORMED
+    flow.wait.end()
+    request = flow.original.request
+    response = page.response(request)
+    if not function_calls.is_own(request):
+        yield RunSync(partial(log.log_response_or_print, request, response))
     return response
 
 
@@ -105,11 +131,18 @@ class _Flow:
         self.forwarder = Forwarder(settings, original, wait)
         # `hop` is the header with the signature of the node that has sent the request.
         self.was_forwarded = original.hop is not None
-        # True if the view is expected to write. With ATOMIC_REQUESTS, it then begins by taking the writer lock, which
+        # True if the view is expected to write. With ATOMIC_REQUESTS, its first query then takes the writer lock, which
         # makes all other writers of the database wait.
         self.is_write = False
-        # True if Django's database cache should store nothing, rather than stop the view again.
-        self.skips_cache_writes = False
+        # True if a cache entry or a log record should be left out, rather than stop the view again.
+        self.skips_optional_writes = False
+        # True if this node lacks a write of the client, and no primary has responded.
+        self.lacks_clients_writes = False
+        # True once the view has returned the response.
+        self.has_run_here = False
+        for name in receivers.have_written(original.request):
+            original.side_effects.add(name)
+        original.side_effects.can_travel = settings.forwarding == "forward"
         self.has_logged_error = False
 
     def respond(self) -> Steps[HttpResponseBase]:
@@ -126,10 +159,10 @@ class _Flow:
         # The client sends the body only once, but a second attempt needs it, too.
         self.original.read_small_body()
         self.cookie = PositionCookie(self.request, self.settings)
-        # Another node forwards a GET mostly because its view writes. It marks those that only read for a long time.
-        is_forwarded_write = self.was_forwarded and not self.original.is_long_read
+        is_forwarded_write = self.was_forwarded and not self.original.is_long_read and not self.original.view_reads
         is_call = function_calls.is_own(self.request)  # its process may have no URLconf
         self.is_write = is_forwarded_write or is_call or read_or_write.is_write(self.request, self.settings.writes)
+        self.original.view_reads = not self.is_write
         # Saving the session needs the primary. It does not set `is_write`, because it happens after the view.
         if self.was_forwarded or self.is_write or read_or_write.saves_session(self.request):
             return (yield from self._run_on_primary())
@@ -171,6 +204,9 @@ class _Flow:
             writing_view is not None or self.original.is_long_read or read_or_write.may_be_callback(self.request)
         )
 
+        if writing_view is not None:
+            self._tell_if_view_writes(writing_view)
+
         # Wait a moment for the client's last write, which its cookie names.
         has_clients_writes = yield from self.cookie.catch_up()
         if has_clients_writes:
@@ -194,6 +230,8 @@ class _Flow:
                 return response
             # No other node has answered. Reads must work without a primary, even if their data is older.
             self.request = self.original.copy()
+            self.lacks_clients_writes = not has_clients_writes
+            self.skips_optional_writes = self.lacks_clients_writes or self.forwarder.is_outcome_unknown
         return (yield from self._run_here())
 
     def _run_here(self) -> Steps[HttpResponseBase]:
@@ -203,15 +241,13 @@ class _Flow:
         """
         while True:
             began = time.monotonic()
-            response, state = yield from run_view(
-                self.request,
-                self.wait,
-                is_write=self.is_write,
-                skips_cache_writes=self.skips_cache_writes,
-                may_have_run=self.forwarder.is_outcome_unknown,
-            )
+            lag = yield from _find_lag()
+            attempt = yield from self._next_attempt(lag)
+            response, state = yield from run_view(self.request, self.wait, attempt)
             self._remember_view(state, began)
             if response is not None:
+                self.has_run_here = True
+                yield from self._limit_stale_response(response, state, lag)
                 # A streaming response reads later, so its read can still be canceled.
                 long_views.watch(self.request, response, began)
                 yield from self.cookie.update(response, state)
@@ -223,13 +259,47 @@ class _Flow:
                 # The view began to read without the writer lock, and another request has committed since. SQLite does
                 # not let such a transaction write. The next attempt takes the lock first.
                 self.is_write = True
-            elif state.reason is StopReason.CACHE and not self.is_write:
-                response = yield from self._forward_or_skip_cache_writes()
+            elif state.reason is StopReason.OPTIONAL and not self.is_write:
+                response = yield from self._forward_or_skip_optional_writes()
             else:
                 response = yield from self._forward_or_pause(state)
             if response is not None:
                 return response
             self.request = self.original.copy()
+
+    def _next_attempt(self, lag: float) -> Steps[Attempt]:
+        defers_side_effects = False
+        if not self.original.side_effects.can_travel and not self.skips_optional_writes:
+            is_primary = yield ReadMount(node.is_primary)
+            defers_side_effects = not is_primary
+        # A forwarded GET may only read here, because a duplicate request has already made its write.
+        is_forwarded_for_write = self.was_forwarded and not self.original.is_long_read
+        return Attempt(
+            is_write=self.is_write,
+            may_answer_saved=self.is_write or is_forwarded_for_write,
+            may_have_run=self.forwarder.is_outcome_unknown,
+            defers_side_effects=defers_side_effects,
+            skips_optional_writes=self.skips_optional_writes,
+            is_behind=lag > 0,
+            side_effects=self.original.side_effects,
+        )
+
+    def _limit_stale_response(self, response: HttpResponseBase, state: RequestState, lag: float) -> Steps[None]:
+        if state.has_written:  # this node has become the primary
+            return
+        # In the second case, the view has been stopped before it could fill a shared cache.
+        if self.lacks_clients_writes or (state.is_behind and self.skips_optional_writes):
+            stale_responses.keep_browser_unchanged(self.request, response)
+            stale_responses.forbid_caching(response)
+            if state.cache_changes:
+                yield RunSync(partial(cache_changes.undo_stores, state))
+        elif lag > _STALE_LAG:
+            stale_responses.forbid_caching(response)
+
+    def _tell_if_view_writes(self, view: ResolverMatch) -> None:
+        """Ask for the writer lock on the primary only if the view itself has written, not a middleware."""
+        if current_request.has_view_written(self.request.method, view.route):
+            self.original.view_reads = False
 
     def _check_can_restart(self, state: RequestState) -> None:
         """Raise Abort if running the request again, here or on the primary, could write the same data twice."""
@@ -239,19 +309,21 @@ class _Flow:
         if self.forwarder.is_outcome_unknown:
             raise Abort(error_pages.UNKNOWN)
 
-    def _forward_or_skip_cache_writes(self) -> Steps[HttpResponseBase | None]:
-        """Forward a read that tried to fill Django's database cache. Return None if it must run here again.
+    def _forward_or_skip_optional_writes(self) -> Steps[HttpResponseBase | None]:
+        """Forward a read that tried to store a cache entry or a log record. Return None if it must run here again.
 
-        A cache entry is not worth waiting for a primary, so there is only one try.
+        These are not worth waiting for a primary, so there is only one try.
         """
-        self.skips_cache_writes = True
+        self.skips_optional_writes = True
         is_primary_known = yield from _is_primary_known()
-        if not is_primary_known:
+        if self.was_forwarded or not is_primary_known or self.original.side_effects.forbid_forwarding:
             return None
         return (yield from self.forwarder.try_once())
 
     def _forward_or_pause(self, state: RequestState) -> Steps[HttpResponseBase | None]:
         """Forward a stopped request, or refuse it if it was forwarded. Return None if it must run here again."""
+        if self.original.side_effects.forbid_forwarding:
+            raise Abort(error_pages.NOT_AVAILABLE)
         # The client sees this page if no node saves the request in time.
         self.forwarder.error_page = _error_page_for(state)
         if self.was_forwarded:
@@ -277,15 +349,27 @@ class _Flow:
         elif isinstance(state.stopped_by, NotPrimaryError) and state.reason is StopReason.NODE:
             # The view itself has tried to write on a replica. A write of the cache has another reason.
             writing_views.record(request, view, has_written=True)
+            self._tell_if_view_writes(view)
 
     def _log_stop(self, state: RequestState) -> None:
         has_tried_to_write = state.reason is StopReason.STALE_SNAPSHOT or isinstance(state.stopped_by, NotPrimaryError)
         if has_tried_to_write:
             _log_unexpected_write(self.request)
-        elif not self.has_logged_error:
+        elif not self.has_logged_error and state.reason is not StopReason.OPTIONAL:
             # While LiteFS is down, each attempt fails in the same way.
             self.has_logged_error = True
             logger.warning("%s cannot run on this node: %s", describe(self.request), state.stopped_by)
+
+
+def _find_lag() -> Steps[float]:
+    """Return how long a received transaction has waited on this node, in seconds; 0 for the usual short delay."""
+    since = node.waiting_since()
+    lag = 0.0 if since is None else time.monotonic() - since
+    if lag <= _USUAL_LAG:
+        return 0.0
+    # The primary's LiteFS also waits for readers, for example before it sends a snapshot.
+    is_primary = yield ReadMount(node.is_primary)
+    return 0.0 if is_primary else lag
 
 
 def _is_primary_known() -> Steps[bool]:

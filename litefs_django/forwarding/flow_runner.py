@@ -22,7 +22,7 @@ from litefs_django._litefs.system import host_names
 from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.db.backends.sqlite3.error_handling import raise_for_request
 from litefs_django.exceptions import NotPrimaryError
-from litefs_django.forwarding import cache_changes, file_responses, http_client, other_databases
+from litefs_django.forwarding import cache_changes, file_responses, http_client, other_databases, receivers, sent_mail
 from litefs_django.forwarding.blocking_steps import (
     Forward,
     ReadBody,
@@ -127,6 +127,8 @@ class ForwardingMiddleware(StepMiddleware):
         host_names.resolve_in_advance(host or "" for host, _ in endpoints)
         other_databases.track_commits()
         cache_changes.track()
+        sent_mail.track()
+        receivers.track()
         metrics.create_series(database.alias for database in settings.databases)
         signal_sender.start()
 

@@ -1,6 +1,7 @@
-"""Remembers the views whose reads this node has canceled, to send their requests to the primary for a day.
+"""Remembers the views that this node could not complete, to send their requests to the primary for a day.
 
-All processes of the node share one file, with a line for each cancellation.
+Such a view had a read canceled, or wrote after its response had begun. All processes of the node share one file, with
+a line for each such request.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from django.http import FileResponse, HttpRequest, StreamingHttpResponse
 from django.http.response import HttpResponseBase
 
 from litefs_django import conf
-from litefs_django.exceptions import ReadCanceled
+from litefs_django.exceptions import NotPrimaryError, ReadCanceled
 from litefs_django.forwarding.read_or_write import find_view
 from litefs_django.forwarding.writing_views import path_prefix
 
@@ -50,9 +51,13 @@ def is_long(request: HttpRequest) -> bool:
 
 def record(request: HttpRequest, began: float) -> None:
     """Record a cancellation. Ignore an early one, whose cause is a change of the primary."""
-    match = request.resolver_match
-    seconds = time.monotonic() - began
-    if match is None or seconds < conf.get_settings().max_replication_wait:
+    if time.monotonic() - began >= conf.get_settings().max_replication_wait:
+        remember(request)
+
+
+def remember(request: HttpRequest) -> None:
+    match = request.resolver_match or find_view(request)
+    if match is None or is_long(request):
         return
     line = json.dumps([request.method, match.route, time.time()])
     # If the disk is full, the view's next request is only canceled again.
@@ -61,7 +66,7 @@ def record(request: HttpRequest, began: float) -> None:
 
 
 def watch(request: HttpRequest, response: HttpResponseBase, began: float) -> None:
-    """Record a cancellation that comes while the response is sent."""
+    """Record a cancellation or a write that comes while the response is sent."""
     if isinstance(response, StreamingHttpResponse) and not isinstance(response, FileResponse):
         content: Any = response.streaming_content
         watched = _watched_async if response.is_async else _watched
@@ -71,6 +76,9 @@ def watch(request: HttpRequest, response: HttpResponseBase, began: float) -> Non
 def _watched(content: Iterator[bytes], request: HttpRequest, began: float) -> Iterator[bytes]:
     try:
         yield from content
+    except NotPrimaryError:
+        remember(request)
+        raise
     except ReadCanceled:
         record(request, began)
         raise
@@ -80,6 +88,9 @@ async def _watched_async(content: AsyncIterator[bytes], request: HttpRequest, be
     try:
         async for chunk in content:
             yield chunk
+    except NotPrimaryError:
+        remember(request)
+        raise
     except ReadCanceled:
         record(request, began)
         raise

@@ -26,6 +26,7 @@ from litefs_django.forwarding.body import Body, UnclosedFile, read_length, read_
 from litefs_django.forwarding.error_pages import Abort
 from litefs_django.forwarding.headers import Headers
 from litefs_django.forwarding.signing import Hop, SignedParts
+from litefs_django.side_effects import SideEffects
 
 _OURS = "HTTP_LITEFS_DJANGO_"
 _HOP = f"{_OURS}HOP"
@@ -37,6 +38,9 @@ _VARIABLES = ("SERVER_NAME", "SERVER_PORT", "SCRIPT_NAME", "REMOTE_USER")
 
 # 5aab46b and older ignore this variable.
 _LONG_READ = "litefs_django.long_read"
+# Format 6 and older ignore these variables.
+_VIEW_READS = "litefs_django.view_reads"
+_SIDE_EFFECTS = "litefs_django.side_effects"
 
 # Variables that describe the connection between the nodes.
 _CONNECTION = {"CONTENT_TYPE", "REMOTE_HOST", "REMOTE_PORT"}
@@ -51,17 +55,20 @@ class OriginalRequest(ABC):
     chunked body until `read_small_body` has run.
 
     `is_long_read` is True if the request goes to the primary only because a replica would cancel its reads.
+    `view_reads` is True if it goes there for any other reason than a write of the view itself.
     """
 
     client: str
     scheme: str
     length: int
     is_long_read = False
+    view_reads = False
     _file: IO[bytes] | None = None
     _body: Body | None = None
 
     def __init__(self, request: HttpRequest) -> None:
         self.request = request
+        self.side_effects = SideEffects()
         self.hop, self.envelope, self._octets = _pop_our_headers(request.META)
         meta = {name: request.META[name] for name in ("HTTP_HOST", *_VARIABLES) if name in request.META}
         self._host = meta.pop("HTTP_HOST", "") or f"{meta.get('SERVER_NAME')}:{meta.get('SERVER_PORT')}"
@@ -77,6 +84,10 @@ class OriginalRequest(ABC):
         variables = dict(self._variables)
         if self.is_long_read:
             variables[_LONG_READ] = "1"
+        if self.view_reads:
+            variables[_VIEW_READS] = "1"
+        if done := str(self.side_effects):
+            variables[_SIDE_EFFECTS] = done
         return SignedParts(
             method=str(self.request.method),
             target=self._target(),
@@ -88,6 +99,8 @@ class OriginalRequest(ABC):
     def restore(self, hop: Hop, parts: SignedParts) -> None:
         """Give a request from another node the values that it had on that node."""
         self.is_long_read = parts.variables.pop(_LONG_READ, None) is not None
+        self.view_reads = parts.variables.pop(_VIEW_READS, None) is not None
+        self.side_effects.merge(parts.variables.pop(_SIDE_EFFECTS, ""))
         request: Any = self.request
         # The constructor resets these two, but the body has been received already.
         stream = request._stream

@@ -25,14 +25,15 @@ from litefs_django._litefs.peers.applications import MUST_WAIT
 from litefs_django.db import write_detection
 from litefs_django.db.backends.sqlite3.error_handling import raise_for_request
 from litefs_django.exceptions import NotPrimaryError
-from litefs_django.forwarding import cache_changes, error_pages, read_or_write, read_your_writes
+from litefs_django.forwarding import cache_changes, error_pages, read_or_write, read_your_writes, receivers, sent_mail
 from litefs_django.forwarding.blocking_steps import ReadMount, Sleep, Steps
 from litefs_django.forwarding.error_pages import Abort
 from litefs_django.forwarding.flow_runner import StepMiddleware
 from litefs_django.forwarding.original_request import keep_original
-from litefs_django.forwarding.view_attempt import run_view
+from litefs_django.forwarding.view_attempt import Attempt, run_view
 from litefs_django.forwarding.waiting import Wait
 from litefs_django.monitoring.endpoints import find_endpoint
+from litefs_django.side_effects import SideEffects
 
 
 @sync_and_async_middleware
@@ -40,6 +41,8 @@ class ReadOnlyMiddleware(StepMiddleware):
     def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
         super().__init__(get_response)
         cache_changes.track()
+        sent_mail.track()
+        receivers.track()
         connection_created.connect(_guard, dispatch_uid=__name__)
         for connection in connections.all(initialized_only=True):
             if connection.connection is not None:
@@ -64,9 +67,9 @@ class ReadOnlyMiddleware(StepMiddleware):
         if not has_own_writes:
             return _must_wait(request)
         try:
-            response, state = yield from run_view(
-                request, Wait(0, None), is_write=False, skips_cache_writes=True, may_have_run=False
-            )
+            # The site's own server would repeat the request without knowing what has been done here.
+            attempt = Attempt(skips_optional_writes=True, defers_side_effects=True, side_effects=SideEffects())
+            response, state = yield from run_view(request, Wait(0, None), attempt)
         except Abort as abort:
             return abort.page.response(request)
         if response is not None:
@@ -133,7 +136,6 @@ def _guard(connection: Any, **kwargs: Any) -> None:
         # A write to the copy would be lost. With this PRAGMA, BEGIN IMMEDIATE fails, too.
         connection.connection.execute("PRAGMA query_only = ON")
         connection.transaction_mode = None
-    connection.only_reads = True
     connection.litefs_prepared = connection.connection
     write_detection.find_writing_functions(connection)
     if _refuse_write not in connection.execute_wrappers:

@@ -130,6 +130,8 @@ def refuse(
     elif status is not None:
         response.status_code = status
     response[signing.REFUSAL] = signing.get_signer(settings.secrets).sign_refusal(original.hop)
+    if done := str(original.side_effects):
+        response[signing.SIDE_EFFECTS] = done
     # Django would log an error, but the sender tries again.
     response._has_been_logged = True  # type: ignore[attr-defined]
     return response

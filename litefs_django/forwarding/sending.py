@@ -229,6 +229,7 @@ class Forwarder:
     def _handle_refusal(self, primary: Node, response: PrimaryResponse, began: float) -> None:
         """Choose the error page. Raise Abort if the clocks of the nodes differ, so that no attempt can succeed."""
         close_resources(response)
+        self.original.side_effects.merge(response.side_effects)
         self.wait.unreachable.pop(primary.name, None)
         is_late = response.status_code == error_pages.LATE.status
         if not is_late:

@@ -25,6 +25,7 @@ from litefs_django.forwarding.headers import Headers
 
 HOP = "Litefs-Django-Hop"
 REFUSAL = "Litefs-Django-Refusal"
+SIDE_EFFECTS = "Litefs-Django-Side-Effects"  # of a refused request
 
 # Seconds. How long a signature is valid, and how much the nodes' clocks may differ.
 WINDOW = 10.0

@@ -12,7 +12,7 @@ from litefs_django._litefs.peers.identity import Identity
 from litefs_django._litefs.peers.tunnel_socket import NOT_SENT, Tunnel
 from litefs_django.forwarding.body import Body
 from litefs_django.forwarding.headers import Headers, response_headers
-from litefs_django.forwarding.signing import REFUSAL
+from litefs_django.forwarding.signing import REFUSAL, SIDE_EFFECTS
 
 # Seconds. A node that does not accept the connection has received nothing, so the request can be sent again.
 CONNECT_TIMEOUT = 2.0
@@ -76,13 +76,14 @@ class OutgoingRequest:
 class PrimaryResponse(StreamingHttpResponse):
     """Streams the primary's response, with all headers, even repeated ones.
 
-    `refusal` is the value of the header REFUSAL, which is not sent to the client.
+    `refusal` and `side_effects` are the values of the headers REFUSAL and SIDE_EFFECTS, which the client does not get.
     """
 
     def __init__(
         self, body: Iterator[bytes] | AsyncIterator[bytes], status: int, reason: str, headers: list[tuple[str, str]]
     ) -> None:
         self.refusal = next((value for name, value in headers if name.lower() == REFUSAL.lower()), None)
+        self.side_effects = next((value for name, value in headers if name.lower() == SIDE_EFFECTS.lower()), "")
         self.received = response_headers(headers)
         self.body = body
         super().__init__(body, status=status, reason=reason, content_type="")

@@ -7,6 +7,8 @@ record counts, because other code may catch the exception.
 from __future__ import annotations
 
 import time
+from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 
 from django.db import connections
@@ -14,29 +16,42 @@ from django.http import HttpRequest, HttpResponse
 from django.http.response import HttpResponseBase
 
 from litefs_django import current_request
-from litefs_django.current_request import RequestState
+from litefs_django.current_request import RequestState, StopReason
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.writing import standby_wait
-from litefs_django.forwarding import cache_changes, error_pages, function_calls
+from litefs_django.exceptions import ForwardRequest
+from litefs_django.forwarding import cache_changes, error_pages, function_calls, log, receivers
 from litefs_django.forwarding.blocking_steps import ReadMount, RunSync, RunView, Sleep, Steps
 from litefs_django.forwarding.error_pages import Abort
 from litefs_django.forwarding.log import describe, logger
 from litefs_django.forwarding.other_middleware import is_forward_request
 from litefs_django.forwarding.transport import close_resources
 from litefs_django.forwarding.waiting import Wait
+from litefs_django.side_effects import SideEffects
 
 
-def run_view(
-    request: HttpRequest, wait: Wait, *, is_write: bool, skips_cache_writes: bool, may_have_run: bool
-) -> Steps[tuple[HttpResponseBase | None, RequestState]]:
-    """Return the project's response, and what the request did to the databases. RequestState explains the options.
+@dataclass(kw_only=True)
+class Attempt:
+    """The conditions of one run of the view. RequestState explains them."""
+
+    is_write: bool = False
+    may_answer_saved: bool = False
+    may_have_run: bool = False
+    defers_side_effects: bool = False
+    skips_optional_writes: bool = False
+    is_behind: bool = False
+    side_effects: SideEffects
+
+
+def run_view(request: HttpRequest, wait: Wait, attempt: Attempt) -> Steps[tuple[HttpResponseBase | None, RequestState]]:
+    """Return the project's response, and what the request did to the databases.
 
     The response is None if this node could not execute a statement: the request then has to run on the primary, or
     again on this node.
     """
-    read_only_request = None if is_write else request
-    with current_request.track_request(read_only_request, skips_cache_writes=skips_cache_writes) as state:
-        state.may_have_run = may_have_run
+    attempt.side_effects.begin_attempt()
+    with current_request.track_request(request, skips_optional_writes=attempt.skips_optional_writes) as state:
+        vars(state).update(vars(attempt))
         try:
             response = yield from _get_response(request, wait, state)
         finally:
@@ -69,10 +84,13 @@ def _get_response(request: HttpRequest, wait: Wait, state: RequestState) -> Step
         step = RunView(request)
     began = time.monotonic()
     try:
+        if receivers.has_postponed(request):
+            yield RunSync(partial(receivers.run_postponed, request, state))
+        if state.is_stopped():
+            return HttpResponse()
         response: HttpResponseBase = yield step
-        # A replica postpones on_commit() hooks until it is certain that the primary will not run them, too.
-        if state.stopped_by is None and state.hooks:
-            yield RunSync(state.run_hooks)
+        if log.needs_logging(response) and state.stopped_by is None and state.unknown_commit_error is None:
+            yield RunSync(partial(_log_response, request, response, state))
     except BaseException as error:
         if not is_forward_request(error):
             raise
@@ -84,6 +102,17 @@ def _get_response(request: HttpRequest, wait: Wait, state: RequestState) -> Step
         # `other_middleware` or the project caught ForwardRequest, so this response is never sent.
         close_resources(response)
     return response
+
+
+def _log_response(request: HttpRequest, response: HttpResponseBase, state: RequestState) -> None:
+    """Log the response while a handler's write can still send the request to the primary."""
+    if state.skips_optional_writes or state.has_written:
+        log.log_response_or_print(request, response)
+        return
+    with suppress(ForwardRequest):
+        log.log_response(request, response)
+    if state.stopped_by is not None:
+        state.reason = StopReason.OPTIONAL
 
 
 def _wait_for_standby(request: HttpRequest, response: HttpResponseBase, state: RequestState) -> Steps[None]:

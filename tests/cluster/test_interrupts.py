@@ -229,7 +229,7 @@ def test_on_the_primary(counters: Site, interrupter: Interrupter, work: Work) ->
         counters.waits.clear()
         with (
             counters.other_writer() if work is after_waiting else nullcontext(),
-            current_request.track_request(None, skips_cache_writes=False) as request,
+            current_request.track_request(None, skips_optional_writes=False) as request,
         ):
             has_returned = interrupter.run(lambda: work(counters))
         with interrupter.naming_the_point():

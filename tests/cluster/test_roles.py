@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 from django.db import OperationalError, transaction
 
+from litefs_django.current_request import ViewTransaction
 from litefs_django.db.backends.sqlite3 import pool, role_tracking
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.changes import ChangeDetector
@@ -506,6 +507,6 @@ def test_reused_connections(
     cluster.promote(new)
     assert [is_writable(each) for each in others] == [False, True]
     # With ATOMIC_REQUESTS, a view that only reads must not delay replication.
-    monkeypatch.setattr(DatabaseWrapper, "_begins_read_only_view", lambda connection: True)
+    monkeypatch.setattr(DatabaseWrapper, "_begin_view", lambda connection: ViewTransaction.READS)
     persistent.set_autocommit(False, force_begin_transaction_with_broken_autocommit=True)
     assert not raw(persistent).in_transaction

@@ -125,7 +125,7 @@ def content_of(root: Path) -> dict[str, object]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("examples", [20, exhaustive(300)])
-@pytest.mark.parametrize("role", ["primary", "replica"])
+@pytest.mark.parametrize("role", [exhaustive("primary"), "replica"])
 def test_same_results(nodes: Cluster, tmp_path: Path, role: str, examples: int) -> None:
     node = getattr(nodes, role)
     other = nodes.others(node)[-1]

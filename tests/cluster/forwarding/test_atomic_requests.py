@@ -87,12 +87,13 @@ def test_get_that_writes_after_another_commit(site: Cluster) -> None:
 
 
 def test_get_that_writes_before_view(site: Cluster) -> None:
-    """The request cannot run again, so its transaction begins with the writer lock."""
+    """The request cannot run again, so a view that has written before takes the writer lock at its first query."""
+    assert site.primary.fetch("GET", "/begun/plain/?name=first&until=/").status == 200
     writer_lock = FileLock(writer_lock_path(site.primary.run_path, DATABASE))
     with held(site.primary, "GET", "/begun/plain/?before=before") as reply, closing(writer_lock):
         assert not writer_lock.acquire(0)
     assert reply.result().status == 200
-    assert authors(site.primary) == ["before", "held"]
+    assert authors(site.primary) == ["before", "first", "held"]
 
 
 def test_concurrent_gets_that_write(site: Cluster) -> None:

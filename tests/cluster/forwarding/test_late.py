@@ -53,7 +53,8 @@ def test_paths_in_writes_setting(site: Cluster) -> None:
 def test_on_commit_hooks_run_once(site: Cluster, how: str, hooks: int) -> None:
     """The replica commits a transaction that only reads before the first write fails."""
     assert site.replica.fetch("GET", f"/write/{how}/?name=ada").status == 200
-    assert [len(node.found("hook ada")) for node in (site.primary, site.replica)] == [hooks, 0]
+    site.wait_for(lambda: sum(len(node.found("hook ada")) for node in site.nodes) == hooks, "the hooks have run")
+    assert not site.primary.found("hook ada")
 
 
 def test_session(site: Cluster) -> None:

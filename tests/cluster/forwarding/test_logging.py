@@ -16,7 +16,7 @@ LOGGING: dict[str, Any] = {
     "formatters": {"line": {"format": "LOG {levelname} {name} {message}", "style": "{"}},
     "handlers": {
         "console": {"class": "logging.StreamHandler", "formatter": "line"},
-        "database": {"class": "tests.support.project.log_handler.SafeDatabaseHandler", "level": "WARNING"},
+        "database": {"class": "tests.support.project.log_handler.DatabaseHandler", "level": "WARNING"},
     },
     "root": {"handlers": ["console", "database"], "level": "INFO"},
 }

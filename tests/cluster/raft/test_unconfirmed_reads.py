@@ -88,7 +88,7 @@ def test_reads_on_a_former_primary(pair: Cluster, is_write: bool) -> None:
     """A GET request may have written to another database. Only a write request can have begun on the primary."""
     replica = pair.replica
     request = None if is_write else HttpRequest()
-    with closing(open_connection(replica)) as connection, track_request(request, skips_cache_writes=False) as state:
+    with closing(open_connection(replica)) as connection, track_request(request, skips_optional_writes=False) as state:
         state.has_written = True
         connection.cursor().execute("SELECT 1")
         assert bool(state.reads) is is_write

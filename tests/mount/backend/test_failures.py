@@ -96,14 +96,14 @@ def test_a_request_that_cannot_record_its_write_keeps_no_lock(
 ) -> None:
     """The error stands for a process without free descriptors."""
     monkeypatch.setattr(current_request.RequestState, "record_write", Mock(side_effect=OSError))
-    with current_request.track_request(None, skips_cache_writes=False), pytest.raises(OSError):  # noqa: PT011
+    with current_request.track_request(None, skips_optional_writes=False), pytest.raises(OSError):  # noqa: PT011
         connection.cursor().execute("UPDATE cluster_author SET name = name || 'a'")
     locks = connection.connection.transaction.locks
     assert (locks.has_writer_lock, locks.has_commit_lock) == (False, False)
 
 
 def test_a_parameter_that_cannot_be_bound_is_no_write(connection: DatabaseWrapper) -> None:
-    with current_request.track_request(None, skips_cache_writes=False) as state, pytest.raises(OverflowError):
+    with current_request.track_request(None, skips_optional_writes=False) as state, pytest.raises(OverflowError):
         connection.cursor().execute("UPDATE cluster_author SET name = %s", [2**70])
     assert not state.has_written
 

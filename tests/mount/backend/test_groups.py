@@ -94,7 +94,7 @@ def sql(text: str, *parameters: Any) -> Callable[[], object]:
 
 def in_request(states: list[Any], write: Callable[[], object]) -> Callable[[], None]:
     def view() -> None:
-        with current_request.track_request(None, skips_cache_writes=False) as state:
+        with current_request.track_request(None, skips_optional_writes=False) as state:
             states.append(state)
             write()
 
@@ -167,7 +167,7 @@ def test_each_request_knows_its_own_commit(groups: Groups) -> None:
 
 def test_a_request_that_may_have_run_writes_nothing(groups: Groups) -> None:
     groups.connect()
-    with current_request.track_request(None, skips_cache_writes=False) as state:
+    with current_request.track_request(None, skips_optional_writes=False) as state:
         state.may_have_run = True
         with pytest.raises(ForwardRequest):
             authors.create(name="a")

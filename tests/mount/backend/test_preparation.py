@@ -191,7 +191,7 @@ def test_a_new_connection_does_not_wait_for_writers(
     with held(writer_lock(library), commit_lock(library)):
         assert authors(connection).count() == AUTHORS
     connection.close()
-    with received(WRITES["insert"]), track_request(HttpRequest(), skips_cache_writes=False) as state:
+    with received(WRITES["insert"]), track_request(HttpRequest(), skips_optional_writes=False) as state:
         assert authors(connection).count() == AUTHORS + 1
         assert not state.written
         assert not state.has_written

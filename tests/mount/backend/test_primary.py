@@ -525,6 +525,22 @@ def test_executemany_under_an_implicit_transaction(connection: DatabaseWrapper) 
     assert names_elsewhere(connection) == {"row0", "row1", "row2"}
 
 
+def test_a_loop_over_an_iterator_beside_another_writer(
+    connection: DatabaseWrapper, node: Node, name: str, django_connection: DjangoConnections
+) -> None:
+    """The open query keeps an older snapshot. As with Django's backend, blocks can read it, and a write fails."""
+    rows = authors(connection).iterator(chunk_size=2)
+    next(rows)
+    create(django_connection(node, name, alias="other"))
+    with transaction.atomic(using=connection.alias):
+        assert authors(connection).count() == AUTHORS
+    for write in (create, lambda connection: in_atomic(connection, create)):
+        with pytest.raises(OperationalError, match=r"database is locked: .* loop over iterator\(\)"):
+            write(connection)
+    assert len(list(rows)) == AUTHORS - 1
+    create(connection, "later")
+
+
 def test_an_iterator_that_fails_leaves_the_rows_before_it(connection: DatabaseWrapper) -> None:
     def failing() -> Iterator[list[str]]:
         yield ["row0"]
@@ -609,7 +625,7 @@ def test_rows_are_made_by_the_row_factory(connection: DatabaseWrapper) -> None:
 def test_a_row_that_cannot_be_converted_is_committed_with_the_guards(
     connection: DatabaseWrapper, column: str, error: type[Exception]
 ) -> None:
-    with current_request.track_request(None, skips_cache_writes=False) as request, connection.cursor() as cursor:
+    with current_request.track_request(None, skips_optional_writes=False) as request, connection.cursor() as cursor:
         with pytest.raises(error):
             cursor.execute(f"{RETURNING}, {column}")
         assert (request.has_written, names_elsewhere(connection)) == (True, {"r1", "r2", "r3"})

@@ -22,7 +22,7 @@ def test_writers_wait_for_the_whole_block(bare_cluster: Cluster, django_connecti
     with (
         closing(sqlite3.connect(bare_cluster.primary.database(), timeout=0)) as program,
         connection.execute_wrapper(lambda execute, sql, *more: execute(f"/* a */ {sql} /* b */", *more)),
-        current_request.track_request(HttpRequest(), skips_cache_writes=False),
+        current_request.track_request(HttpRequest(), skips_optional_writes=False),
         transaction.atomic(connection.alias),
     ):
         assert not is_free(writer_lock(connection))

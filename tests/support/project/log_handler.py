@@ -1,4 +1,4 @@
-"""A log in the database, with the handler that docs/reference/requests.md recommends."""
+"""A log in the database."""
 
 from __future__ import annotations
 
@@ -13,11 +13,3 @@ class DatabaseHandler(logging.Handler):
         from tests.support.project.models import Author
 
         Author.objects.create(name=record.getMessage())
-
-
-class SafeDatabaseHandler(DatabaseHandler):
-    def emit(self, record: logging.LogRecord) -> None:
-        try:
-            super().emit(record)
-        except Exception:
-            self.handleError(record)

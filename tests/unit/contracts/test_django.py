@@ -7,20 +7,21 @@ import traceback
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import DEFAULT, Mock, patch
+from unittest.mock import DEFAULT, AsyncMock, Mock, patch
 
 import pytest
 from django import conf
 from django.apps import AppConfig
 from django.apps.registry import Apps
 from django.contrib.sessions.middleware import SessionMiddleware
+from django.core import mail
 from django.core.cache.backends.locmem import LocMemCache
 from django.core.exceptions import SuspiciousFileOperation
 from django.core.files.base import ContentFile
 from django.core.files.storage import FileSystemStorage, Storage
 from django.core.handlers import base, exception
 from django.core.handlers.asgi import ASGIRequest
-from django.core.signals import got_request_exception, request_finished
+from django.core.signals import got_request_exception, request_finished, request_started
 from django.db import models, transaction
 from django.db.models.fields.files import FieldFile, FileDescriptor, ImageFieldFile
 from django.http import HttpRequest, HttpResponse
@@ -79,6 +80,22 @@ def test_a_response_calls_its_closers() -> None:
     with patch.object(request_finished, "send"):
         response.close()
     assert file.closed
+
+
+@covers("signal._live_receivers")
+@pytest.mark.parametrize("signal", [request_started, request_finished])
+def test_a_signal_asks_itself_for_its_receivers(signal: Any) -> None:
+    receiver, areceiver = Mock(), AsyncMock()
+    with patch.object(signal, "_live_receivers", return_value=([receiver], [areceiver])):
+        signal.send(None)
+    assert (receiver.call_count, areceiver.await_count) == (1, 1)
+
+
+@covers("EmailMessage.send")
+def test_send_mail_uses_the_method_of_the_message() -> None:
+    through: Any = {"using": "default"} if hasattr(mail, "mailers") else {}
+    with patch.object(mail.EmailMessage, "send", return_value=7):
+        assert mail.send_mail("subject", "text", None, ["ann@example.com"], **through) == 7
 
 
 @covers("response._has_been_logged")

@@ -17,7 +17,7 @@ def test_later_requests_can_be_forwarded() -> None:
 
     def check() -> None:
         interrupter.run(connection._rollback)
-        with current_request.track_request(None, skips_cache_writes=False) as state:
+        with current_request.track_request(None, skips_optional_writes=False) as state:
             assert current_request.get_forwardable() is state, interrupter.place
 
     for _ in interrupter.points():

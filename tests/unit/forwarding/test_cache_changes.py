@@ -47,7 +47,7 @@ def cache(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[BaseCache]
 
 @contextmanager
 def stopped_view() -> Iterator[RequestState]:
-    with current_request.track_request(None, skips_cache_writes=False) as state:
+    with current_request.track_request(None, skips_optional_writes=False) as state:
         yield state
     cache_changes.undo(state)
 

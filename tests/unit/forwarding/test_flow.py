@@ -45,8 +45,10 @@ def begin() -> Steps[HttpResponseBase]:
 
 
 def advance(steps: Steps[HttpResponseBase], result: object = None) -> Step:
-    """Send the result of a step to the generator. Return the next step, except ReadBody, which is run here."""
+    """Send the result of a step to the generator. Return the next step, except those that can be run here."""
     step = steps.send(result)
+    if isinstance(step, RunSync):
+        return advance(steps, step.function())
     return advance(steps, step.original.body()) if isinstance(step, ReadBody) else step
 
 
@@ -67,7 +69,7 @@ def refuse(steps: Steps[HttpResponseBase], sent: Forward, status: int = 503) -> 
     """Let web2 refuse the request. Return the next step, or the response."""
     refusal = Signer((SECRET,)).sign_refusal(dict(sent.outgoing.headers)[HOP])
     try:
-        return steps.send(PrimaryResponse(iter(()), status, "", [(REFUSAL, refusal)]))
+        return advance(steps, PrimaryResponse(iter(()), status, "", [(REFUSAL, refusal)]))
     except StopIteration as end:
         return end.value
 

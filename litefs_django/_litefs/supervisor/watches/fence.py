@@ -12,9 +12,10 @@ import os
 import time
 from base64 import b64decode
 from http.client import HTTPException
+from ipaddress import ip_address
 from urllib.error import HTTPError
 from urllib.parse import quote, unquote, urlsplit
-from urllib.request import Request, urlopen
+from urllib.request import ProxyHandler, Request, build_opener
 
 from litefs_django._litefs.config.settings import ConsulConfig
 from litefs_django._litefs.raft.rules.timing import LeaseTimes
@@ -129,6 +130,13 @@ class Fence(Watch):
         self._enforced_deadline = deadline
 
 
+def _is_loopback(host: str) -> bool:
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
 def read_holder(config: ConsulConfig) -> str | None:
     """Return the name of the node that holds the lease in Consul, or None. Raise one of CONSUL_ERRORS."""
     url = urlsplit(config.url)
@@ -138,8 +146,10 @@ def read_holder(config: ConsulConfig) -> str | None:
     request = Request(
         f"{url.scheme}://{address}/v1/kv/{quote(config.key)}", headers={"X-Consul-Token": token} if token else {}
     )
+    # As in LiteFS, http_proxy does not apply to this machine.
+    opener = build_opener(ProxyHandler({} if _is_loopback(url.hostname or "") else None))
     try:
-        with urlopen(request, timeout=config.ttl / 4) as response:
+        with opener.open(request, timeout=config.ttl / 4) as response:
             (entry,) = json.load(response)
     except HTTPError as error:
         error.close()

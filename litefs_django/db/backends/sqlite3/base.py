@@ -15,6 +15,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.db.backends import utils
 from django.db.backends.sqlite3 import base  # Django fails if its `features` is imported first
@@ -23,12 +24,16 @@ from django.utils.functional import cached_property
 
 from litefs_django import conf, current_request
 from litefs_django._litefs.config.settings import LiteFSSettings
+from litefs_django.current_request import ViewTransaction
+from litefs_django.db import loading
 from litefs_django.db.backends.sqlite3.client import DatabaseClient
+from litefs_django.db.backends.sqlite3.commit_hooks import run_once
 from litefs_django.db.backends.sqlite3.creation import DatabaseCreation
 from litefs_django.db.backends.sqlite3.error_handling import (
     GuardedErrorWrapper,
     LiteFSUnavailable,
     StaleConnection,
+    has_outdated_snapshot,
     raise_for_request,
     was_not_run,
 )
@@ -78,7 +83,6 @@ class DatabaseWrapper(InterruptibleWrapper):
     # True if another backend adds to get_new_connection().
     _prepares_connections = False
     _pool_entry: Entry | None = None
-    only_reads = False  # set by forwarding/read_only.py
 
     client_class = DatabaseClient
     creation_class = DatabaseCreation
@@ -132,6 +136,15 @@ class DatabaseWrapper(InterruptibleWrapper):
         self._is_guarded = self.is_on_litefs
         if not self._is_guarded:
             return super().get_new_connection(conn_params)
+        if apps.ready:
+            return self._get_guarded(conn_params)
+        loading.run_command_without_site()
+        try:
+            return self._get_guarded(conn_params)
+        except LiteFSUnavailable as error:
+            raise LiteFSUnavailable(f"{error} {loading.NEEDS_DATABASE}") from error
+
+    def _get_guarded(self, conn_params: dict[str, Any]) -> Any:
         from litefs_django.db.backends.sqlite3 import opening, pool
 
         file = self.database_file
@@ -297,30 +310,18 @@ class DatabaseWrapper(InterruptibleWrapper):
         self.close()
 
     def on_commit(self, func: Callable[[], object], robust: bool = False) -> None:
-        """On a replica, defer the hook: the request may still be forwarded, and would run it again on the primary."""
-        request = current_request.get()
-        if request is None or self.in_atomic_block or not self.get_autocommit() or not self._is_on_replica():
-            super().on_commit(func, robust)
-        else:
-            request.hooks.append(lambda: super(DatabaseWrapper, self).on_commit(func, robust))
+        if not self.in_atomic_block:
+            func = run_once(func)
+        super().on_commit(func, robust)
 
     def run_and_clear_commit_hooks(self) -> None:
-        request = current_request.get()
-        if request is None or not self.run_on_commit or not self._is_on_replica():
-            super().run_and_clear_commit_hooks()
-            return
-        # If the request is forwarded after all, the hooks run on the primary.
-        hooks = self.run_on_commit
-        self.run_on_commit = []
-        request.hooks.append(lambda: self._run_deferred(hooks))
-
-    def _run_deferred(self, hooks: list[Any]) -> None:
-        self.run_on_commit = hooks
+        self.run_on_commit = [(ids, run_once(hook), robust) for ids, hook, robust in self.run_on_commit]
         super().run_and_clear_commit_hooks()
 
-    def _is_on_replica(self) -> bool:
-        is_read_only = self.is_on_litefs and self.connection is not None and not self.connection.is_writable
-        return is_read_only or self.only_reads
+    def set_autocommit(self, autocommit: bool, force_begin_transaction_with_broken_autocommit: bool = False) -> None:
+        if autocommit and self.settings_dict["ATOMIC_REQUESTS"]:
+            current_request.end_transaction(self.alias)
+        super().set_autocommit(autocommit, force_begin_transaction_with_broken_autocommit)
 
     def get_autocommit(self) -> bool:
         # atomic() calls this before it begins, which is the last moment to open a new connection.
@@ -350,35 +351,46 @@ class DatabaseWrapper(InterruptibleWrapper):
     def _begin_block(self) -> None:
         """Begin the transaction of an outermost atomic() block, on a new connection if this one is stale."""
         mode = self.transaction_mode
-        is_read_only_view = self._begins_read_only_view()
+        view = self._begin_view()
+        # As with Django's backend, only a `mode` takes a lock before the first statement.
+        is_deferred = view is ViewTransaction.READS or (view is ViewTransaction.WRITES and not mode)
         try:
             with self.wrap_database_errors:
                 # In the remaining case, BEGIN IMMEDIATE checks the role itself.
-                if is_read_only_view or not self.connection.is_writable:
+                if is_deferred or not self.connection.is_writable:
                     self.connection.role.check()
-                if is_read_only_view:
+                if is_deferred:
                     self.connection.raise_if_replaced()
         except OperationalError as error:
             if not was_not_run(error):
                 raise
             self.reopen()
-        if is_read_only_view and not self.connection.is_writable:
+        if view is ViewTransaction.READS and not self.connection.is_writable:
             # Nothing is written, and LiteFS cannot apply replicated transactions during a read transaction.
             return
-        if is_read_only_view:
-            # Other modes would wait for other writers.
+        if is_deferred:
             self.cursor().execute("BEGIN")
-        elif self.connection.is_writable:
-            # Without the lock, a transaction that reads before it writes would often fail with 'database is locked'.
-            self.cursor().execute(f"BEGIN {mode or 'IMMEDIATE'}")
-        else:
+            self.connection.locks_at_next_statement = view is ViewTransaction.WRITES and self.connection.is_writable
+        elif mode or not self.connection.is_writable:
             self.cursor().execute(f"BEGIN {mode}" if mode else "BEGIN")
+        else:
+            self._begin_with_lock()
 
-    def _begins_read_only_view(self) -> bool:
-        """Return True if ATOMIC_REQUESTS begins this block for a request that should only read, and record that."""
+    def _begin_with_lock(self) -> None:
+        """Begin with the writer lock, so that a write after a read does not fail with 'database is locked'."""
+        try:
+            self.cursor().execute("BEGIN IMMEDIATE")
+        except OperationalError as error:
+            if not has_outdated_snapshot(error):
+                raise
+            # An unfinished query, as of iterator(), keeps an older snapshot. The block can still read that one.
+            self.cursor().execute("BEGIN")
+
+    def _begin_view(self) -> ViewTransaction | None:
+        """Return None unless ATOMIC_REQUESTS begins this block."""
         if not self.settings_dict["ATOMIC_REQUESTS"] or not self.connection.setup.is_complete:
-            return False
-        return current_request.begin_read_only_view(self.alias)
+            return None
+        return current_request.begin_view(self.alias)
 
     def _rollback(self) -> None:
         connection = self.connection

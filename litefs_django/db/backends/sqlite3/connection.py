@@ -121,6 +121,8 @@ class GuardedConnection(sqlite3.Connection):
 
     # Returns the queue in which statements wait for a group. base.py sets it, unless they must run on this connection.
     find_queue: Callable[[], GroupQueue] | None = None
+    # True from the BEGIN of a view that is expected to write until its first statement. base.py sets it.
+    locks_at_next_statement = False
     is_closed = False
     was_closed_as_stale = False
     # The period in which `raise_if_replaced` last found no change. See that method.
@@ -229,6 +231,23 @@ class GuardedConnection(sqlite3.Connection):
             self.reads.raise_if_interrupted(error)
             raise
 
+    def take_postponed_lock(self, sql: str) -> None:
+        """After `locks_at_next_statement`, continue as after BEGIN IMMEDIATE, unless the transaction ends now."""
+        if not self.locks_at_next_statement:
+            return
+        self.locks_at_next_statement = False
+        if self.in_transaction and sql not in ("COMMIT", "ROLLBACK"):
+            lock_database = partial(run_locked, self.reads.statement_lock, self._lock_in_transaction)
+            run_locked(self.operation_lock, self.transaction.lock_late, lock_database)
+
+    def _lock_in_transaction(self) -> None:
+        try:
+            sqlite3.Cursor(self).execute("BEGIN IMMEDIATE")
+        except sqlite3.OperationalError as error:
+            # SQLite takes the lock before it finds that a transaction is open, and keeps it.
+            if error.sqlite_errorcode != sqlite3.SQLITE_ERROR:
+                raise
+
     def _prepare_transaction(self, kind: StatementKind) -> None:
         """Prepare for a statement that may begin a transaction."""
         begins_by_reading = not self.is_writable or kind in _DEFERRED_BEGINS
@@ -328,7 +347,7 @@ class GuardedConnection(sqlite3.Connection):
         if request is None or file.alias in request.reads:
             return
         # A request that was meant to write reads from a replica only if this node has just lost the primary role.
-        may_answer_saved = request.is_write or (request.has_written and self.is_writable)
+        may_answer_saved = request.may_answer_saved or (request.has_written and self.is_writable)
         if may_answer_saved:
             request.reads[file.alias] = UnconfirmedReads(file, self.role.received_file, self.transaction.wal_index)
 

@@ -68,6 +68,7 @@ class GuardedCursor(sqlite3.Cursor):
             reads.wait_for_cancellation()
         if self._overrides or self._rows or self.is_canceled:
             self._forget_result()
+        connection.take_postponed_lock(sql)
         reads.cursors[ref(self, reads.forget_cursor)] = time.monotonic()
         # A write counts as a read, too: an IntegrityError shows that a row exists.
         connection.record_read()
@@ -267,9 +268,9 @@ class GuardedCursor(sqlite3.Cursor):
         # sqlite3 counts the changed rows only after the last returned row is fetched.
         return min(count, 0) if self._rows else count
 
-    def reset_rowcount(self) -> None:
-        """Set `rowcount` to 0, as after a statement that matched no row."""
-        self._overrides = {**self._overrides, "rowcount": 0}
+    def reset_rowcount(self, count: int = 0) -> None:
+        """Set `rowcount` after a statement that was skipped."""
+        self._overrides = {**self._overrides, "rowcount": count}
 
     def _forget_result(self) -> None:
         """Keep only the attributes that sqlite3 keeps until an execute() succeeds."""

@@ -18,6 +18,10 @@ from litefs_django.current_request import RequestState, StopReason
 from litefs_django.exceptions import NotPrimaryError, ReadCanceled
 
 _WRITE = re.compile(r'(INSERT INTO|UPDATE|DELETE FROM) "?([^"\s(]+)"?')
+_OUTDATED_SNAPSHOT = (
+    "another connection has committed since this one began to read, for example in a loop over iterator(). Fetch the "
+    "rows before you write, or put the whole loop into atomic()."
+)
 
 
 class StaleConnection(sqlite3.OperationalError):
@@ -62,6 +66,8 @@ class GuardedErrorWrapper(DatabaseErrorWrapper):
                     f"{error}: SQLite cannot create a temporary file. Set the environment variable TMPDIR to a "
                     "directory that this user can write to."
                 ) from error
+            if has_outdated_snapshot(raised):
+                raised.args = (f"{error}: {_OUTDATED_SNAPSHOT}",)
             if was_not_run(raised):
                 raise
             raise_for_request(raised, self.wrapper.alias)  # type: ignore[attr-defined]
@@ -89,6 +95,11 @@ def was_not_run(error: OperationalError) -> bool:
     return isinstance(error.__cause__, StaleConnection)
 
 
+def has_outdated_snapshot(error: OperationalError) -> bool:
+    """True if the connection cannot write, because another one has committed since its first read."""
+    return getattr(error.__cause__, "sqlite_errorcode", 0) == sqlite3.SQLITE_BUSY_SNAPSHOT
+
+
 def raise_for_request(error: OperationalError, alias: str, sql: str = "") -> None:
     """Raise the error of a statement that cannot run on this node.
 
@@ -113,9 +124,9 @@ def _find_request_to_stop(
     """Return the current request, or None if its view has to get the error; and the reason for stopping it."""
     request = current_request.get_forwardable()
     if is_cache_write:
-        if request is not None and (request.skips_cache_writes or request.has_written):
+        if request is not None and (request.skips_optional_writes or request.has_written):
             request = None
-        return request, StopReason.CACHE
+        return request, StopReason.OPTIONAL
     if isinstance(error, NotPrimaryError):
         return request, StopReason.NODE
     if isinstance(error, ReadCanceled):
@@ -123,9 +134,8 @@ def _find_request_to_stop(
         if request is not None and request.has_written:
             request = None
         return request, StopReason.LONG_READ
-    if getattr(error.__cause__, "sqlite_errorname", None) == "SQLITE_BUSY_SNAPSHOT":
-        # Another writer has committed since this transaction's first read. The request runs again only if it was this
-        # backend that began the transaction without the writer lock.
+    if has_outdated_snapshot(error):
+        # The request runs again only if it was this backend that began the transaction without the writer lock.
         request = current_request.get()
         if request is not None and alias not in request.begun_without_lock:
             request = None

@@ -9,7 +9,9 @@ from typing import Any
 from django.db.backends import utils
 from django.db.utils import OperationalError
 
+from litefs_django.db import loading
 from litefs_django.db.backends.sqlite3.error_handling import raise_for_request, was_not_run
+from litefs_django.exceptions import NotPrimaryError
 
 # One change of the role can make two connections stale: the supervisor and the mount show it at different moments.
 _RETRIES = 3
@@ -46,6 +48,9 @@ class RetryingCursor(utils.CursorWrapper):
 
     def _fail(self, error: OperationalError, sql: str) -> None:
         """Raise the statement's error, unless the statement can be skipped."""
+        if isinstance(error, NotPrimaryError) and loading.is_loading():
+            self.cursor.reset_rowcount(loading.skip_write(error, sql))
+            return
         raise_for_request(error, self.db.alias, sql)
         self.cursor.reset_rowcount()
 

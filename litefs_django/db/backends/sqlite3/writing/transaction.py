@@ -19,6 +19,7 @@ import sqlite3
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from enum import Enum, auto
 from functools import partial
 from traceback import walk_stack
@@ -101,6 +102,15 @@ class Transaction:
         if self.confirmation.pending is not earlier:
             self.confirmation.wait_for_standby()
         return result
+
+    def lock_late(self, lock_database: Callable[[], None]) -> None:
+        """Take the locks of BEGIN IMMEDIATE in a transaction that has not read yet."""
+        if self.locks.has_writer_lock:
+            return
+        # After the loss of the role, the transaction can still read.
+        with suppress(StaleConnection):
+            statement = partial(self._run_watched, lock_database)
+            run_with_cleanup(self._end_statement, self._begin, StatementKind.BEGIN_WRITE, statement)
 
     def _commits_itself(self, kind: StatementKind) -> bool:
         """Return True for a write in autocommit mode. Even with autocommit off, sqlite3 adds BEGIN only before DML."""

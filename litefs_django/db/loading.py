@@ -1,0 +1,114 @@
+"""Queries that a site makes while Django loads it: at import, in ready(), or in the constructor of a middleware."""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+import traceback
+from functools import lru_cache
+from importlib import import_module
+from types import FrameType
+from typing import NoReturn
+
+from django.core.management.base import BaseCommand
+from django.db.utils import OperationalError
+
+from litefs_django.exceptions import NotPrimaryError
+
+logger = logging.getLogger("litefs_django.db")
+
+NEEDS_DATABASE = (
+    "The site queries the database at import or in ready(), so this command needs a running node with data. To avoid "
+    "that, move the query into a function."
+)
+
+# The module and the name of each function in which Django loads the site.
+_LOADERS = {
+    ("django.apps.registry", "populate"),
+    ("django.core.handlers.base", "load_middleware"),
+    ("django.urls.resolvers", "urlconf_module"),
+}
+# These commands start or repair a node, or have to work while it has no data. They use none of the site's apps.
+_COMMANDS = {
+    "litefs_alerts",
+    "litefs_backups",
+    "litefs_config",
+    "litefs_export",
+    "litefs_import",
+    "litefs_install",
+    "litefs_members",
+    "litefs_promote",
+    "litefs_recover",
+    "litefs_restore",
+    "litefs_run",
+    "litefs_status",
+}
+
+_has_begun_command = False
+
+
+def is_loading() -> bool:
+    return _find_frame(_LOADERS) is not None
+
+
+def skip_write(error: NotPrimaryError, sql: str) -> int:
+    """Return the `rowcount` of a write that a replica skips. Each process of the primary makes the same one."""
+    if " RETURNING " in sql.upper():
+        message = (
+            f"{error} The site adds a row at import or in ready(), so it cannot start on a replica. Move that code "
+            "into a migration, or into a receiver of post_migrate."
+        )
+        # After a NotPrimaryError, manage.py would advise to run the command on the primary.
+        raise OperationalError(message) from error.__cause__
+    _warn_once(error.alias, sql)
+    # Model.save() inserts the row, or fails, if its UPDATE finds none.
+    return 1 if sql.startswith("UPDATE") else 0
+
+
+@lru_cache(maxsize=100)
+def _warn_once(alias: str, sql: str) -> None:
+    logger.warning(
+        "Skipped on a replica of database %r: %r. Only the primary saves writes made while the site loads.",
+        alias,
+        sql[:200],
+    )
+
+
+def run_command_without_site() -> None:
+    """If Django loads the site only for one of _COMMANDS, run that command now, and exit.
+
+    manage.py loads all apps before it looks for the command. So a query at import would need the database before
+    litefs_run could mount it.
+    """
+    global _has_begun_command
+    frame = _find_frame({("django.core.management", "execute")})
+    if frame is None or _has_begun_command:
+        return
+    argv = frame.f_locals["self"].argv
+    if len(argv) > 1 and argv[1] in _COMMANDS:
+        _has_begun_command = True
+        _run_and_exit(import_module(f"litefs_django.management.commands.{argv[1]}").Command(), argv)
+
+
+def _run_and_exit(command: BaseCommand, argv: list[str]) -> NoReturn:
+    """Raise no exception, not even SystemExit: the site could catch it, and the command would run again."""
+    code = 1
+    try:
+        command.run_from_argv(argv)
+        code = 0
+    except SystemExit as error:
+        code = error.code if isinstance(error.code, int) else int(error.code is not None)
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        sys.stdout.flush()
+        sys.stderr.flush()
+        os._exit(code)
+
+
+def _find_frame(functions: set[tuple[str, str]]) -> FrameType | None:
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        if (frame.f_globals.get("__name__"), frame.f_code.co_name) in functions:
+            return frame
+    return None

@@ -1,0 +1,167 @@
+"""Receivers of request_started and request_finished that write. Django calls them outside of all middleware.
+
+- A receiver of request_started that has tried to write is *postponed*: it runs just before the later middleware, on the
+  node that runs the view. So it sees the visitor's address, and no health checks. On a replica, and in a forwarded
+  request, its first write stops it.
+- A receiver of request_finished runs too late for that. A replica drops its write, and forwards the view from then on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from contextvars import ContextVar
+from functools import partial
+from typing import Any
+
+from asgiref.sync import async_to_sync, iscoroutinefunction
+from django.core.signals import request_finished, request_started
+from django.dispatch import Signal
+from django.http import HttpRequest
+from django.http.response import HttpResponseBase
+
+from litefs_django import current_request
+from litefs_django.current_request import RequestState
+from litefs_django.exceptions import NotPrimaryError
+from litefs_django.forwarding import cache_changes, long_views
+from litefs_django.forwarding.log import describe, logger
+from litefs_django.forwarding.other_middleware import is_forward_request
+from litefs_django.forwarding.signing import HOP
+from litefs_django.side_effects import name_of
+
+Receiver = Callable[..., Any]
+# Gets a receiver and its arguments. The block calls the receiver, if the value is True.
+Guard = Callable[[Receiver, dict[str, Any]], AbstractContextManager[bool]]
+
+_POSTPONED = "litefs_django.postponed"  # in the environ or the scope: the receivers, each with its sender
+_WRITTEN = "litefs_django.written"  # also there: the names of the receivers that have written
+_NEVER_WRITE = ("django.", "litefs_django.")  # modules
+
+# The names of the receivers that have tried to write in this process.
+_writing: set[str] = set()
+# For the response that has just been closed: the request of the visitor, and False if its view has not run here.
+_finished: ContextVar[tuple[HttpRequest | None, bool]] = ContextVar("litefs_django_finished", default=(None, True))
+
+
+def track() -> None:
+    _guard_receivers(request_started, _guard_start)
+    _guard_receivers(request_finished, _guard_finish)
+
+
+def _guard_receivers(signal: Signal, guard: Guard) -> None:
+    def live_receivers(sender: object) -> tuple[list[Receiver], list[Receiver]]:
+        # Monitoring tools patch the class.
+        sync_receivers, async_receivers = type(signal)._live_receivers(signal, sender)
+        return (
+            [each if _never_writes(each) else partial(_call, guard, each) for each in sync_receivers],
+            [partial(_acall_all, guard, async_receivers)] if async_receivers else [],
+        )
+
+    signal._live_receivers = live_receivers  # type: ignore[method-assign]
+
+
+def _never_writes(receiver: Receiver) -> bool:
+    return str(getattr(receiver, "__module__", "")).startswith(_NEVER_WRITE)
+
+
+def _call(guard: Guard, receiver: Receiver, /, **arguments: Any) -> None:
+    with guard(receiver, arguments) as runs_now:
+        if runs_now:
+            receiver(**arguments)
+
+
+async def _acall_all(guard: Guard, receivers: list[Receiver], /, **arguments: Any) -> None:
+    """Call one after the other. Django would run them concurrently in one context, which has only one request state."""
+    for receiver in receivers:
+        with guard(receiver, arguments) as runs_now:
+            if runs_now:
+                await receiver(**arguments)
+
+
+@contextmanager
+def _until_stopped(*, may_write: bool) -> Iterator[RequestState]:
+    with current_request.track_request(None, skips_optional_writes=True) as state:
+        state.may_write = may_write
+        try:
+            yield state
+        except BaseException as error:
+            if not is_forward_request(error):
+                raise
+
+
+@contextmanager
+def _guard_start(receiver: Receiver, arguments: dict[str, Any]) -> Iterator[bool]:
+    variables = arguments.get("environ") or arguments.get("scope")
+    if variables is None:  # the sender is no server
+        yield True
+        return
+    name = name_of(receiver)
+    if name in _writing:
+        yield False
+    else:
+        with _until_stopped(may_write=not _claims_to_be_forwarded(variables)) as state:
+            yield True
+        if state.stopped_by is None and not state.has_written:
+            return
+        _writing.add(name)
+        if state.has_written:
+            variables.setdefault(_WRITTEN, []).append(name)
+            return
+        cache_changes.undo(state)
+    variables.setdefault(_POSTPONED, []).append((receiver, arguments["sender"]))
+
+
+def _claims_to_be_forwarded(variables: dict[str, Any]) -> bool:
+    in_scope = any(name == HOP.lower().encode() for name, _ in variables.get("headers", ()))
+    return in_scope or "HTTP_LITEFS_DJANGO_HOP" in variables
+
+
+def have_written(request: HttpRequest) -> list[str]:
+    """Return the names of the receivers that the next node has to skip."""
+    names: list[str] = getattr(request, "scope", request.META).get(_WRITTEN, [])
+    return names
+
+
+def has_postponed(request: HttpRequest) -> bool:
+    return _POSTPONED in getattr(request, "scope", request.META)
+
+
+def run_postponed(request: HttpRequest, state: RequestState) -> None:
+    """Run the receivers. The request can still start again afterwards, because the next attempt skips them."""
+    key = "scope" if hasattr(request, "scope") else "environ"
+    variables = getattr(request, key)
+    for receiver, sender in variables[_POSTPONED]:
+        name = name_of(receiver)
+        if state.side_effects.skip(name):
+            continue
+        call = async_to_sync(receiver) if iscoroutinefunction(receiver) else receiver
+        call(signal=request_started, sender=sender, **{key: variables})
+        if state.stopped_by is not None:  # the receiver has caught ForwardRequest
+            return
+        if state.has_written and state.side_effects.can_travel:
+            state.side_effects.add(name)
+            state.forget_writes()
+
+
+def watch(response: HttpResponseBase, request: HttpRequest | None, *, may_write: bool) -> None:
+    """Prepare for request_finished, which names no request. Django sends it right after it has called the closers."""
+    note = partial(_finished.set, (request, may_write))
+    response._resource_closers.append(note)  # type: ignore[attr-defined]
+
+
+@contextmanager
+def _guard_finish(receiver: Receiver, arguments: dict[str, Any]) -> Iterator[bool]:
+    # After a forwarded request, the same receiver writes on the primary.
+    request, may_write = _finished.get()
+    with _until_stopped(may_write=may_write) as state:
+        yield True
+    if state.stopped_by is None or request is None or not may_write:
+        return
+    logger.warning(
+        "%s: dropped a write of %s, which receives request_finished. %s To prevent that, mark the view with @writes.",
+        describe(request),
+        name_of(receiver),
+        state.stopped_by,
+    )
+    if isinstance(state.stopped_by, NotPrimaryError):
+        long_views.remember(request)

@@ -1,0 +1,97 @@
+"""Records a stopped request's actions that cannot be undone. Its next attempt skips them, on any node."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter
+from contextlib import suppress
+from decimal import Decimal
+from functools import partial
+from uuid import UUID
+
+# A header lists the effects. A request with more effects is not forwarded.
+MAX_EFFECTS = 200
+
+
+class SideEffects:
+    """Counts completed actions by a digest of their name. `done` is the str() of another instance.
+
+    `can_travel` is False if the next attempt cannot get this record, as after a redirect.
+    """
+
+    def __init__(self, done: str = "", *, can_travel: bool = True) -> None:
+        self.can_travel = can_travel
+        self._done = Counter[str]()
+        self._to_skip = Counter[str]()
+        self.merge(done)
+
+    def __str__(self) -> str:
+        return " ".join(f"{digest}:{count}" for digest, count in self._done.items())
+
+    def merge(self, done: str) -> None:
+        """Add what another node has done with the same request."""
+        for entry in done.split():
+            digest, _, count = entry.partition(":")
+            if count.isdecimal():
+                self._done[digest] = max(self._done[digest], int(count))
+
+    def begin_attempt(self) -> None:
+        self._to_skip = self._done.copy()
+
+    def skip(self, name: str) -> bool:
+        """Return True if an earlier attempt has done this, once for each time that it has."""
+        if not self._to_skip:
+            return False
+        digest = _digest(name)
+        if not self._to_skip[digest]:
+            return False
+        self._to_skip[digest] -= 1
+        return True
+
+    def add(self, name: str) -> None:
+        self._done[_digest(name)] += 1
+
+    @property
+    def forbid_forwarding(self) -> bool:
+        return len(self._done) > (MAX_EFFECTS if self.can_travel else 0)
+
+
+def name_of(function: object) -> str:
+    """Return a name that is the same on each node."""
+    while isinstance(function, partial):
+        function = function.func
+    named = function if hasattr(function, "__qualname__") else type(function)
+    return f"{getattr(named, '__module__', '')}.{getattr(named, '__qualname__', '')}"
+
+
+def describe_call(function: object) -> str:
+    """Return the name with the values that the function is bound to. With other values, it does something else."""
+    values: list[object] = []
+    while isinstance(function, partial):
+        values += [*function.args, *function.keywords.items()]
+        function = function.func
+    # The name tells the tasks of a queue apart, whose methods are the same.
+    owner = getattr(function, "__self__", None)
+    values += [owner, vars(type(owner)).get("name")]
+    for cell in getattr(function, "__closure__", None) or ():
+        with suppress(ValueError):  # the variable has no value yet
+            # The function itself may change a list, so that its next call would have another description.
+            values.append(None if type(cell.cell_contents) is list else cell.cell_contents)
+    values.append(getattr(function, "__defaults__", None))
+    return f"{name_of(function)}{_describe(values, depth=3)}"
+
+
+def _describe(value: object, depth: int) -> str:
+    """Never evaluate a lazy object, and leave out what differs between two attempts, such as addresses and times."""
+    kind = type(value)
+    if issubclass(kind, (str, bytes, int, Decimal, UUID)):
+        return repr(value)
+    if depth and (kind is list or kind is tuple):
+        return str([_describe(each, depth - 1) for each in value])  # type: ignore[attr-defined]
+    if hasattr(kind, "_meta") and hasattr(kind, "pk"):
+        return f"{kind.__qualname__} {value.pk!r}"  # type: ignore[attr-defined]
+    return kind.__qualname__
+
+
+def _digest(name: str) -> str:
+    return hashlib.sha256(name.encode(errors="backslashreplace")).hexdigest()[:12]

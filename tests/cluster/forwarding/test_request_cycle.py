@@ -1,0 +1,161 @@
+"""Writes at each point of a request's life, and stale responses. The site is `project/cycle_views.py`."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from http.client import HTTPException
+from typing import Any
+
+import pytest
+
+from tests.support.cluster import Cluster
+from tests.support.fixtures import LONG_LEASE, MakeCluster, Serve
+from tests.support.pages import add_author, authors, held, ran_on
+from tests.support.variants import uvicorn_is_slow
+from tests.support.visitor import Visitor
+
+VIEWS = "tests.support.project.cycle_views"
+DJANGO: dict[str, Any] = {
+    "PAGES": "all",
+    "ROOT_URLCONF": VIEWS,
+    "CACHES": {"default": {"BACKEND": f"{VIEWS}.SharedCache"}},
+    "EMAIL_BACKEND": "django.core.mail.backends.console.EmailBackend",
+}
+LOGGING = {
+    "version": 1,
+    "disable_existing_loggers": False,
+    "handlers": {"database": {"class": "tests.support.project.log_handler.DatabaseHandler", "level": "WARNING"}},
+    "root": {"handlers": ["database"]},
+}
+
+
+@pytest.fixture
+def site(shared_cluster: MakeCluster, server: str) -> Cluster:
+    django = DJANGO | {"DATABASE": {"ATOMIC_REQUESTS": True}, "SESSION_SAVE_EVERY_REQUEST": True}
+    return shared_cluster(witnesses=1, server=server, django=django, LEASE_TTL=LONG_LEASE)
+
+
+@pytest.mark.parametrize("point", ["at_start", "async_at_start"])
+@uvicorn_is_slow
+def test_writes_in_request_started(site: Cluster, point: str) -> None:
+    for number, node in enumerate([site.replica, site.replica, site.primary]):
+        assert add_author(node, f"form {number}").status == 200
+        assert ran_on(node.fetch("GET", f"/authors/?{point}=page{number}")) == site.primary.name
+        assert node.fetch("POST", f"/who/?{point}=post{number}", b"").status == 200
+        assert node.fetch("GET", f"/litefs/readiness?{point}=never").status == 400  # an unknown parameter
+    assert authors(site.primary) == [f"{kind}{number}" for kind in ("form ", "page", "post") for number in range(3)]
+    assert ran_on(site.replica.fetch("GET", "/authors/")) == site.replica.name
+
+
+@uvicorn_is_slow
+def test_request_started_writes_once_if_the_view_starts_again(site: Cluster) -> None:
+    with held(site.primary, "GET", "/waits/?at_start=started&reads_first&writes") as reply:
+        assert add_author(site.primary, "other").status == 200
+    assert reply.result().status == 200
+    assert len(site.primary.found("ran held")) == 2
+    assert authors(site.primary) == ["held", "other", "started"]
+
+
+@uvicorn_is_slow
+def test_writes_after_the_response_has_begun(site: Cluster) -> None:
+    """The replica drops the first one, and then forwards the view."""
+    primary, replica = site.primary, site.replica
+    remembered = replica.run_path / "long_views"
+    try:
+        assert ran_on(replica.fetch("GET", "/who/?at_finish=first")) == replica.name
+        replica.wait_for_line("GET /who/: dropped a write of tests.support.project.cycle_views.write_at_finish")
+        replica.wait_for(lambda: remembered.exists() and "who" in remembered.read_text(), "it is remembered")
+        assert ran_on(replica.fetch("GET", "/who/?at_finish=second")) == primary.name
+        primary.wait_for(lambda: authors(primary) == ["second"], "the primary has written")
+        with pytest.raises(HTTPException):
+            replica.fetch("GET", "/stream/")
+        assert replica.fetch("GET", "/stream/").text == "begun ended"
+    finally:
+        remembered.unlink(missing_ok=True)
+    assert len(replica.found("dropped a write")) == 1
+    assert authors(primary) == ["second", "streamed"]
+
+
+@uvicorn_is_slow
+def test_mail_is_not_sent_twice(site: Cluster) -> None:
+    assert site.replica.fetch("GET", "/mails/").status == 200
+    site.replica.wait_for(lambda: len(site.replica.found("Subject: Your order")) == 2, "both mails are sent")
+    assert authors(site.primary) == ["notified"]
+    assert not site.primary.found("Subject: Your order")
+
+
+@pytest.mark.parametrize("query", ["", "after=after", "before=before", "code=10115&state=NY"])
+@uvicorn_is_slow
+def test_a_forwarded_page_that_reads_blocks_no_writer(site: Cluster, query: str) -> None:
+    """Its session is saved, its middleware writes, or it looks like the callback of a login."""
+    visitor = Visitor()
+    if not query:
+        visitor.get(site.primary, "/session/")
+    node = site.primary if query.startswith("after") else site.replica
+    with held(node, "GET", f"/report/?reads_first&{query}", visitor=visitor, on=site.primary) as reply:
+        assert add_author(site.primary, "other").status == 200
+    assert ran_on(reply.result()) == site.primary.name
+
+
+@uvicorn_is_slow
+def test_a_form_takes_the_writer_lock_at_its_first_query(site: Cluster) -> None:
+    primary = site.primary
+    with held(primary, "POST", "/waits/?writes") as reply:
+        assert add_author(primary, "other").status == 200
+    assert reply.result().status == 200
+    primary.forget_output()
+    with (
+        held(primary, "POST", "/waits/?reads_first"),
+        closing(sqlite3.connect(primary.database(), timeout=0)) as other,
+        pytest.raises(sqlite3.OperationalError, match="locked"),
+    ):
+        other.execute("BEGIN IMMEDIATE")
+    assert authors(primary) == ["held", "other"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server", ["gunicorn", "uvicorn"])
+def test_hooks_children_logs_and_stale_pages(cluster: Cluster, serve: Serve, server: str) -> None:
+    """One test, because it ends without the primary's server."""
+    serve(server, django=DJANGO | {"LOGGING": LOGGING}, READ_YOUR_WRITES_TIMEOUT=0.1, FORWARDING_TIMEOUT=1)
+    primary, replica = cluster.primary, cluster.replica
+    assert replica.fetch("GET", "/hooks/").json == {"node": replica.name, "order": ["hook", "after"]}
+
+    assert primary.fetch("GET", "/fork/").json == {"node": primary.name, "code": 0, "count": 1}
+    assert replica.fetch("GET", "/fork/").json["code"] == 1
+    replica.wait_for_line("child: NotPrimaryError")
+
+    assert [replica.fetch("GET", path).status for path in ("/missing/", "/broken/")] == [404, 500]
+    assert authors(primary) == ["Internal Server Error: /broken/", "Not Found: /missing/", "child saw 0"]
+
+    cluster.wait_equal()
+    visitor = Visitor()
+    with held(replica, "GET", "/delayed/transaction/"):
+        assert visitor.post(primary, "/post/", {"name": "mine"}).status == 200
+        replica.wait_for(lambda: replica.fetch("GET", "/lasting/").get("Cache-Control") == "no-store", "it lags")
+        assert ran_on(replica.fetch("GET", "/lasting/?store")) == primary.name
+        primary.kill_server()
+        primary.wait_for(lambda: not primary.is_ready(), "the primary's server has ended")
+        stale = visitor.get(replica, "/lasting/?store")
+        assert ran_on(stale) == replica.name
+        assert [cookie.partition("=")[0] for cookie in stale.all("Set-Cookie")] == ["csrftoken"]
+        assert (stale.get("Cache-Control"), stale.get("ETag")) == ("no-store", None)
+    cluster.wait_equal()
+    replica.wait_for(lambda: replica.fetch("GET", "/lasting/").get("ETag"), "it no longer lags")
+    fresh = visitor.get(replica, "/lasting/")
+    assert fresh.json == {"node": replica.name, "cached": None}
+    assert len(fresh.all("Set-Cookie")) == 2
+
+    assert replica.fetch("GET", "/missing/").status == 404
+    assert replica.fetch("POST", "/post/", {"name": "never"}).status == 503
+    replica.wait_for_line("Service Unavailable: POST /post/ (a log handler has failed: ")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server", ["gunicorn"])
+def test_a_redirect_comes_before_any_hook(cluster: Cluster, serve: Serve, server: str) -> None:
+    """The primary could not learn that the hook has run."""
+    serve(server, cluster.replica, FORWARDING="redirect")
+    assert cluster.replica.fetch("GET", "/write/on_commit/?name=ada").status == 307
+    assert not cluster.replica.found("hook ada")

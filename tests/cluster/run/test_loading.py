@@ -1,0 +1,51 @@
+"""Sites that use the database while Django loads them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.fixtures import MakeCluster
+
+MODULES = {
+    "__init__.py": "",
+    "models.py": "from django.db import connection\nconnection.cursor().execute('SELECT count(*) FROM cluster_author')",
+    "apps.py": """
+from django.apps import AppConfig
+
+class Config(AppConfig):
+    name = "eager"
+
+    def ready(self):
+        from tests.support.project.models import Tag
+        Tag.objects.update_or_create(name="first", defaults={"name": "first"})
+        Tag.objects.filter(name="outdated").delete()
+""",
+}
+
+
+@pytest.mark.slow
+def test_queries_at_import_and_in_ready(start_cluster: MakeCluster, tmp_path: Path) -> None:
+    cluster = start_cluster(2, election="static", server="gunicorn")
+    primary, replica = cluster.nodes
+    (tmp_path / "release/eager").mkdir(parents=True)
+    for name, code in MODULES.items():
+        (tmp_path / "release/eager" / name).write_text(code)
+    for node in cluster.nodes:
+        node.install(tmp_path / "release")
+        node.django["MORE_APPS"] = ["eager"]
+    assert "The site adds a row at import or in ready()" in replica.run_command("check").stdout
+
+    for node in cluster.nodes:
+        node.stop()
+    assert "The site queries the database at import or in ready()" in primary.run_command("check").stdout
+    assert "Traceback" not in primary.run_command("litefs_status").stdout
+    primary.start_and_wait()
+    replica.start_and_wait()
+    assert replica.found("Skipped on a replica of database 'default': 'UPDATE ")
+    assert replica.tags() == ["first"]
+    primary.succeed("litefs_export", "default", str(tmp_path / "copy"))
+    primary.succeed("litefs_import", "default", str(tmp_path / "copy"), "--noinput")
+    cluster.wait_equal()
+    assert "Healthy" in replica.succeed("litefs_status")

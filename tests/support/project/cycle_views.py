@@ -1,0 +1,157 @@
+"""A site that uses the database at each point of a request's life. A query parameter chooses the point."""
+
+from __future__ import annotations
+
+import multiprocessing
+import sys
+import threading
+from collections.abc import AsyncIterator, Iterator
+from typing import Any
+from urllib.parse import parse_qs
+
+from django.core.cache import cache
+from django.core.cache.backends.base import BaseCache
+from django.core.cache.backends.locmem import LocMemCache
+from django.core.mail import send_mail
+from django.core.signals import request_finished, request_started
+from django.db import connection, transaction
+from django.http import HttpRequest, HttpResponse, JsonResponse, StreamingHttpResponse
+from django.middleware.csrf import get_token
+from django.urls import path
+from django.views.decorators.cache import cache_control
+from django.views.decorators.csrf import csrf_exempt
+
+from tests.support.project import urls
+from tests.support.project.models import Author
+from tests.support.project.views import add, respond, wait
+
+_local = threading.local()
+
+
+class SharedCache(BaseCache):
+    """Stands for Redis. Unlike its parts, it is no cache that the nodes are known to keep to themselves."""
+
+    def __init__(self, name: str, params: dict[str, Any]) -> None:
+        super().__init__(params)
+        self._entries = LocMemCache(name, params)
+
+    def get(self, *args: Any, **kwargs: Any) -> Any:
+        return self._entries.get(*args, **kwargs)
+
+    def set(self, *args: Any, **kwargs: Any) -> None:
+        self._entries.set(*args, **kwargs)
+
+    def delete(self, *args: Any, **kwargs: Any) -> bool:
+        return self._entries.delete(*args, **kwargs)
+
+
+def _parameter(name: str, arguments: dict[str, Any]) -> str:
+    query = (
+        arguments["environ"]["QUERY_STRING"] if "environ" in arguments else arguments["scope"]["query_string"].decode()
+    )
+    return str(parse_qs(query).get(name, [""])[0])
+
+
+def write_at_start(**arguments: Any) -> None:
+    _local.at_finish = _parameter("at_finish", arguments)
+    if name := _parameter("at_start", arguments):
+        add(name)
+
+
+async def awrite_at_start(**arguments: Any) -> None:
+    if name := _parameter("async_at_start", arguments):
+        await Author.objects.acreate(name=name)
+
+
+def write_at_finish(**arguments: Any) -> None:
+    if name := vars(_local).pop("at_finish", ""):
+        add(name)
+
+
+request_started.connect(write_at_start)
+request_started.connect(awrite_at_start)
+request_finished.connect(write_at_finish)
+
+
+def hooks(request: HttpRequest) -> JsonResponse:
+    """Return the order in which a hook and the code after its block have run."""
+    order = []
+    with transaction.atomic():
+        Author.objects.exists()
+        transaction.on_commit(lambda: order.append("hook"))
+    order.append("after")
+    return respond(order=order)
+
+
+def mails(request: HttpRequest) -> JsonResponse:
+    """Send two equal mails in a hook, which then writes."""
+
+    def notify() -> None:
+        for _ in range(2):
+            send_mail("Your order", "text", "shop@example.com", ["ann@example.com"])
+        add("notified")
+
+    transaction.on_commit(notify)
+    return respond()
+
+
+@cache_control(public=True, max_age=600)
+def lasting(request: HttpRequest) -> JsonResponse:
+    """Change all that can outlast a response."""
+    response = respond(cached=cache.get("count"))
+    if "store" in request.GET:
+        cache.set("count", Author.objects.count())
+    get_token(request)
+    response.delete_cookie("sessionid")
+    response["ETag"] = '"version"'
+    return response
+
+
+def stream(request: HttpRequest) -> StreamingHttpResponse:
+    def chunks() -> Iterator[str]:
+        yield "begun "
+        add("streamed")
+        yield "ended"
+
+    async def achunks() -> AsyncIterator[str]:
+        yield "begun "
+        await Author.objects.acreate(name="streamed")
+        yield "ended"
+
+    return StreamingHttpResponse(achunks() if hasattr(request, "scope") else chunks())
+
+
+def _run_child() -> None:
+    try:
+        add(f"child saw {Author.objects.count()}")
+    except Exception as error:
+        print(f"child: {type(error).__name__}", flush=True)
+        sys.exit(1)
+
+
+def fork(request: HttpRequest) -> JsonResponse:
+    """The child inherits an open connection."""
+    Author.objects.exists()
+    child = multiprocessing.get_context("fork").Process(target=_run_child)
+    child.start()
+    child.join()
+    return respond(code=child.exitcode, count=Author.objects.count())
+
+
+@csrf_exempt
+def waits(request: HttpRequest) -> HttpResponse:
+    """Wait for a file, before or after the first query. Then read, and write if asked to."""
+    if "reads_first" in request.GET:
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT count(*) FROM cluster_author").fetchall()
+    wait(request)
+    if not Author.objects.filter(name=request.GET["name"]).exists() and "writes" in request.GET:
+        add(request.GET["name"])
+    return respond()
+
+
+urlpatterns = [
+    *(path(f"{view.__name__}/", view) for view in (hooks, mails, lasting, stream, fork, waits)),
+    path("report/", waits),  # a process remembers a route whose view has written
+    *urls.urlpatterns,
+]
