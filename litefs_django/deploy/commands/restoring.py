@@ -14,7 +14,7 @@ from litefs_django.deploy import layout
 from litefs_django.deploy.commands.undoing import describe_undo
 from litefs_django.deploy.common.site import read_result
 from litefs_django.deploy.console import Console
-from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Call, Machine
 from litefs_django.deploy.packing.release import Release
@@ -135,7 +135,10 @@ class Restore:
             )
         previous = self._previous
         if not fits:
-            release, previous = self._choose_for_older_data(release)
+            current = release
+            release, previous = self._choose_for_older_data(current)
+            if found.get("can_try"):  # the machines' files of format 10 and older have no such task
+                self._try_migrations(current, will_apply=release is current)
         console.note(IN_THE_DATA)
         is_begun = self.last.action == "--restore" and not self.last.is_done and self.last.target == release.id
         secrets = OldSecrets.find(self._cluster, self.current, release.id)
@@ -163,6 +166,25 @@ class Restore:
             self._print_undo()  # now, because the site may fail with the restored data
             switch.verify()
         return release, switch
+
+    def _try_migrations(self, current: Release, *, will_apply: bool) -> None:
+        """Raise DeployError if the site could not start with the restored data."""
+        console = self._console
+        try:
+            with console.step("Trying the later migrations on a copy of the restored data"):
+                untried = self.primary.task(current.id, "rehearse_restored")
+        except Unreachable:
+            raise
+        except DeployError as error:
+            problem = f"{error}\nThe later migrations of release {current.id} have failed on the data of that moment."
+            if will_apply:
+                fix = "Choose a later moment, or first deploy a release whose migrations work on that data."
+                console.insist(f"{problem} The site would not start. Nothing was changed. {fix}", "Restore anyway")
+            else:
+                console.note(f"Warning: {problem} Correct them before you deploy that release again.")
+            return
+        for sentence in untried:
+            console.note(f"Warning: {sentence}")
 
     def _record_undo(self) -> None:
         """A restore can select only whole seconds, so the import must begin in a later second than the last write."""

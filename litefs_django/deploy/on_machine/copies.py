@@ -164,7 +164,7 @@ def restore_copies(moment: str) -> dict[str, object]:
             if doubt:
                 lines.append(f"Warning: {name}: {doubt} {MAY_BE_REUSED}")
     exact = parse_moment(moment).isoformat(" ")
-    return {"files": list(mount_paths.values()), "lines": lines, "moment": exact, "keeps_ids": True}
+    return {"files": list(mount_paths.values()), "lines": lines, "moment": exact, "keeps_ids": True, "can_try": True}
 
 
 def _carry_over_if_deleted(url: str, name: str, copy: Path) -> str:

@@ -7,21 +7,24 @@ import shutil
 import sqlite3
 import tempfile
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack, closing, suppress
 from itertools import chain
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
-from django.db import connections
+from django.db import DatabaseError, connections
 from django.db.migrations import Migration
 
 from litefs_django import conf
 from litefs_django._litefs.databases.wal import commit_sizes
+from litefs_django.db.handed_out.carrying import carry_ids_over
 from litefs_django.deploy import layout
 from litefs_django.deploy.on_machine import copies, migrations
 from litefs_django.deploy.on_machine.isolated_site import IsolatedSite, NeedsOnlineSettings
 from litefs_django.deploy.on_machine.leftovers import Leftovers
+
+T = TypeVar("T")
 
 _DIRECTORY = layout.STATE / "rehearsal"
 # The cost on LiteFS, as a number of requests to the mount (../DESIGN.md, "The estimate").
@@ -49,16 +52,7 @@ def rehearse(release: str, domain: str, path: str) -> dict[str, Any]:
     """
     # This process has just loaded the site. Each of the processes that a hold starts will need as long.
     start_seconds = _age()
-
-    def attempt(*, has_online_settings: bool) -> dict[str, Any]:
-        with tempfile.TemporaryDirectory() as temporary:
-            site = IsolatedSite(_DIRECTORY, Path(temporary), has_online_settings=has_online_settings)
-            return _rehearse(site, start_seconds, Path(release), domain, path)
-
-    # The settings may use the network only if the site fails without it.
-    with suppress(NeedsOnlineSettings):
-        return attempt(has_online_settings=False)
-    return attempt(has_online_settings=True)
+    return _run_isolated(lambda site: _rehearse(site, start_seconds, Path(release), domain, path))
 
 
 def _rehearse(site: IsolatedSite, start_seconds: float, release: Path, domain: str, path: str) -> dict[str, Any]:
@@ -98,6 +92,41 @@ def _rehearse(site: IsolatedSite, start_seconds: float, release: Path, domain: s
         "seconds": migrate_seconds,
         **_estimate(changes.values(), start_seconds, migrate_seconds, copy_seconds, copied_size + growth),
     }
+
+
+def rehearse_restored() -> list[str]:
+    """Migrate a copy of the restored databases, with the ids that litefs_import will keep. Return what is untried."""
+
+    def migrate(site: IsolatedSite) -> list[str]:
+        try:
+            _copy_restored()
+            site.migrate()
+        finally:
+            shutil.rmtree(_DIRECTORY, ignore_errors=True)
+        return site.untried
+
+    return _run_isolated(migrate)
+
+
+def _run_isolated(work: Callable[[IsolatedSite], T]) -> T:
+    def attempt(*, has_online_settings: bool) -> T:
+        with tempfile.TemporaryDirectory() as temporary:
+            return work(IsolatedSite(_DIRECTORY, Path(temporary), has_online_settings=has_online_settings))
+
+    # The settings may use the network only if the site fails without it.
+    with suppress(NeedsOnlineSettings):
+        return attempt(has_online_settings=False)
+    return attempt(has_online_settings=True)
+
+
+def _copy_restored() -> None:
+    shutil.rmtree(_DIRECTORY, ignore_errors=True)
+    _DIRECTORY.mkdir(mode=0o700)
+    for alias, name in copies.names().items():
+        shutil.copyfile(layout.RESTORED / name, _DIRECTORY / name)
+        # The present data may be damaged. litefs_import then continues without its ids, too.
+        with suppress(DatabaseError), connections[alias].cursor() as cursor:
+            carry_ids_over(cursor, _DIRECTORY / name)
 
 
 def _pending_by_alias() -> dict[str, list[Migration]]:

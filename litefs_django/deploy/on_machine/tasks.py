@@ -24,7 +24,7 @@ from litefs_django.deploy.on_machine import copies, migrations, moved_uploads, u
 from litefs_django.deploy.on_machine.key_hash import record_key
 from litefs_django.deploy.on_machine.migrations import plan_way_back
 from litefs_django.deploy.on_machine.old_uploads import import_uploads
-from litefs_django.deploy.on_machine.rehearsal import rehearse
+from litefs_django.deploy.on_machine.rehearsal import rehearse, rehearse_restored
 from litefs_django.deploy.on_machine.restored_data import inspect_restored
 from litefs_django.deploy.on_machine.sharing import mount_shared
 from litefs_django.deploy.on_machine.stored_domains import check_stored_domains
@@ -110,6 +110,7 @@ _ALL: list[Callable[..., object]] = [
     plan_way_back,
     record_key,
     rehearse,
+    rehearse_restored,
     trial,
     unapply,
 ]

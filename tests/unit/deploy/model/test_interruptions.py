@@ -306,6 +306,21 @@ def test_only_a_person_repeats_a_finished_restore(owner: Owner) -> None:
     assert owner.run(world, "restore 17:58")[0] == 0
 
 
+def test_a_restore_tries_the_later_migrations_first(owner: Owner) -> None:
+    world = prepare(owner, 3, "B", "C")  # no stored release fits the old data
+    world.fails_on_restored_data = True
+    code, output = owner.run(world, RESTORE)
+    assert (code, world.restored) == (1, set())
+    assert "needs a row" in output
+    assert "The site would not start. Nothing was changed." in output
+
+    world = prepare(owner, 3, "B")
+    world.fails_on_restored_data = True
+    code, output = owner.run(world, RESTORE)
+    assert (code, code_of(world.disks["web1"].current)) == (0, "A")
+    assert "Correct them before you deploy that release again." in output
+
+
 def test_a_second_rollback_asks(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
     world, questions = prepare(owner, 3, "G", "rollback"), list[str]()
     monkeypatch.setattr(Console, "confirm", lambda _, question: questions.append(question))

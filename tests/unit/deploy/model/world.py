@@ -131,6 +131,7 @@ class World:
         self.is_unsettled = False  # the data has changed, and no machine is switched to its release
         self.has_new_writes = False  # since the restore
         self.reverse_fails = False
+        self.fails_on_restored_data = False  # a migration
         self.is_told_to_repeat = False  # by the last command, after Ctrl-C
         self.fault, self.fault_at = "", -1
         self.log: list[str] = []
@@ -434,6 +435,8 @@ class World:
                 self.write(name, f"unapply {migration}")
                 self.applied = [it for it in self.applied if it != migration]
                 self.undone.add(migration)
+        if task == "rehearse_restored" and self.fails_on_restored_data:
+            raise Failed("needs a row")
         if task in ("copy_all", "restore_copies"):
             self.disks[name].temporary.add(task)
         costs = {
@@ -451,7 +454,8 @@ class World:
             "known_migrations": migrations,
             "plan_way_back": {"names": later, "obstacles": [], "own_code": [it for it in later if it == "python"]},
             "rehearse": {"flaws": {}, "names": pending, **costs},
-            "restore_copies": {"files": ["first", "second"], "lines": []},
+            "rehearse_restored": [],
+            "restore_copies": {"files": ["first", "second"], "lines": [], "can_try": True},
             "sizes": {"default": [1, 1]},
             "trial": {
                 "flaws": {},
