@@ -22,6 +22,10 @@ class MissingPackage(DeployError):
     """The machines' settings need a package that the user's computer lacks."""
 
 
+class QueryAtImport(DeployError):
+    """The site cannot be loaded without its tables."""
+
+
 class ProviderError(DeployError):
     """The DNS provider has failed. It asks for a pause of `retry_after` seconds."""
 

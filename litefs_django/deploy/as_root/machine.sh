@@ -115,6 +115,7 @@ facts() {
     (. /etc/os-release; echo "os=${ID:-} ${VERSION_ID:-}"; echo "os_family=${ID:-} ${ID_LIKE:-}")
     echo "architecture=$(uname -m)"
     echo "cores=$(getconf _NPROCESSORS_ONLN)"
+    echo "memory=$(memory)"
     [ ! -d /run/systemd/system ] || echo "systemd=yes"
     [ ! -c /dev/fuse ] || echo "fuse=yes"
     if [ -x /usr/bin/python3 ] && version=$(/usr/bin/python3 --version); then echo "python=${version#* }"; fi
@@ -137,6 +138,15 @@ facts() {
     file_fact intent "$SITE/intent.json"
     echo "service=$(systemctl is-active litefs-site 2> /dev/null)"
     echo "server=$(from_site "$RUN/server")"
+}
+
+# Prints the bytes of memory. A container may see more in /proc than it can use.
+memory() {
+    local total limit
+    read -r _ total _ < /proc/meminfo
+    total=$((total * 1024))
+    limit=$(content /sys/fs/cgroup/memory.max)
+    if [[ $limit = [0-9]* ]] && ((limit < total)); then echo "$limit"; else echo "$total"; fi
 }
 
 release_facts() {
@@ -322,6 +332,66 @@ install_packages() {
     fi
 }
 
+# Before 2.8, Caddy ends a response that breaks off as if it were complete.
+is_good_caddy() { dpkg --compare-versions "$1" ge 2.8~; }
+has_good_caddy() { is_good_caddy "$(dpkg-query --show --showformat='${Version}' caddy 2> /dev/null)"; }
+
+# Prints the suite of Debian's backports. Those of Debian 12 have no Caddy.
+backports() (
+    . /etc/os-release
+    [[ ${ID:-} != debian || ${VERSION_ID:-} = 12 ]] || echo "${VERSION_CODENAME:-}-backports"
+)
+
+# Prints the newest version of Caddy in apt's lists, if it is 2.8 or later.
+good_caddy_version() {
+    local version
+    version=$(apt-cache madison caddy 2> /dev/null | awk '/ Packages$/ && !found++ { print $3 }') || true
+    ! is_good_caddy "$version" || echo "$version"
+}
+
+# Adds Debian's backports from the mirror that the machine uses, if only they have a good Caddy. apt takes no other
+# package from them. Call this after update_package_lists.
+add_backports() {
+    local suite mirror list=/etc/apt/sources.list.d/litefs-backports.list
+    suite=$(backports)
+    [[ -n $suite && -z $(good_caddy_version) ]] || return 0
+    [ -z "$(apt-get indextargets "Codename: $suite")" ] || return 0
+    mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Origin: Debian' "Codename: ${suite%-backports}" | sed -n 1p)
+    [ -n "$mirror" ] || return 0
+    write "$list" <<< "deb ${mirror%/} $suite main"
+    update_package_lists
+    [ -n "$(good_caddy_version)" ] || rm "$list" # a source that fails would stop each update
+}
+
+install_good_caddy() {
+    local version
+    version=$(good_caddy_version)
+    [ -n "$version" ] && ! has_good_caddy || return 0
+    quietly apt-get install --yes --no-install-recommends --option DPkg::Lock::Timeout=600 \
+        --option Dpkg::Options::=--force-confold "caddy=$version"
+    sync_disks
+}
+
+# Only before the first release: replacing Caddy restarts it, which "upgrade" does while the machine has no visitors.
+install_first_caddy() {
+    [ ! -e "$SITE/current" ] && ! has_good_caddy || return 0
+    update_package_lists
+    add_backports
+    install_good_caddy
+}
+
+# The configuration of formats before 10 needs the older Caddy.
+needs_good_caddy() {
+    [ -e "$UNITS/litefs-site.socket" ] && ! has_good_caddy && (($(content "$SITE/current/format") + 0 >= 10))
+}
+
+check_caddy() {
+    local fix='This distribution has no newer Caddy. Use Debian 13, or install Caddy 2.8 or later from its makers.'
+    ! has_good_caddy || return 0
+    [ -z "$(backports)$(good_caddy_version)" ] || fix='To install a newer one, run `litefs_deploy upgrade-os`.'
+    fail "$fix"
+}
+
 # Debian 13 and Ubuntu 24.04 have older names in a package that Debian 12 lacks. The site's data may use them, too.
 install_time_zones() {
     [ -e "$ZONES/US/Eastern" ] || install_packages tzdata
@@ -353,6 +423,7 @@ install_litefs() {
 # install_release ID VENV [PACKAGE...] < ARCHIVE
 install_release() {
     local release=$SITE/releases/$1 venv files
+    [[ " ${*:3} " != *" caddy "* ]] || install_first_caddy < /dev/null
     (($# == 2)) || install_packages "${@:3}" < /dev/null
     venv=$SITE/venvs/$2-$(basename "$(readlink -f /usr/bin/python3)")
     install_time_zones
@@ -453,6 +524,7 @@ configure() {
     for file in "$files"/litefs-site*; do update "$file" "$UNITS/${file##*/}" units_changed; done
     if [ -e "$files/Caddyfile" ]; then
         update <(printf '[Service]\nRestart=always\nRestartSec=1\n') "$UNITS/caddy.service.d/litefs-site.conf" units_changed
+        install_connection_limit
         [ -e /etc/caddy/Caddyfile.before-litefs ] || write /etc/caddy/Caddyfile.before-litefs < /etc/caddy/Caddyfile
         update "$files/Caddyfile" /etc/caddy/Caddyfile caddy_changed
     fi
@@ -464,6 +536,47 @@ configure() {
         rm "$CONFIG/units_changed"
     fi
     [ ! -e "$files/Caddyfile" ] || reload_caddy
+}
+
+# Each connection takes Caddy's memory, even while it is idle (DESIGN.md, "The limit on connections").
+limit_connections() {
+    local gigabytes limit address others= rules kernel=/proc/sys/net/netfilter/nf_conntrack
+    gigabytes=$((($(memory) + 500000000) / 1000000000))
+    limit=$((5000 * (gigabytes > 1 ? gigabytes : 1)))
+    while read -r address _; do
+        if [[ $address = *:* ]]; then others+="ip6 saddr $address accept;"; else others+="ip saddr $address accept;"; fi
+    done < "$CONFIG/hosts"
+    rules="table inet litefs_connections {
+        chain visitors {
+            iif lo accept; $others
+            ct count over $limit reject with tcp reset
+        }
+        chain input {
+            type filter hook input priority 10;
+            tcp dport { 80, 443 } tcp flags & (syn | ack) == syn jump visitors
+        }
+    }"
+    # A new table would not count the open connections.
+    if [ "$rules" != "$(content /run/litefs-connections.nft)" ] ||
+        ! nft list table inet litefs_connections &> /dev/null; then
+        nft -f - <<< "table inet litefs_connections; delete table inet litefs_connections; $rules" || return
+        echo "$rules" > /run/litefs-connections.nft
+    fi
+    # A container cannot change these two.
+    (($(content ${kernel}_max) + 0 >= 16 * limit)) || echo $((16 * limit)) 2> /dev/null > ${kernel}_max || true
+    echo 5 2> /dev/null > ${kernel}_tcp_timeout_syn_recv || true
+}
+
+install_connection_limit() {
+    update <(
+        echo 'set -euo pipefail'
+        declare -p PATH CONFIG
+        declare -f content limit_connections memory
+        echo limit_connections
+    ) "$CONFIG/limit-connections"
+    update <(printf '%s\n' '[Service]' "ExecStartPre=-+/bin/bash $CONFIG/limit-connections") \
+        "$UNITS/caddy.service.d/litefs-limit.conf" units_changed
+    limit_connections 2> /dev/null || true # "clean" reports it
 }
 
 configure_system() {
@@ -807,10 +920,12 @@ move_data() {
 needs_update() {
     local changed
     update_package_lists
+    ! needs_good_caddy || add_backports
     quietly apt-get update --error-on=any
     # Not /var/lib/dpkg/status, which each run of dpkg rewrites.
     changed=$(find /var/lib/dpkg/info -name '*.list' -newer /run/systemd/journal/socket -print -quit)
-    if [[ $(apt-get --simulate --with-new-pkgs upgrade) = *$'\nInst '* || -n $changed ]]; then
+    if [[ $(apt-get --simulate --with-new-pkgs upgrade) = *$'\nInst '* || -n $changed ]] ||
+        { needs_good_caddy && [ -n "$(good_caddy_version)" ]; }; then
         echo yes
     fi
 }
@@ -820,6 +935,7 @@ turn_visitors_away() { touch "$DEPLOY/hold-visitors"; }
 upgrade() {
     quietly apt-get --yes --with-new-pkgs --option DPkg::Lock::Timeout=600 --option Dpkg::Options::=--force-confdef \
         --option Dpkg::Options::=--force-confold upgrade
+    ! needs_good_caddy || install_good_caddy
     sync_disks
 }
 
@@ -900,6 +1016,10 @@ clean() {
         grep -qxF "${path%/}" <<< "$used" || rm -rf "${path%/}.installed" "$path"
     done
     repair_caddy > /dev/null
+    if [ -e "$UNITS/litefs-site.socket" ]; then
+        or_warn "With its version of Caddy, a download that breaks off looks complete to the visitor." check_caddy
+        or_warn "Its kernel cannot limit the number of connections, so a crowd can fill its memory." limit_connections
+    fi
     sync_disks
     survey
 }

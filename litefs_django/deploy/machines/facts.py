@@ -24,6 +24,7 @@ class Facts:
     os_family: Sequence[str] = ()
     architecture: str = ""
     cores: int = 0
+    memory: int = 0  # bytes
     python: str = ""
     boot: str = ""  # changes with each reboot
     addresses: Sequence[str] = ()

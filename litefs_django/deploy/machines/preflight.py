@@ -20,6 +20,9 @@ from litefs_django.deploy.packing.requirements import Requirements
 
 # Minimal installations of Debian have no Python yet.
 _DEBIAN_PYTHONS = {"debian 10": "3.7", "debian 11": "3.9", "debian 12": "3.11", "debian 13": "3.13"}
+# The minimum in bytes, and the advertised size of such a machine. The kernel reserves the difference.
+_MEMORY = (700 * 10**6, "1 GB")
+_WITNESS_MEMORY = (350 * 10**6, "512 MB")
 _HALF_CHANGED_SECRET = "The machines may have different secrets."
 
 
@@ -29,6 +32,10 @@ def check_all(cluster: Cluster, requirements: Requirements | None, warn: Callabl
         checks.append(partial(_check_python, cluster, requirements))
     if cluster.newest is not None or not cluster.absent:
         checks.append(partial(_check_domains, cluster, warn))
+    # A site that runs on such a machine must be able to ship a fix.
+    for machine in cluster.machines:
+        if machine.facts.node and (problem := describe_small_memory(machine)):
+            warn(problem)
     _run_all(*checks)
 
 
@@ -113,6 +120,8 @@ def _check_system(machine: Machine) -> None:
     facts = machine.facts
     if "debian" not in facts.os_family or not facts.has_systemd:
         raise DeployError(f"{machine} runs {facts.os}. litefs_deploy needs Debian or Ubuntu, with systemd.")
+    if not facts.node and (problem := describe_small_memory(machine)):
+        raise DeployError(problem)
     if machine.is_witness:
         return
     if facts.architecture not in ARCHITECTURES:
@@ -122,6 +131,17 @@ def _check_system(machine: Machine) -> None:
             f'{machine} has no /dev/fuse, which LiteFS needs. Run "modprobe fuse" there. If the machine is a '
             "container (OpenVZ, LXC), ask its provider to enable FUSE, or use a virtual machine."
         )
+
+
+def describe_small_memory(machine: Machine) -> str:
+    """Return "" if the machine has enough memory."""
+    least, size = _WITNESS_MEMORY if machine.is_witness else _MEMORY
+    if not 0 < machine.facts.memory < least:
+        return ""
+    return (
+        f"{machine} has only {machine.facts.memory // 10**6} MB of memory, which a deploy or a busy day would fill. "
+        f"Use a machine with {size} or more."
+    )
 
 
 def check_owner(cluster: Cluster, machine: Machine) -> None:

@@ -18,7 +18,7 @@ from typing import Any
 
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.site import read_result
-from litefs_django.deploy.errors import DeployError, MissingPackage
+from litefs_django.deploy.errors import DeployError, MissingPackage, QueryAtImport
 from litefs_django.deploy.isolation.rules import ISOLATED_PYTHON, Isolation
 from litefs_django.deploy.packing.import_paths import is_in_project
 
@@ -210,6 +210,12 @@ def as_loading_error(reason: str) -> DeployError:
         return MissingPackage(
             f"{failure}:\n{found[0]}\nThe deploy loads the site on this computer first, which lacks {found[1]!r}. "
             "Install the site's dependencies for production here, too."
+        )
+    if "OperationalError: no such table" in reason.rpartition("Traceback")[2]:
+        return QueryAtImport(
+            f"{failure}:\n{reason}\nThe site queries the database at import or in ready(). A new machine has to load "
+            "it before it has any tables. Move the query into a function, like choices=lambda: ..., or a write into "
+            "a receiver of post_migrate."
         )
     return DeployError(f"{failure}:\n{reason}")
 

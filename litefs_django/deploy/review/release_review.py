@@ -12,7 +12,7 @@ from litefs_django._litefs.system.threads import run_in_thread
 from litefs_django.checks.caches_sessions_uploads import SHARES_MEDIA_ROOT
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.site import Site
-from litefs_django.deploy.errors import DeployError, MissingPackage, Refusals
+from litefs_django.deploy.errors import DeployError, MissingPackage, QueryAtImport, Refusals
 from litefs_django.deploy.node_settings import MEDIA
 from litefs_django.deploy.packing.import_paths import import_paths
 from litefs_django.deploy.packing.requirements import Requirements
@@ -156,7 +156,7 @@ class ReleaseReview:
                 static_root=shipped.base.get("STATIC_ROOT"),
                 has_several_processes=has_several_processes,
             )
-        except MissingPackage:
+        except (MissingPackage, QueryAtImport):
             raise
         except DeployError as error:
             raise DeployError(

@@ -148,6 +148,30 @@ class Crowd(CleanedUp):
         for number in numbers * count:
             self._run(connect(number))
 
+    def storm(self, count: int, number: int) -> tuple[int, int]:
+        """Let so many visitors request a page, and keep their connections. Return how many are served, and refused."""
+        served = refused = 0
+
+        async def visit(times: int) -> None:
+            nonlocal served, refused
+            for _ in range(times):
+                try:
+                    reader, writer = await self._connect(number)
+                except ConnectionError:
+                    refused += 1
+                    continue
+                self._idle[number].append((reader, writer))
+                writer.write(request_head("/static/admin/css/widgets.css", 0))
+                status, head = await read_head(reader)
+                await read_body(reader, head)
+                served += status == 200
+
+        async def visit_all() -> None:
+            await asyncio.gather(*(visit(count // 100) for _ in range(100)))
+
+        self._run(visit_all())
+        return served, refused
+
     def capacity(self, number: int, path: str, at_once: int, seconds: float = 3.0) -> float:
         """Return the pages per second for so many visitors, who each wait for an answer before the next request."""
 

@@ -21,7 +21,7 @@ from typing import Any
 
 from tests.support.machine import ROOT, CleanedUp, built_once, wait_until
 from tests.system.deploy.cache import built_today
-from tests.system.deploy.memory import SMALL_BUFFERS, Memory, separate_cgroups
+from tests.system.deploy.memory import SMALL_BUFFERS, Memory, separate_cgroups, show_limit
 
 COMPUTER = "10.0.0.100"
 PROGRAMS = ("apt-ftparchive", "ip", "mmdebstrap", "pebble", "ssh", "systemd-nspawn")
@@ -71,13 +71,19 @@ def _with_time_zones(packages: Sequence[str], debian: int) -> Sequence[str]:
     return [*packages, "tzdata-legacy"] if debian >= 13 else packages
 
 
-def image_with_packages(debian: int) -> Path:
-    """Return an image with the packages that a deploy would install. Its Caddy does not start."""
+def image_with_packages(debian: int, *, has_backports: bool = True) -> Path:
+    """Return an image with the packages that a deploy would install. Its Caddy does not start.
+
+    Earlier releases did not use Debian's backports.
+    """
+    has_backports = has_backports and debian >= 13
 
     def build(root: Path) -> None:
         run("cp", "--archive", image(debian), root)
         shutil.copytree(debian_mirror("site", *FOR_A_SITE, debian=debian), root / "mirror/debs")
         packages = " ".join(_with_time_zones(FOR_A_SITE, debian))
+        if has_backports:
+            packages = packages.replace("caddy", f"/mirror/debs/dists/{_SUITES[debian]}-backports/caddy_*.deb")
         install = f"apt-get install --yes --no-install-recommends -o DPkg::Options::=--force-unsafe-io {packages}"
         script = f"apt-get update; {install}; systemctl disable caddy; rm -r /mirror"
         # litefs-site gets the next free system id. For a backup in /shared, it must be the same as in image().
@@ -85,7 +91,7 @@ def image_with_packages(debian: int) -> Path:
         variables = {"PATH": "/usr/sbin:/usr/bin", "DEBIAN_FRONTEND": "noninteractive"}
         run("unshare", "--net", "chroot", root, "sh", "-ec", script, env=variables)
 
-    return built_once(f"debian-{debian}-for-a-site", build)
+    return built_once(f"debian-{debian}-for-a-site{'-with-backports' if has_backports else ''}", build)
 
 
 def debian_mirror(name: str, *packages: str, debian: int = 12) -> Path:
@@ -96,10 +102,32 @@ def debian_mirror(name: str, *packages: str, debian: int = 12) -> Path:
         directory.mkdir()
         copy = f'--extract-hook=cp "$1"/var/cache/apt/archives/*.deb {shlex.quote(str(directory))}'
         run("mmdebstrap", "--variant=extract", include, copy, _KEYRING, _SUITES[debian], directory.with_name("root"))
-        with (directory / "Packages").open("w") as index:
-            subprocess.run(["apt-ftparchive", "packages", "."], cwd=directory, stdout=index, check=True)
+        run("sh", "-ec", "apt-ftparchive packages . > Packages", cwd=directory)
+        _write_release(directory, Origin="Debian", Codename=_SUITES[debian])
+        if debian >= 13:
+            _add_backports(directory, _SUITES[debian])
 
-    return built_once(f"debs-{debian}-{name}-{zlib.crc32(include.encode()):08x}", build)
+    return built_once(f"mirror-{debian}-{name}-{zlib.crc32(include.encode()):08x}", build)
+
+
+def _add_backports(mirror: Path, suite: str) -> None:
+    """Add their Caddy, in a suite that no machine uses at first."""
+    backports = f"{suite}-backports"
+    directory = mirror / "dists" / backports
+    index = directory / f"main/binary-{run('dpkg', '--print-architecture').strip()}/Packages"
+    index.parent.mkdir(parents=True)
+    sources = '"$1"/etc/apt/sources.list'
+    add_source = f"--setup-hook=sed -n '1s/ {suite} / {backports} /p' {sources} > {sources}.d/backports.list"
+    copy = f'--extract-hook=cp "$1"/var/cache/apt/archives/caddy_*.deb {shlex.quote(str(directory))}'
+    options = ["--variant=extract", f"--include=caddy/{backports}", add_source, copy, _KEYRING]
+    run("mmdebstrap", *options, suite, mirror.with_name("backports"))
+    run("sh", "-ec", 'apt-ftparchive packages dists > "$0"', index, cwd=mirror)
+    _write_release(directory, Codename=backports, NotAutomatic="yes", ButAutomaticUpgrades="yes", Components="main")
+
+
+def _write_release(directory: Path, **fields: str) -> None:
+    options = [f"--option=APT::FTPArchive::Release::{name}={value}" for name, value in fields.items()]
+    (directory / "Release").write_text(run("apt-ftparchive", *options, "release", ".", cwd=directory))
 
 
 def fill_with_wheels(directory: Path, *requirements: str, debian: int = 12) -> None:
@@ -226,6 +254,8 @@ class Machines(CleanedUp):
         for number in numbers:
             log = self.directory / f"machine{number}" / "console.log"
             wait_until(lambda n=number: self.ssh(n, "true").returncode == 0, "it has booted", context=log.read_text)  # type: ignore[misc]
+            if self.memory_limit:
+                self.run(number, show_limit(self.memory_limit))
 
     def _turn_on(self, number: int) -> None:
         disk = self.directory / f"machine{number}"
@@ -285,6 +315,7 @@ class Machines(CleanedUp):
         for directory in (
             etc / "ssh" / "sshd_config.d",
             etc / "sudoers.d",
+            etc / "apt/apt.conf.d",
             etc / "systemd/system/litefs-site.service.d",
             disk / "work",
             disk / "root",
@@ -299,6 +330,8 @@ class Machines(CleanedUp):
             "passwd": f"{(system / 'etc/passwd').read_text()}admin:*:1000:100::/:/bin/sh\n",
             # Python compiles the few modules that are used.
             "pip.conf": f"[global]\nno-index = true\nfind-links = {links}\n[install]\ncompile = false\n",
+            # The mirror's backports have no signature.
+            "apt/apt.conf.d/unsigned": "Acquire::AllowInsecureRepositories 1;\nAPT::Get::AllowUnauthenticated 1;\n",
             "sudoers.d/admin": "admin ALL=(ALL) NOPASSWD: ALL\n",
             # LimitNICE has no effect on a host without CAP_SYS_RESOURCE, and a busy primary would lose its lease.
             "systemd/system/litefs-site.service.d/nice.conf": "[Service]\nAmbientCapabilities=CAP_SYS_NICE\n",

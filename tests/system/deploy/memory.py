@@ -26,6 +26,12 @@ def separate_cgroups(name: str) -> list[Path]:
     return [_VERSION_1 / own[1] / name] if own else []
 
 
+def show_limit(limit: int) -> str:
+    """Return the script that corrects a machine's /proc/meminfo, which shows the memory of this computer."""
+    replace = f"s/^(Mem\\w+: +)[0-9]+/\\1{limit // 1024}/"
+    return f"sed -E '{replace}' /proc/meminfo > /run/meminfo; mount --bind /run/meminfo /proc/meminfo"
+
+
 class Memory(CleanedUp):
     """Limits a cgroup to `limit` bytes, without swap.
 

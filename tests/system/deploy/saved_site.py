@@ -23,6 +23,15 @@ SECRET = """$(touch /tmp/run) `id` "a" \\n #b"""
 METRICS_TOKEN = "t" * 40
 MODELS = "guestbook/models.py"
 URLS = "mysite/urls.py"
+BROKEN_EXPORT = """
+from django.http import StreamingHttpResponse
+
+def rows():
+    yield from ["paid\\n"] * 500
+    raise ValueError("an unexpected row")
+
+urlpatterns.append(path("export/", lambda request: StreamingHttpResponse(rows())))
+"""
 MANAGE = "/srv/litefs-site/current/run python manage.py"
 FIRST = (DOMAIN, "root@10.0.0.1", "admin@10.0.0.2", "root@10.0.0.3")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tests.system.deploy.machines import Machines, run
+from tests.system.deploy.memory import show_limit
 from tests.system.deploy.project import DOMAIN, Project
 
 FILES = "find /etc /srv /usr/local /var/lib -xdev -not -path '/var/lib/s*' -not -path '*/docker*' | sort"
@@ -58,6 +59,10 @@ def test_refusals(project: Project, machines: Machines) -> None:
     output = project.deploy(DOMAIN, "root@10.0.0.1", "--dry-run")
     run(*machines.enter_network(1), "nft", "delete table inet t")
     assert all(f"==> {name} <==" in output for name in ("litefs_settings.py", "web1/Caddyfile", "start"))
+
+    machines.run(1, show_limit(481_280_000))
+    assert "has only 481 MB of memory" in refusal()
+    machines.run(1, "umount /proc/meminfo")
 
     machines.run(1, "umount /dev/fuse")
     assert "has no /dev/fuse" in refusal()

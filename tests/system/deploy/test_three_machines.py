@@ -25,6 +25,7 @@ from tests.system.deploy.project import (
     visitors,
 )
 from tests.system.deploy.saved_site import (
+    BROKEN_EXPORT,
     FIRST,
     GO,
     MODELS,
@@ -88,8 +89,16 @@ def test_new_code_and_reports(deployed: Project, machines: Machines) -> None:
 def test_migration_and_interrupted_rollback(deployed: Project, machines: Machines) -> None:
     turn_on(machines)
     with undisturbed(machines):
+        deployed.append(URLS, BROKEN_EXPORT)
         deploy_migration(deployed, machines)
+        check_web_server(machines)
         interrupt_rollback(deployed, machines)
+
+
+def check_web_server(machines: Machines) -> None:
+    """The first machine has got its Caddy from the deploy. test_web_server.py has more."""
+    assert "IncompleteRead" in request(machines, 1, "/export/")[1]
+    assert "ct count over" in machines.run(1, "nft list table inet litefs_connections")
 
 
 @pytest.mark.parametrize("returns", [False, exhaustive(True)], ids=["dead", "returned"])

@@ -11,7 +11,7 @@ import pytest
 from tests.released import FOURTH, THIRD, since, unpack
 from tests.support.machine import wait_until
 from tests.support.variants import exhaustive, releases_since
-from tests.system.deploy.machines import COMPUTER, Machines
+from tests.system.deploy.machines import COMPUTER, Machines, image_with_packages
 from tests.system.deploy.project import DOMAIN, Project, received, request, visitors
 from tests.system.deploy.saved_site import GO, MODELS, WAITING_OPERATION, page, primary
 
@@ -28,6 +28,11 @@ STORAGES = {
 SITE_URLCONF, ROOT_URLCONF = ROOT_URLCONF, "litefs_django.files.deployed_urls"
 LITEFS_DEPLOY["PUBLIC_UPLOADS"] = True
 """
+
+
+@pytest.fixture(autouse=True)
+def _without_backports(machines: Machines, debian: int) -> None:
+    machines.later_system = image_with_packages(debian, has_backports=False)
 
 
 def as_site(machines: Machines, number: int, script: str) -> str:

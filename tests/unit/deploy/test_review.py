@@ -147,6 +147,15 @@ def test_alert_urls_stay_secret(checkout: Checkout) -> None:
 
 
 @pytest.mark.slow
+def test_a_query_at_import(checkout: Checkout) -> None:
+    query = 'if "litefs_settings" in sys.modules: connection.cursor().execute("SELECT * FROM auth_group")'
+    checkout.add({"shop/models.py": f"import sys\nfrom django.db import connection\n{query}"})
+    refusal = checkout.deploy(*FIRST).refusal
+    assert "The site queries the database at import or in ready()" in refusal
+    assert "INCLUDE" not in refusal
+
+
+@pytest.mark.slow
 def test_a_package_that_only_production_has(checkout: Checkout) -> None:
     settings = 'STORAGES = {"default": {"BACKEND": "fastfiles.Storage"}}'
     checkout.add({"shop/production.py": f"from .settings import *\n{settings}"})
