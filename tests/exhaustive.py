@@ -50,6 +50,7 @@ HEAVY_FAULTS = (
 )
 # These must finish before the server's limit of 30 s for a burst, so they need the processor for themselves.
 LONG_COMPUTATIONS = "tests/unit/server/test_oracle.py::test_long_computations"
+POPULAR = "tests/system/third_party/test_popular.py"
 GALLERY = "tests/system/third_party/test_gallery.py"
 LONG_UPGRADES = ("test_upgrade.py::test_two_versions_take_turns", "test_upgrade.py::test_files_are_rescued")
 
@@ -61,7 +62,7 @@ PARTS: dict[str, list[Tests | Program]] = {
             without=(LONG_COMPUTATIONS,),
             workers=3,
         ),
-        Tests("third_party", ["tests/system/third_party"], without=(GALLERY,)),
+        Tests("third_party", ["tests/system/third_party"], without=(GALLERY, POPULAR)),
         Tests("package", ["tests/system/package"]),
     ],
     "faults": [
@@ -104,6 +105,10 @@ PARTS: dict[str, list[Tests | Program]] = {
         Tests("tests", [LONG_COMPUTATIONS]),
         Tests("third_party", [GALLERY]),
         on_machines("test_crowd.py"),
+    ],
+    "popular packages and the web server": [
+        Tests("popular", [POPULAR]),
+        on_machines("test_web_server.py"),
     ],
 }
 
