@@ -9,8 +9,14 @@ from __future__ import annotations
 from litefs_django._litefs import __version__ as __version__
 
 __all__ = [
+    "ClusterStatus",
     "CommitOutcomeUnknown",
+    "Lease",
+    "Node",
+    "NodeStatus",
     "NotPrimaryError",
+    "Position",
+    "Problem",
     "ReadCanceled",
     "cluster_status",
     "is_primary",
@@ -22,19 +28,32 @@ __all__ = [
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from litefs_django._litefs.config.settings import Node
+    from litefs_django._litefs.databases.positions import Position
+    from litefs_django._litefs.diagnosis.cluster_results import ClusterStatus
+    from litefs_django._litefs.diagnosis.results import Lease, NodeStatus
+    from litefs_django._litefs.health.rules import Problem
     from litefs_django.exceptions import CommitOutcomeUnknown, NotPrimaryError, ReadCanceled
     from litefs_django.node import cluster_status, is_primary, position, primary, status, wait_for
 else:
+    _CLASS_MODULES = {
+        "ClusterStatus": "_litefs.diagnosis.cluster_results",
+        "CommitOutcomeUnknown": "exceptions",
+        "Lease": "_litefs.diagnosis.results",
+        "Node": "_litefs.config.settings",
+        "NodeStatus": "_litefs.diagnosis.results",
+        "NotPrimaryError": "exceptions",
+        "Position": "_litefs.databases.positions",
+        "Problem": "_litefs.health.rules",
+        "ReadCanceled": "exceptions",
+    }
 
     def __getattr__(name: str) -> object:
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        if name[0].isupper():
-            from litefs_django import exceptions as module
-        else:
-            from litefs_django import node as module
+        from importlib import import_module
 
-        return getattr(module, name)
+        return getattr(import_module(f"{__name__}.{_CLASS_MODULES.get(name, 'node')}"), name)
 
     def __dir__() -> list[str]:
         return sorted({*globals(), *__all__})

@@ -15,13 +15,14 @@ from django.utils import timezone
 from django.utils.decorators import method_decorator
 
 from litefs_django import conf, node
+from litefs_django._litefs.config.own_litefs import is_own_litefs
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.health.causes import join_by_cause
 from litefs_django._litefs.supervisor.primary_change import HOW_TO_CHANGE_FIXED_PRIMARY
 from litefs_django.models import Node
 
 if TYPE_CHECKING:
-    from litefs_django._litefs.diagnosis.status import ClusterStatus
+    from litefs_django._litefs.diagnosis.cluster_results import ClusterStatus
 
     ModelAdmin = admin.ModelAdmin[Node]
 else:
@@ -59,6 +60,7 @@ class ClusterAdmin(ModelAdmin):
         context = {
             "title": "LiteFS cluster",
             "is_enabled": conf.is_enabled(),
+            "is_own_litefs": conf.is_enabled() and is_own_litefs(conf.get_settings()),
             "status": status,
             "problems": join_by_cause(status.problems) if status else [],
             "nodes": _rows(status, can_promote=self.has_promote_permission(request)) if status else [],
@@ -119,6 +121,8 @@ def _promotion_problem(name: str) -> str:
     if not conf.is_enabled():
         return "LiteFS is disabled."
     settings = conf.get_settings()
+    if is_own_litefs(settings):
+        return "Your own LiteFS chooses the primary, with the lease in its litefs.yml."
     if settings.cluster.get(name) is None:
         names = ", ".join(sorted(each.name for each in settings.cluster.nodes))
         return f'{name!r} is not one of LITEFS["NODES"]: {names}.'

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from datetime import timedelta
 from functools import lru_cache
 from pathlib import Path
@@ -17,11 +18,13 @@ from django.core.signals import setting_changed
 from django.db.utils import load_backend
 from django.dispatch import receiver
 
+from litefs_django._litefs.config.directories import real_shared_path
 from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.config.validators import is_in_memory_name
 from litefs_django._litefs.errors import SettingProblem, SettingsError
 from litefs_django._litefs.peers.peers import missing_extra
+from litefs_django._litefs.system.mount_table import is_mounted
 
 ENGINE = "litefs_django.db.backends.sqlite3"
 
@@ -60,7 +63,7 @@ def read() -> LiteFSSettings:
     """Return the validated settings. Raise SettingsError, which lists all problems."""
     names = {alias: each.get("NAME") for alias, each in databases().items() if not _is_in_memory_for_tests(alias, each)}
     if not hasattr(settings, "LITEFS"):
-        hint = "Write LITEFS = {...} in the settings. LITEFS = {} makes this machine a cluster of one node."
+        hint = "Write LITEFS = {...} in the settings. For a single machine, LITEFS = {} is enough."
         raise SettingsError([SettingProblem("E005", "LITEFS", "is missing.", hint)])
     found = parse_settings(settings.LITEFS, names)
     if found.enabled:
@@ -132,6 +135,20 @@ def databases() -> dict[str, dict[str, Any]]:
 def database_files() -> dict[str, Any]:
     """Return the NAME of each of these that is a file. Django's test runner replaces them by in-memory databases."""
     return {alias: database.get("NAME") for alias, database in databases().items() if not is_in_memory(database)}
+
+
+def unguarded_files() -> dict[str, Path]:
+    """Return the path of each database that another ENGINE opens on a LiteFS mount."""
+    if sys.platform != "linux":
+        return {}
+    paths = {}
+    for alias, database in settings.DATABASES.items():
+        if "sqlite" in str(database.get("ENGINE")) and not uses_litefs(database) and not is_in_memory(database):
+            with suppress(OSError):  # some sandboxes have no /proc
+                path = Path(database.get("NAME") or "").absolute()
+                if is_mounted(real_shared_path(path.parent)):
+                    paths[alias] = path
+    return paths
 
 
 def is_in_memory(database: Mapping[str, Any]) -> bool:

@@ -72,7 +72,7 @@ def _can_forward() -> bool:
     if not conf.is_enabled() or conf.is_test_run():
         return False
     settings = conf.get_settings()
-    return settings.forwarding == "forward" and len(settings.cluster.data_nodes) > 1
+    return settings.forwarding == "forward" and settings.has_other_nodes
 
 
 def _marked(view: View, mark: str) -> View:

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from django.db.utils import OperationalError
+from django.db.utils import DEFAULT_DB_ALIAS, OperationalError
 
 from litefs_django._litefs.config.settings import Node
+
+# For an error that a test raises.
+_ANY_NODE = Node(name="replica", address="127.0.0.1")
 
 
 class _ErrorWithAlias(OperationalError):
     """An error of the database `alias`. All arguments are in `args`, so that it can be pickled."""
 
-    def __init__(self, message: str, alias: str) -> None:
+    def __init__(self, message: str = "", alias: str = DEFAULT_DB_ALIAS) -> None:
         super().__init__(message, alias)
         self.alias = alias
 
@@ -24,7 +27,9 @@ class NotPrimaryError(_ErrorWithAlias):
     `alias` is the alias of the database, `node` is this node, `primary` is None if no primary is known.
     """
 
-    def __init__(self, message: str, alias: str, node: Node, primary: Node | None) -> None:
+    def __init__(
+        self, message: str = "", alias: str = DEFAULT_DB_ALIAS, node: Node = _ANY_NODE, primary: Node | None = None
+    ) -> None:
         super().__init__(message, alias)
         self.args += (node, primary)
         self.node = node

@@ -15,8 +15,11 @@ from typing import TYPE_CHECKING
 from litefs_django import conf
 from litefs_django._litefs import __version__
 from litefs_django._litefs.config.directories import free_space
+from litefs_django._litefs.config.own_litefs import followed_name
 from litefs_django._litefs.config.settings import LiteFSSettings, Node
+from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.databases.positions import Position
+from litefs_django._litefs.diagnosis.cluster_results import ClusterStatus
 from litefs_django._litefs.diagnosis.results import NodeStatus
 from litefs_django._litefs.errors import MountError, SupervisorError
 from litefs_django._litefs.peers.control import CATCH_UP_TIMEOUT, PROMOTE_TIMEOUT, ask
@@ -25,7 +28,6 @@ from litefs_django._litefs.system.node_file import name_digest
 from litefs_django._litefs.system.threads import run_in_thread
 
 if TYPE_CHECKING:
-    from litefs_django._litefs.diagnosis.status import ClusterStatus
     from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 
 # Seconds between checks. LiteFS needs about 2 ms to replicate a transaction.
@@ -38,13 +40,24 @@ _NO_HOLDER = 0  # in the node file, while no node holds the lease
 # because a forked process does not have that thread.
 _hanging: dict[int, Future[NodeStatus]] = {}
 
+# Returns the state that `litefs_django.testing` simulates.
+stand_in: Callable[[], NodeStatus] | None = None
+
 
 def is_primary() -> bool:
     """Return True if this node can write, also if LiteFS is disabled. Return False if LiteFS does not respond."""
     if not conf.is_enabled():
-        return True
+        return stand_in().is_primary if stand_in else _is_primary_without_settings()
     try:
         return _database_file(conf.get_settings()).is_primary()
+    except MountError:
+        return False
+
+
+def _is_primary_without_settings() -> bool:
+    """A site that has only added the app may still have its databases on a LiteFS mount."""
+    try:
+        return all(LiteFSMount(path.parent).is_primary(path.name) for path in conf.unguarded_files().values())
     except MountError:
         return False
 
@@ -55,7 +68,8 @@ def primary() -> Node | None:
     A primary that has failed is returned until its failure is detected, with Raft until its lease has expired.
     """
     if not conf.is_enabled():
-        return None
+        name = stand_in().primary if stand_in else None
+        return Node(name=name, address=name) if name else None
     settings = conf.get_settings()
     cluster = settings.cluster
     holder = _holder()
@@ -67,7 +81,7 @@ def primary() -> Node | None:
         # No node holds the lease, or this node does, but its LiteFS is not primary yet.
         return None
     try:
-        return cluster.get(_database_file(settings).mount.primary_name())
+        return settings.find_primary(_database_file(settings).mount.primary_name())
     except MountError:
         # With a static lease the primary never changes.
         return cluster.get(cluster.primary) if cluster.primary != cluster.this_name else None
@@ -142,7 +156,7 @@ def status() -> NodeStatus | None:
     Takes about a millisecond, and at most a second if LiteFS hangs.
     """
     if not conf.is_enabled():
-        return None
+        return stand_in() if stand_in else None
     settings = conf.get_settings()
     this = settings.cluster.this_node
     if this.is_witness:
@@ -157,7 +171,7 @@ def status() -> NodeStatus | None:
         return replace(
             known,
             role="primary" if is_primary else "replica",
-            primary=this.name if is_primary else mount.primary_name(),
+            primary=this.name if is_primary else followed_name(settings, mount),
             lag=mount.lag(),
             positions={name: position for name, position in positions.items() if position is not None},
         )

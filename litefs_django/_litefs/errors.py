@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+DEVELOPMENT_HINT = 'On a development computer, LITEFS["ENABLED"] must be False.'
+
 
 class LiteFSError(Exception):
     """Base class of all exceptions in this module."""

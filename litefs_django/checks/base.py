@@ -11,6 +11,7 @@ from django.core.checks import CheckMessage, Error, register
 
 from litefs_django import conf
 from litefs_django._litefs.config.directories import real_mount_path
+from litefs_django._litefs.config.own_litefs import is_own_litefs
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import SettingProblem, SettingsError
 from litefs_django._litefs.system.mount_table import is_mounted
@@ -53,16 +54,30 @@ def valid_settings() -> LiteFSSettings | None:
         return None
 
 
-def data_node_settings() -> LiteFSSettings | None:
-    """Return valid_settings(), but None on a witness, which runs no LiteFS."""
+def supervised_settings() -> LiteFSSettings | None:
+    """Return valid_settings(), but None if the site runs LiteFS itself."""
     configured = valid_settings()
+    return None if configured is None or is_own_litefs(configured) else configured
+
+
+def own_litefs_settings() -> LiteFSSettings | None:
+    """Return valid_settings(), but only if the site runs LiteFS itself."""
+    configured = valid_settings()
+    return configured if configured is not None and is_own_litefs(configured) else None
+
+
+def data_node_settings() -> LiteFSSettings | None:
+    """Return supervised_settings(), but None on a witness, which runs no LiteFS."""
+    configured = supervised_settings()
     return None if configured is None or configured.cluster.this_node.is_witness else configured
 
 
 def cluster_settings() -> LiteFSSettings | None:
-    """Return valid_settings(), but None if only one node stores the databases."""
+    """Return valid_settings(), but None if only one node stores the databases. A site's own LiteFS may have more."""
     configured = valid_settings()
-    return configured if configured is not None and len(configured.cluster.data_nodes) > 1 else None
+    if configured is None or not (len(configured.cluster.data_nodes) > 1 or is_own_litefs(configured)):
+        return None
+    return configured
 
 
 def is_litefs_mounted(settings: LiteFSSettings) -> bool:

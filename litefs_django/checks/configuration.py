@@ -14,9 +14,18 @@ from django.core.exceptions import ImproperlyConfigured
 
 from litefs_django import conf
 from litefs_django._litefs.config.directories import overlap, real_mount_path
+from litefs_django._litefs.config.own_litefs import SETUP_HINT
+from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import SettingsError
-from litefs_django.checks.base import as_error, check, cluster_settings, is_litefs_mounted, valid_settings
+from litefs_django.checks.base import (
+    as_error,
+    check,
+    cluster_settings,
+    is_litefs_mounted,
+    own_litefs_settings,
+    valid_settings,
+)
 from litefs_django.db.backends.sqlite3.base import validate_options
 from litefs_django.db.backends.sqlite3.sql_parser import parse_pragma
 
@@ -31,6 +40,46 @@ def check_settings(is_enabled: bool) -> Iterator[CheckMessage]:
         conf.read()
     except SettingsError as error:
         yield from map(as_error, error.problems)
+
+
+def _is_disabled() -> bool:
+    return not conf.is_enabled()
+
+
+@check("settings", _is_disabled)
+def check_unknown_keys(is_disabled: bool) -> Iterator[CheckMessage]:
+    """Warn about unknown keys while LiteFS is disabled (W022). Skip the values, which only servers may have."""
+    try:
+        parse_settings(getattr(settings, "LITEFS", {}), {})
+    except SettingsError as error:
+        for problem in error.problems:
+            if problem.code == "E002":
+                message = f"{problem.setting}: {problem.message} A node would not start with it."
+                yield Warning(message, hint=problem.hint, id="litefs_django.W022")
+
+
+@check("settings", _is_disabled)
+def check_unguarded_files(is_disabled: bool) -> Iterator[CheckMessage]:
+    """Warn about a database on a LiteFS mount, if the site has only added the app (W021)."""
+    for alias, path in conf.unguarded_files().items():
+        yield Warning(
+            f'DATABASES["{alias}"]: {str(path)!r} is on LiteFS, but litefs_django neither guards nor forwards its '
+            "writes.",
+            hint=SETUP_HINT,
+            id="litefs_django.W021",
+        )
+
+
+@check("settings", own_litefs_settings)
+def check_unused_settings(configured: LiteFSSettings) -> Iterator[CheckMessage]:
+    """Warn about features that a site's own LiteFS lacks (W020)."""
+    for key in ("ALERTS", "BACKUP", "LITEFS_YML", "SHARED_DIRECTORIES"):
+        if getattr(configured, key.lower()):
+            yield Warning(
+                f'LITEFS["{key}"] has no effect, because you start LiteFS yourself.',
+                hint="Remove it, or see 'Add the app to your own LiteFS' in the documentation.",
+                id="litefs_django.W020",
+            )
 
 
 @check("settings", valid_settings)
@@ -50,7 +99,7 @@ def check_voters(configured: LiteFSSettings) -> Iterator[CheckMessage]:
 def check_candidates(configured: LiteFSSettings) -> Iterator[CheckMessage]:
     """Warn if no node can replace the primary (W042)."""
     names = [node.name for node in configured.cluster.data_nodes if node.priority]
-    if len(names) == 1:
+    if len(names) == 1 and configured.cluster.is_listed:
         yield Warning(
             f'LITEFS["NODES"]: all nodes with data except {names[0]!r} have "PRIORITY" 0. So there is no failover.',
             hint=f'Remove "PRIORITY" from another node. To prefer {names[0]!r} with Raft, set its "PRIORITY" to 2.',

@@ -13,7 +13,7 @@ from django.core.checks import CheckMessage, Error, Warning
 from litefs_django import conf
 from litefs_django._litefs.config.conflicts import forwarding_problems
 from litefs_django._litefs.config.settings import LiteFSSettings
-from litefs_django.checks.base import as_error, check, cluster_settings, valid_settings
+from litefs_django.checks.base import as_error, check, cluster_settings, own_litefs_settings, valid_settings
 
 MIDDLEWARE = "litefs_django.middleware.LiteFSMiddleware"
 # Packages whose middleware only observes. Most of them insert it at the first position when they start.
@@ -53,6 +53,18 @@ def check_middleware_order(configured: LiteFSSettings) -> Iterator[CheckMessage]
         )
 
 
+@check("settings", own_litefs_settings)
+def check_route(configured: LiteFSSettings) -> Iterator[CheckMessage]:
+    """Warn if the replicas of a site's own LiteFS cannot reach the primary (W024)."""
+    if configured.forwarding != "replay" and configured.cluster.primary_url is None:
+        yield Warning(
+            'LITEFS["PRIMARY_URL"] is missing, so requests that write fail on replicas.',
+            hint='Set it, or on Fly.io set LITEFS["FORWARDING"] to "replay". With one machine, silence '
+            '"litefs_django.W024".',
+            id="litefs_django.W024",
+        )
+
+
 @check("settings", cluster_settings)
 def check_missing_middleware(configured: LiteFSSettings) -> Iterator[CheckMessage]:
     """Warn about a cluster without LiteFSMiddleware (W031)."""
@@ -71,13 +83,15 @@ def check_encryption(configured: LiteFSSettings) -> Iterator[CheckMessage]:
         return
     from litefs_django._litefs.start.listening import public_addresses
 
-    for node in configured.cluster.data_nodes:
-        url = urlsplit(node.url or "")
-        if url.scheme != "http":
+    urls = {f'LITEFS["NODES"]["{node.name}"]["URL"]': node.url for node in configured.cluster.data_nodes}
+    urls['LITEFS["PRIMARY_URL"]'] = configured.cluster.primary_url
+    for key, text in urls.items():
+        url = urlsplit(text or "")
+        if url.scheme != "http" or "{name}" in url.netloc:
             continue
         if public := public_addresses(url.hostname or ""):
             yield Warning(
-                f'LITEFS["NODES"]["{node.name}"]["URL"]: requests are forwarded without encryption to '
+                f"{key}: requests are forwarded without encryption to "
                 f"{', '.join(sorted(map(str, public)))}, a public address. Others can read passwords and cookies in "
                 "them.",
                 hint="Use an address on a private network, or https. If a VPN encrypts the connection, silence "

@@ -10,12 +10,23 @@ from pathlib import Path
 
 from django.core.checks import CheckMessage, Error, Warning
 
-from litefs_django._litefs.config.directories import directory_problem, temporary_directory
+from litefs_django._litefs.config.directories import (
+    directory_problem,
+    real_mount_path,
+    real_shared_path,
+    temporary_directory,
+)
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import BinaryError
-from litefs_django._litefs.install import binary, requirements
+from litefs_django._litefs.install import apparmor, binary, requirements
 from litefs_django._litefs.system.mount_table import file_system_of
-from litefs_django.checks.base import check, data_node_settings, is_litefs_mounted, valid_settings
+from litefs_django.checks.base import (
+    check,
+    data_node_settings,
+    is_litefs_mounted,
+    own_litefs_settings,
+    supervised_settings,
+)
 
 
 @check("machine", data_node_settings, deploy=True)
@@ -36,6 +47,18 @@ def check_machine(configured: LiteFSSettings) -> Iterator[CheckMessage]:
         )
 
 
+@check("machine", data_node_settings, deploy=True, linux_only=True)
+def check_apparmor(configured: LiteFSSettings) -> Iterator[CheckMessage]:
+    """Warn about paths on which AppArmor does not let fusermount3 mount (W023)."""
+    shared = [real_shared_path(path) for _, path in configured.shared_directories]
+    if refused := apparmor.refused_paths([real_mount_path(configured.mount_path), *shared]):
+        yield Warning(
+            f"AppArmor ({apparmor.PROFILE}) does not let fusermount3 mount on {', '.join(map(str, refused))}.",
+            hint=f"Run as root: {apparmor.command_to_allow(refused)}",
+            id="litefs_django.W023",
+        )
+
+
 @check("binary", data_node_settings, deploy=True)
 def check_binary(configured: LiteFSSettings) -> Iterator[CheckMessage]:
     """Report a litefs binary that is missing (E014), does not run here or has another version (E015)."""
@@ -47,7 +70,7 @@ def check_binary(configured: LiteFSSettings) -> Iterator[CheckMessage]:
         yield Error(str(error), id="litefs_django.E014" if path is None else "litefs_django.E015")
 
 
-@check("directories", valid_settings, deploy=True, linux_only=True)
+@check("directories", supervised_settings, deploy=True, linux_only=True)
 def check_directories(configured: LiteFSSettings) -> Iterator[CheckMessage]:
     """Report directories that litefs_run could neither use nor create (E018)."""
     paths = {"RUN_PATH": configured.run_path, "DATA_PATH": configured.data_path}
@@ -63,7 +86,18 @@ def check_directories(configured: LiteFSSettings) -> Iterator[CheckMessage]:
             )
 
 
-@check("directories", valid_settings, deploy=True, linux_only=True)
+@check("directories", own_litefs_settings, deploy=True, linux_only=True)
+def check_run_path(configured: LiteFSSettings) -> Iterator[CheckMessage]:
+    """Report a RUN_PATH in which the writers on a site's own LiteFS cannot keep their locks (E018)."""
+    if problem := directory_problem(configured.run_path):
+        yield Error(
+            f'LITEFS["RUN_PATH"]: {str(configured.run_path)!r} {problem}.',
+            hint="Set it to a local directory of the user that runs your server.",
+            id="litefs_django.E018",
+        )
+
+
+@check("directories", supervised_settings, deploy=True, linux_only=True)
 def check_volume(configured: LiteFSSettings) -> Iterator[CheckMessage]:
     """Warn about a DATA_PATH that ends with its container (W013)."""
     mount_point, kind = file_system_of(configured.data_path)

@@ -14,6 +14,7 @@ from typing import Any
 
 from django.db import connections
 
+from litefs_django._litefs.config.own_litefs import is_own_litefs
 from litefs_django._litefs.databases.positions import Position, has_reached
 from litefs_django._litefs.errors import LiteFSApiError, MountError
 from litefs_django._litefs.peers.peers import Peers, peers_from_settings
@@ -57,7 +58,8 @@ class Evidence:
         """Return why the cluster may lose what was read; "" if it is saved. Waits for the standby."""
         file = self._file
         # With a fixed primary, no other history can replace this one.
-        if file.settings.has_fixed_primary:
+        # On a site's own LiteFS, there is no other node to ask.
+        if file.settings.has_fixed_primary or is_own_litefs(file.settings):
             return ""
         if self._error:
             return self._error

@@ -30,7 +30,7 @@ class _Timeouts:
 def catch_up() -> bool:
     """Wait for the changes that the primary has now. Return True if this node may have got any."""
     primary = node.primary()
-    if primary is None or primary.name == conf.get_settings().cluster.this_name:
+    if primary is None or primary not in conf.get_settings().cluster.others:
         return False
     given_up_at, silent = _Timeouts.last
     if silent == primary.name and time.monotonic() < given_up_at + _PAUSE_AFTER_TIMEOUT:

@@ -29,9 +29,7 @@ def call(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     if problems := forwarding_problems(settings):
         raise ImproperlyConfigured("\n".join(map(str, problems)))
     if any(connection.in_atomic_block for connection in connections.all(initialized_only=True)):
-        raise TransactionManagementError(
-            f"{name} may run on another node, outside of this transaction. Move atomic() into the function."
-        )
+        raise TransactionManagementError(f"{name} {function_calls.OUTSIDE_OF_TRANSACTION}")
     other_databases.track_commits()
     request = function_calls.as_request(name, args, kwargs)
     response = run_steps(handle(request, holds_thread=False), function_calls.respond)

@@ -26,6 +26,7 @@ from litefs_django import conf
 
 PATH = "/litefs/call"
 CONTENT_TYPE = "application/x-litefs-call+json"
+OUTSIDE_OF_TRANSACTION = "may run on another node, outside of this transaction. Move atomic() into the function."
 
 # In the environ of calls that this process makes. Visitors cannot set it.
 _IS_OWN = "litefs_django.call"

@@ -90,7 +90,8 @@ def _verify(original: OriginalRequest, settings: LiteFSSettings) -> tuple[signin
     except signing.SignatureError as error:
         raise _as_forged(error) from None
     this_name = settings.cluster.this_name
-    if hop.target != this_name:
+    # Without NODES, only the replicas know LiteFS's name for the primary. Any other node refuses the request later.
+    if hop.target != this_name and settings.cluster.primary_url is None:
         logger.error(
             'Rejected a request that node %r sent to node %r and this node (%r) received. LITEFS["NODES"][%r]["URL"] '
             "must point to the application server of that node.",

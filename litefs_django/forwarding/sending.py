@@ -8,6 +8,7 @@ from django.http import HttpResponse
 from django.http.response import HttpResponseBase
 
 from litefs_django import metrics, node
+from litefs_django._litefs.config.own_litefs import missing_route
 from litefs_django._litefs.config.settings import LiteFSSettings, Node
 from litefs_django._litefs.config.validators import redacted
 from litefs_django._litefs.peers.applications import https_identity
@@ -77,6 +78,8 @@ class Forwarder:
                 primary = yield from self._find_primary()
             if self.is_this_node(primary):
                 return None
+            if primary is not None and not self._has_route(primary):
+                raise Abort(error_pages.NOT_AVAILABLE)
             if primary is not None and not self.wait.should_skip(primary.name):
                 connect_timeout = min(self._connect_timeout, max(self.wait.left, MIN_CONNECT_TIMEOUT))
                 try:
@@ -96,6 +99,8 @@ class Forwarder:
             yield from self.receive_body()
         primary = yield from self._find_primary()
         if primary is None or self.is_this_node(primary) or self.wait.should_skip(primary.name):
+            return None
+        if not self._has_route(primary):
             return None
         try:
             return (yield from self._send(primary, self._connect_timeout))
@@ -119,6 +124,13 @@ class Forwarder:
         if primary is None and self.settings.forwarding == "forward" and cluster.primary != cluster.this_name:
             return cluster.get(cluster.primary)
         return primary
+
+    def _has_route(self, primary: Node) -> bool:
+        """Log what the settings lack to reach a primary that NODES does not list."""
+        fix = missing_route(self.settings, primary)
+        if fix:
+            warn_rarely("Cannot send requests to the primary, %r. %s", primary.name, fix)
+        return not fix
 
     def pause_or_abort(self) -> Steps[None]:
         """Sleep before the next attempt. Raise Abort after FORWARDING_TIMEOUT, or if too many requests wait."""

@@ -16,6 +16,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import DatabaseError
 
 from litefs_django import conf
+from litefs_django._litefs.config.own_litefs import SETUP_HINT, is_own_litefs
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import LiteFSError
 from litefs_django.exceptions import CommitOutcomeUnknown
@@ -78,6 +79,8 @@ def deployed_hint() -> str:
 
 def disabled_hint() -> str:
     """Return the hint for a command that needs LiteFS, if LiteFS is disabled."""
+    if conf.unguarded_files():
+        return SETUP_HINT
     return _ENABLE if hasattr(settings, "LITEFS") else deployed_hint() or _BEGIN
 
 
@@ -94,6 +97,14 @@ def require_settings() -> LiteFSSettings:
     if not conf.is_enabled():
         raise CommandError(f"{disabled_message()} {disabled_hint()}")
     return conf.read()
+
+
+def require_supervised_settings() -> LiteFSSettings:
+    """Return `require_settings()`. Raise CommandError on a site's own LiteFS."""
+    configured = require_settings()
+    if is_own_litefs(configured):
+        raise CommandError("This command does not work with a LiteFS that you start yourself.")
+    return configured
 
 
 @contextmanager

@@ -1,31 +1,59 @@
-"""A one-line error, instead of a traceback, for a command that tries to write on a replica."""
+"""No traceback for a command that writes on a replica, or that runs with a node's settings on another computer."""
 
 from __future__ import annotations
 
 import shlex
 import sys
+import threading
 from pathlib import Path
 from types import TracebackType
 
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management.base import SystemCheckError
+from django.db.utils import OperationalError
+
+from litefs_django._litefs.errors import DEVELOPMENT_HINT
 from litefs_django.exceptions import NotPrimaryError
 
 
 def install_excepthook() -> None:
-    """Print one line for a NotPrimaryError that ends this program, unless `--traceback` is given."""
+    """Print no traceback for these errors if they end this program, unless `--traceback` is given."""
     before = sys.excepthook
     if getattr(before, "__module__", None) == __name__:
         return
 
     def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-        cause: BaseException | None = error
-        while cause is not None and not isinstance(cause, NotPrimaryError):
-            cause = cause.__cause__
-        if cause is None or "--traceback" in sys.argv:
+        if not _print_briefly(error):
             before(kind, error, trace)
-        else:
-            sys.stderr.write(f"{format_error(cause, sys.argv)}\n")
 
     sys.excepthook = hook
+    if sys.argv[1:2] == ["runserver"]:  # it starts the site in a thread
+        _install_for_threads()
+
+
+def _install_for_threads() -> None:
+    before = threading.excepthook
+
+    def hook(failure: threading.ExceptHookArgs) -> None:
+        if not _print_briefly(failure.exc_value):
+            before(failure)
+
+    threading.excepthook = hook
+
+
+def _print_briefly(error: BaseException | None) -> bool:
+    """Print only the error's message and return True, or return False if it needs a traceback."""
+    while error is not None and "--traceback" not in sys.argv:
+        if isinstance(error, NotPrimaryError):
+            sys.stderr.write(f"{format_error(error, sys.argv)}\n")
+            return True
+        if isinstance(error, (OperationalError, ImproperlyConfigured, SystemCheckError)) and DEVELOPMENT_HINT in str(
+            error
+        ):
+            sys.stderr.write(f"{error}\n")
+            return True
+        error = error.__cause__
+    return False
 
 
 def format_error(error: NotPrimaryError, arguments: list[str]) -> str:

@@ -14,6 +14,7 @@ from django.utils.http import http_date
 from litefs_django import conf, node
 from litefs_django._litefs import shared_mounts
 from litefs_django._litefs.config.directories import real_shared_path
+from litefs_django._litefs.config.own_litefs import is_own_litefs
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.diagnosis.results import NodeStatus
 from litefs_django._litefs.install.extras import pip_command
@@ -113,7 +114,10 @@ def _check_health(check: str, max_lag: float | None) -> HttpResponse:
     """Return 200 if this node passes the check, otherwise 503 with the reason."""
     settings = conf.get_settings()
     node_file = NodeFile(settings.run_path)
-    if check == "liveness":
+    if check == "liveness" and is_own_litefs(settings):
+        status = node.status() or NodeStatus(name=settings.cluster.this_name)
+        reason = status.error
+    elif check == "liveness":
         status = NodeStatus(name=settings.cluster.this_name)
         reason = "litefs_run is not running." if node_file.generation() is None else ""
     else:

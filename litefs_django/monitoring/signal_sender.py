@@ -24,6 +24,7 @@ from django.dispatch import Signal
 
 from litefs_django import conf, node
 from litefs_django._litefs.config.directories import is_full
+from litefs_django._litefs.config.own_litefs import is_own_litefs
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.diagnosis.results import NodeStatus
 from litefs_django._litefs.health.deploy_commands import (
@@ -33,6 +34,7 @@ from litefs_django._litefs.health.deploy_commands import (
 )
 from litefs_django._litefs.health.replication import connection_problems
 from litefs_django._litefs.health.rules import Problem, Rule
+from litefs_django._litefs.peers.peers import peers_from_settings
 from litefs_django._litefs.system.file_lock import FileLock, signals_path
 from litefs_django._litefs.system.json_records import from_json
 from litefs_django._litefs.system.node_file import NodeFile
@@ -45,6 +47,7 @@ _START_DELAY = 5.0  # a server that loads the application before it forks has fo
 _LOCK_INTERVAL = 1.0
 _CHECK_INTERVAL = 0.25
 _RETRY_INTERVAL = 10.0
+_API_TIMEOUT = 2.0
 _PATIENCE = 5.0  # until a node with problems becomes unhealthy; a failover with Raft is faster
 
 _timer: threading.Timer | None = None
@@ -57,6 +60,7 @@ class LastSignals:
 
     primary: str | None = None
     is_healthy: bool | None = None
+    start: str = ""  # the id of a site's own LiteFS, which changes at each of its starts
 
     @classmethod
     def read(cls, path: Path) -> LastSignals:
@@ -86,7 +90,9 @@ def send_changes(
 
     `unhealthy_for` is how long the node has had problems, in seconds.
     """
-    primary = status.primary or sent.primary
+    # After its restart, a former primary names itself until its lease has expired.
+    is_known = status.is_primary or status.primary not in (None, status.name)
+    primary = status.primary if is_known else sent.primary
     is_healthy = sent.is_healthy
     if not problems or unhealthy_for >= _PATIENCE:
         is_healthy = not problems
@@ -98,7 +104,7 @@ def send_changes(
         _send(primary_changed, status, primary=primary, previous=sent.primary)
     if is_healthy != sent.is_healthy:
         _send(health_changed, status, is_healthy=is_healthy, problems=problems)
-    return LastSignals(primary, is_healthy)
+    return LastSignals(primary, is_healthy, sent.start)
 
 
 def _send(signal: Signal, status: NodeStatus, **arguments: Any) -> None:
@@ -110,11 +116,12 @@ def _send(signal: Signal, status: NodeStatus, **arguments: Any) -> None:
 
 def node_problems(settings: LiteFSSettings, node: NodeStatus) -> Iterator[Problem]:
     """Yield the problems of this node that are visible without asking another node."""
-    if NodeFile(settings.run_path).generation() is None:
+    is_own = is_own_litefs(settings)
+    if not is_own and NodeFile(settings.run_path).generation() is None:
         fix = with_command("Restart it.", RESTART, node.name)
         yield Rule.SUPERVISOR_DOWN.problem(f"{node.name}: litefs_run is not running.", node.name, fix)
     if node.error:
-        fix = with_command("The log of litefs_run contains the reason.", LOGS, node.name)
+        fix = with_command(f"The log of {'LiteFS' if is_own else 'litefs_run'} contains the reason.", LOGS, node.name)
         yield Rule.NODE_DOWN.problem(f"{node.name}: {node.error}", node.name, fix)
     elif not node.is_primary:
         yield from connection_problems(settings, node.name, node.primary, node.lag)
@@ -141,6 +148,10 @@ def _run() -> None:
 def _watch(settings: LiteFSSettings, path: Path) -> NoReturn:
     """Check the node and send signals. `path` is the file with the state that was sent last."""
     sent = LastSignals.read(path)
+    if is_own_litefs(settings):  # litefs_run would have emptied the file
+        info = peers_from_settings(settings).find_info(settings.cluster.this_name, _API_TIMEOUT)
+        if info is not None and info.node_id != sent.start:
+            sent = LastSignals(start=info.node_id)
     unhealthy_since: float | None = None
     while True:
         status = node.status()

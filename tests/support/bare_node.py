@@ -37,7 +37,7 @@ class BareNode(Node):
         for directory in (self.mount, self.data, self.run_path):
             directory.mkdir(parents=True, exist_ok=True)
         config = self.directory / "litefs.yml"
-        ConfigGenerator(self.settings).write(config)
+        self.write_config(config)
         # LiteFS would read CONSUL_*, FLY_* and LITEFS_*.
         variables = {"PATH": search_path(self.run_path), SESSION_VARIABLE: os.environ.get(SESSION_VARIABLE, "")}
         self.process = self._spawn([str(litefs()), "mount", "-config", str(config)], env=variables)
@@ -45,6 +45,9 @@ class BareNode(Node):
         assert self.is_running, f"LiteFS of {self.name} has ended.\n{self.output()}"
         if self.server and self._own_server is None:
             self.start_server()
+
+    def write_config(self, path: Path) -> None:
+        ConfigGenerator(self.settings).write(path)
 
     def stop(self, timeout: float = 20.0, number: int = signal.SIGTERM) -> int:
         code = super().stop(timeout, number)

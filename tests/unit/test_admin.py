@@ -17,8 +17,8 @@ from django.utils import timezone
 
 from litefs_django import conf, node
 from litefs_django._litefs.databases.positions import Position
+from litefs_django._litefs.diagnosis.cluster_results import ClusterStatus, Event
 from litefs_django._litefs.diagnosis.results import NodeStatus
-from litefs_django._litefs.diagnosis.status import ClusterStatus, Event
 from litefs_django._litefs.health.backup import BackupReport
 from litefs_django._litefs.health.rules import Problem, Rule
 from tests.unit.database import django_db_setup

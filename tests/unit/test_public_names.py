@@ -1,13 +1,14 @@
 from __future__ import annotations
 
 import json
+import pickle
 import subprocess
 import sys
+from unittest.mock import Mock
 
 import pytest
 
 import litefs_django
-from litefs_django import exceptions, node
 from litefs_django.forwarding.log import logger
 
 
@@ -21,8 +22,14 @@ def modules_after(code: str) -> set[str]:
 def test_public_names() -> None:
     """These names follow semantic versioning."""
     assert litefs_django.__all__ == [
+        "ClusterStatus",
         "CommitOutcomeUnknown",
+        "Lease",
+        "Node",
+        "NodeStatus",
         "NotPrimaryError",
+        "Position",
+        "Problem",
         "ReadCanceled",
         "cluster_status",
         "is_primary",
@@ -35,9 +42,17 @@ def test_public_names() -> None:
 
 @pytest.mark.parametrize("name", litefs_django.__all__)
 def test_import(name: str) -> None:
-    module = exceptions if name[0].isupper() else node
-    assert getattr(litefs_django, name) is getattr(module, name)
+    assert getattr(litefs_django, name).__name__ == name
     assert name in dir(litefs_django)
+
+
+@pytest.mark.parametrize("name", ["CommitOutcomeUnknown", "NotPrimaryError", "ReadCanceled"])
+def test_exceptions_as_side_effects(name: str) -> None:
+    kind = getattr(litefs_django, name)
+    with pytest.raises(kind) as caught:
+        Mock(side_effect=kind)()
+    assert (str(caught.value), caught.value.alias) == ("", "default")
+    assert str(pickle.loads(pickle.dumps(kind("message")))) == "message"
 
 
 def test_unknown_name() -> None:

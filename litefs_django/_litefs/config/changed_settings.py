@@ -28,6 +28,7 @@ def as_text(settings: LiteFSSettings) -> dict[str, str]:
     del found[_SHARED]
     if settings.shared_directories:
         found[_SHARED] = ", ".join(name for name, _ in settings.shared_directories)
+    del found['LITEFS["PRIMARY_URL"]']  # litefs_run refuses it, and format 6 lacks the key
     for node in settings.cluster.nodes:
         if node.priority != DEFAULT_PRIORITY:
             found[f'LITEFS["NODES"]["{node.name}"]["PRIORITY"]'] = str(node.priority)

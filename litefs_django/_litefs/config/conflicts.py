@@ -21,7 +21,7 @@ def find_conflicts(settings: LiteFSSettings, problems: list[SettingProblem]) -> 
 def forwarding_problems(settings: LiteFSSettings) -> list[SettingProblem]:
     """Return the settings that LiteFSMiddleware needs and that are missing. A single node needs none."""
     problems: list[SettingProblem] = []
-    if len(settings.cluster.data_nodes) < 2:
+    if not settings.has_other_nodes:
         return problems
     if settings.forwarding == "forward" and not settings.secrets:
         problems.append(
@@ -32,7 +32,7 @@ def forwarding_problems(settings: LiteFSSettings) -> list[SettingProblem]:
                 f"Write {SECRET_EXAMPLE}.",
             )
         )
-    for node in settings.cluster.data_nodes:
+    for node in settings.cluster.data_nodes if settings.cluster.is_listed else ():
         for mode, key, url in (("forward", "URL", node.url), ("redirect", "PUBLIC_URL", node.public_url)):
             if settings.forwarding == mode and url is None:
                 problems.append(
@@ -82,6 +82,17 @@ def _check_primary(settings: LiteFSSettings) -> Iterator[SettingProblem]:
             f'is {primary!r}, but with LITEFS["LEADER_ELECTION"] {mode!r} the nodes elect their primary.',
             "Remove it, or set LITEFS[\"LEADER_ELECTION\"] to 'static'.",
         )
+
+
+def _check_primary_url(settings: LiteFSSettings) -> Iterator[SettingProblem]:
+    if settings.cluster.primary_url is None:
+        return
+    if settings.cluster.is_listed:
+        message = 'is set together with LITEFS["NODES"].'
+        yield SettingProblem("E006", 'LITEFS["PRIMARY_URL"]', message, 'Remove it, and give each node a "URL".')
+    elif settings.has_lease_process:
+        message = "is set, but LITEFS[\"LEADER_ELECTION\"] is 'raft'."
+        yield SettingProblem("E006", 'LITEFS["PRIMARY_URL"]', message, 'Remove it, and list LITEFS["NODES"].')
 
 
 def _check_consul(settings: LiteFSSettings) -> Iterator[SettingProblem]:
@@ -310,6 +321,7 @@ _CHECKS: tuple[tuple[Check, set[str]], ...] = (
     (_check_names, {"NODES", "NODE", "PRIMARY"}),
     (_check_ports, {"NODES", "HTTP_PORT", "RELAY_PORT", "LEADER_ELECTION"}),
     (_check_primary, {"NODES", "PRIMARY", "LEADER_ELECTION"}),
+    (_check_primary_url, {"PRIMARY_URL", "NODES", "LEADER_ELECTION"}),
     (_check_consul, {"CONSUL", "LEADER_ELECTION"}),
     (_check_raft, {"SECRET", "LEADER_ELECTION"}),
     (_check_bind_address, {"BIND_ADDRESS", "LEADER_ELECTION"}),

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from litefs_django._litefs.system.mount_table import top_mount
 from litefs_django._litefs.system.paths import exists
 
 # Linux's limit on symbolic links in one path (path_resolution(7)).
@@ -33,7 +34,21 @@ def directory_problem(path: Path, *, may_be_link: bool = True) -> str:
         return "is not a directory"
     if reason := _write_problem(path):
         return f"is not writable for {_user()} ({reason})"
-    return owner_problem(path)
+    return "" if is_open_volume(path) else owner_problem(path)
+
+
+def is_open_volume(path: Path) -> bool:
+    """Return True for this user's empty volume that others can write to, as k3s and kind provide it."""
+    status = os.stat(path)
+    if status.st_uid != os.geteuid() or not _is_writable_for_others(status) or owner_problem(path.parent):
+        return False
+    if status.st_mode & stat.S_ISVTX:  # meant for all users, like /tmp and /dev/shm
+        return False
+    return top_mount(real_mount_path(path)) is not None and is_empty_volume(path)
+
+
+def is_empty_volume(path: Path) -> bool:
+    return set(os.listdir(path)) <= {"lost+found"}
 
 
 def owner_problem(path: Path) -> str:

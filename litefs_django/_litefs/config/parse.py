@@ -23,7 +23,7 @@ from litefs_django._litefs.config.settings import (
     MetricsConfig,
     Node,
 )
-from litefs_django._litefs.errors import SettingProblem, SettingsError
+from litefs_django._litefs.errors import DEVELOPMENT_HINT, SettingProblem, SettingsError
 
 T = TypeVar("T")
 
@@ -49,7 +49,7 @@ def parse_settings(raw: object, databases: Mapping[str, object]) -> LiteFSSettin
         digest = hashlib.sha256(str(found["mount_path"]).encode()).hexdigest()[:12]
         found["run_path"] = Path("/run/litefs_django") / digest
     settings = LiteFSSettings(
-        cluster=ClusterConfig(nodes=nodes, **cluster),
+        cluster=ClusterConfig(nodes=nodes, is_listed=isinstance(raw, Mapping) and "NODES" in raw, **cluster),
         databases=_read_databases(databases, found["mount_path"], problems),
         consul=consul,
         metrics=metrics,
@@ -107,6 +107,10 @@ def _read_databases(
         else:
             if Path(name).parent == mount_path:
                 name = Path(name).name
+            elif Path(name).is_absolute():
+                hint += (
+                    f" If LiteFS is mounted on {str(Path(name).parent)!r}, set that as MOUNT_PATH. {DEVELOPMENT_HINT}"
+                )
             reason = validators.database_name_problem(name)
             if name == DIRECTORIES_DATABASE.name:
                 reason = 'is the database of LITEFS["SHARED_DIRECTORIES"]'
@@ -171,7 +175,7 @@ class _Section:
                 shown = repr(value)
             hint = f"Write {example}."
             if value is None:
-                hint += " os.environ.get() returns None for a variable that is not set."
+                hint += f" os.environ.get() returns None for a variable that is not set. {DEVELOPMENT_HINT}"
             self.problems.append(SettingProblem(code, path, f"{shown} {error}.", hint))
             return default
 

@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 
 from litefs_django._litefs.config import validators
 from litefs_django._litefs.config.validators import Network, seconds
+from litefs_django._litefs.databases.mount import UNNAMED
 
 T = TypeVar("T")
 
@@ -89,11 +90,18 @@ class Node:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterConfig:
-    """All nodes, the name of this one and, with static leader election, of the primary."""
+    """All nodes, the name of this one and, with static leader election, of the primary.
+
+    Without NODES, `is_listed` is False, and `nodes` has only this one. A site's own LiteFS may still have others.
+    """
 
     nodes: tuple[Node, ...]
+    is_listed: bool = True
     this_name: str = setting(validators.text, REQUIRED, "this machine's name in NODES, like 'web1'", key="NODE")
     primary: str | None = setting(validators.text, None, "the name of the node that writes, like 'web1'")
+    primary_url: str | None = setting(
+        validators.url_pattern, None, "the base URL of the primary's server, like 'http://{name}.internal:8000'"
+    )
 
     @property
     def this_node(self) -> Node:
@@ -112,6 +120,25 @@ class ClusterConfig:
     def get(self, name: str | None) -> Node | None:
         return next((node for node in self.nodes if node.name == name), None)
 
+    def find_primary(self, name: str | None) -> Node | None:
+        """Return the node that LiteFS names as its primary, listed or not. Without a known URL, its `url` is None."""
+        if name is None:
+            return None
+        pattern = self.primary_url
+        if pattern is not None and "{name}" not in pattern:
+            host = urlsplit(pattern).hostname or ""
+            # A static lease may report no host name, or the replica's own.
+            name = host if name in (UNNAMED, self.this_name) else name
+            return Node(name=name, address=host, url=pattern, public_url=pattern)
+        if name == UNNAMED and self.primary not in (None, self.this_name):
+            return self.get(self.primary)
+        if listed := self.get(name):
+            return listed
+        if pattern is None or not validators.is_node_name(name):
+            return Node(name=name, address=name)
+        url = pattern.replace("{name}", name)
+        return Node(name=name, address=urlsplit(url).hostname or "", url=url, public_url=url)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DatabaseConfig:
@@ -129,8 +156,7 @@ DIRECTORIES_DATABASE = DatabaseConfig(alias="litefs_directories", name="litefs_d
 class ConsulConfig:
     """The lease in Consul."""
 
-    # With a path in its URL LiteFS registers itself in Consul's catalogue, and exits if that fails.
-    url: str = setting(validators.base_url, REQUIRED, "the URL of the Consul server, like 'http://10.0.0.9:8500'")
+    url: str = setting(validators.consul_url, REQUIRED, "the URL of the Consul server, like 'http://10.0.0.9:8500'")
     key: str = setting(validators.consul_key, REQUIRED, "a name for this cluster's lease, like 'litefs/mysite'")
     # The limits are Consul's.
     ttl: float = setting(seconds(least=10, most=86400), 10.0, "seconds, like 10, or timedelta(seconds=10)")
@@ -250,6 +276,17 @@ class LiteFSSettings:
     def all_databases(self) -> tuple[DatabaseConfig, ...]:
         """`databases`, and that of the shared directories if there are any."""
         return (*self.databases, DIRECTORIES_DATABASE) if self.shared_directories else self.databases
+
+    @property
+    def has_other_nodes(self) -> bool:
+        """True if NODES lists another node with data, or if requests may go to a primary that only LiteFS names."""
+        if self.cluster.is_listed:
+            return len(self.cluster.data_nodes) > 1
+        return self.cluster.primary_url is not None or self.forwarding != "forward"
+
+    def find_primary(self, name: str | None) -> Node | None:
+        """Return the node that LiteFS names as its primary. With Raft, only a node in NODES counts."""
+        return self.cluster.get(name) if self.has_lease_process else self.cluster.find_primary(name)
 
     @property
     def has_fixed_primary(self) -> bool:

@@ -137,8 +137,12 @@ def one_of(*allowed: T) -> Callable[[object], T]:
     return read
 
 
+def is_node_name(name: str) -> bool:
+    return _NODE_NAME.fullmatch(name) is not None
+
+
 def node_name(value: object) -> str:
-    if not _NODE_NAME.fullmatch(text(value)):
+    if not is_node_name(text(value)):
         raise ValueError("is not a valid node name")
     return text(value)
 
@@ -157,6 +161,21 @@ def base_url(value: object) -> str:
     url = _http_url(value)
     if urlsplit(url).path not in ("", "/") or "?" in url or "#" in url:
         raise ValueError("has a path, query or fragment")
+    return url
+
+
+def url_pattern(value: object) -> str:
+    url = text(value).replace("{name}", "name")
+    if "{" in url or "}" in url:
+        raise ValueError("has a placeholder other than {name}")
+    base_url(url)
+    return text(value)
+
+
+def consul_url(value: object) -> str:
+    url = _http_url(value)
+    if "?" in url or "#" in url:
+        raise ValueError("has a query or fragment")
     return url
 
 

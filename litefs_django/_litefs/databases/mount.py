@@ -11,12 +11,15 @@ import stat
 from pathlib import Path
 
 from litefs_django._litefs.databases.positions import Position
-from litefs_django._litefs.errors import MountError
+from litefs_django._litefs.errors import DEVELOPMENT_HINT, MountError
 from litefs_django._litefs.system.mount_table import litefs_devices
 from litefs_django._litefs.system.node_file import ACCESS_HINT, NodeFile, is_litefs_up
 
 _MAX_SIZE = 4096  # bytes; each special file is smaller
 _UNKNOWN_LAG = 2**31 - 1  # the content of .lag before the primary's first message
+
+# The primary's name if a static lease has no `hostname`. It is not a valid node name.
+UNNAMED = "(unnamed)"
 
 # With such an option, a systemd unit has mounts that other processes do not see (systemd.exec(5)).
 NAMESPACE_HINT = (
@@ -32,6 +35,8 @@ WRITABLE = stat.S_IWUSR | stat.S_IWGRP | stat.S_IWOTH
 class LiteFSMount:
     """A directory on which LiteFS may be mounted. Only `missing_hint` uses `run_path`."""
 
+    access_hint = ACCESS_HINT
+
     def __init__(self, mount_path: Path, run_path: Path | None = None) -> None:
         self.mount_path = mount_path
         self._run_path = run_path
@@ -39,7 +44,10 @@ class LiteFSMount:
     def missing_hint(self) -> str:
         """Return the fix if LiteFS is not mounted for this process."""
         generation = NodeFile(self._run_path).generation() if self._run_path else None
-        return NAMESPACE_HINT if is_litefs_up(generation) else "start it with 'manage.py litefs_run'."
+        if is_litefs_up(generation):
+            return NAMESPACE_HINT
+        hint = "start it with 'manage.py litefs_run'."
+        return f"{hint} {DEVELOPMENT_HINT}" if generation is None else hint
 
     def device(self) -> int | None:
         """Return the st_dev of the LiteFS mount, or None if LiteFS is not mounted there (by the kernel's list)."""
@@ -98,7 +106,7 @@ class LiteFSMount:
         LiteFS writes the name before it connects, so that node may be down.
         """
         try:
-            return self._read(".primary").strip() or None
+            return self._read(".primary").strip() or UNNAMED
         except FileNotFoundError:
             return None
 
@@ -138,5 +146,5 @@ class LiteFSMount:
 
     def _unreadable(self, error: OSError) -> MountError:
         if isinstance(error, PermissionError):
-            return MountError(f"User {os.geteuid()} has no access to {self.mount_path}. {ACCESS_HINT}")
+            return MountError(f"User {os.geteuid()} has no access to {self.mount_path}. {self.access_hint}")
         return MountError(f"LiteFS does not respond on {self.mount_path}: {error.strerror}.")

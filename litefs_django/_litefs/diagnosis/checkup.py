@@ -15,6 +15,7 @@ from http.client import HTTPException
 from pathlib import Path
 
 from litefs_django._litefs.config.directories import read_cluster_id
+from litefs_django._litefs.config.own_litefs import ONLY_THIS_NODE, is_own_litefs
 from litefs_django._litefs.config.settings import LiteFSSettings, endpoint
 from litefs_django._litefs.config.validators import redacted
 from litefs_django._litefs.diagnosis.local_checkup import (
@@ -49,6 +50,9 @@ _STOPPED = (Rule.NODE_DOWN, Rule.NO_PRIMARY, Rule.LEASE_UNKNOWN)
 
 def check_up(settings: LiteFSSettings) -> Iterator[Finding]:
     """Yield the state of each part of this node and of the cluster."""
+    if is_own_litefs(settings):
+        yield from _check_own_litefs(settings)
+        return
     cluster = settings.cluster
     generation = NodeFile(settings.run_path).generation()
     mount = mount_state(settings.mount_path)
@@ -79,6 +83,40 @@ def check_up(settings: LiteFSSettings) -> Iterator[Finding]:
         from litefs_django._litefs.diagnosis.backup_checkup import check_backup
 
         yield from check_backup(settings, _cluster_id(settings.data_path, facts.reports))
+
+
+def _check_own_litefs(settings: LiteFSSettings) -> Iterator[Finding]:
+    facts = gather_facts(settings)
+    problems = find_problems(facts)
+    for problem in problems:
+        rule = problem.rule
+        level = "error" if rule.affects_visitors else rule.level
+        yield Finding(level, rule.subject or "mount", problem.message, problem.hint, rule=problem.id)
+    (report,) = facts.reports
+    if report.info is None:
+        return
+    yield Finding("ok", "mount", f"LiteFS responds on {settings.mount_path}")
+    if Path(report.info.path).resolve() != settings.data_path.resolve():
+        message = f'LITEFS["DATA_PATH"] is {str(settings.data_path)!r}, but LiteFS uses {report.info.path!r}.'
+        yield Finding("warning", "settings", message, "Set it to data.dir in litefs.yml.")
+    primary = None if report.is_primary else settings.find_primary(report.info.primary)
+    if primary is not None and primary.url and settings.forwarding == "forward":
+        yield _check_primary_url(primary.url)
+    if not problems:
+        role = f"a replica of {primary.name}" if primary else "the primary"
+        yield Finding("ok", "cluster", f"this node is {role}. {ONLY_THIS_NODE}")
+
+
+def _check_primary_url(url: str) -> Finding:
+    try:
+        with health_check(url, "primary", _CONNECT_TIMEOUT, None) as response:
+            problem = "" if response.status == 200 else f"/litefs/primary returned status {response.status}"
+    except (OSError, HTTPException) as error:
+        problem = str(error)
+    if not problem:
+        return Finding("ok", "forwarding", f"the primary answers at {redacted(url)}")
+    message = f'LITEFS["PRIMARY_URL"]: the primary does not answer at {redacted(url)} ({problem}).'
+    return Finding("error", "forwarding", message, "Check the URL, and that its server uses LiteFSMiddleware.")
 
 
 def _cluster_id(data_path: Path, reports: Sequence[NodeReport]) -> str | None:

@@ -4,72 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Literal
 
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.databases.free_pages import Space, read_space
+from litefs_django._litefs.diagnosis.cluster_results import ClusterStatus, Event
 from litefs_django._litefs.diagnosis.results import Lease, NodeStatus
 from litefs_django._litefs.diagnosis.roles import distances, role_reasons
-from litefs_django._litefs.health.backup import BackupReport, backup_reports
+from litefs_django._litefs.health.backup import backup_reports
 from litefs_django._litefs.health.facts import gather_facts
 from litefs_django._litefs.health.in_sync import alone_since, find_standbys, out_of_sync_times
 from litefs_django._litefs.health.judge import find_problems
-from litefs_django._litefs.health.rules import Problem
 from litefs_django._litefs.health.supervisor_status import SupervisorStatus
 from litefs_django._litefs.peers.peers import NodeReport, Peers
 from litefs_django._litefs.raft.lease_status import LeaseStatus
-from litefs_django._litefs.replication.unreplicated import UnreplicatedTransactions
 from litefs_django._litefs.system.threads import run_in_thread
-
-
-@dataclass(frozen=True, slots=True, order=True)
-class Event:
-    """A log line of a node's litefs_run, for example about a restart or a new primary."""
-
-    time: datetime
-    node: str
-    message: str
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ClusterStatus:
-    """State of all nodes. `this` is the name of the node that has asked them.
-
-    `events` are the latest log lines, oldest first: of all nodes with Raft, otherwise only of `this`. `lease` is None
-    without Raft, or if it is unknown. `unreplicated` are transactions that only `this` has, saved when it lost the
-    primary role. `backups` has the state of each database's backup, without Raft only if `this` is the primary.
-    `spaces` has the size of each database on `this`, and how much of it is free, by file name.
-
-    With SYNCHRONOUS_MODE, `standbys` are the nodes that receive each write before it is acknowledged, and `standby`
-    is the first one. `alone_since` is the time since which the primary has been writing without one. `hands_over_in`
-    has the seconds until the primary hands its role to each node that is preferred and ready.
-    """
-
-    this: str
-    nodes: tuple[NodeStatus, ...]
-    problems: tuple[Problem, ...]
-    lease: Lease | None = None
-    standby: str | None = None
-    standbys: tuple[str, ...] = ()
-    hands_over_in: Mapping[str, float] = field(default_factory=dict)
-    alone_since: datetime | None = None
-    unreplicated: tuple[UnreplicatedTransactions, ...] = ()
-    backups: tuple[BackupReport, ...] = ()
-    events: tuple[Event, ...] = ()
-    spaces: Mapping[str, Space] = field(default_factory=dict)
-
-    @property
-    def is_healthy(self) -> bool:
-        return not self.problems
-
-    @property
-    def primary(self) -> NodeStatus | None:
-        """The primary, or None if there is none or more than one."""
-        primaries = [node for node in self.nodes if node.is_primary]
-        return primaries[0] if len(primaries) == 1 else None
 
 
 def cluster_status(settings: LiteFSSettings, peers: Peers | None = None) -> ClusterStatus:
@@ -85,12 +37,15 @@ def cluster_status(settings: LiteFSSettings, peers: Peers | None = None) -> Clus
         report.name: replace(_node(report, facts.supervisor(report.name), times), reason=reasons.get(report.name))
         for report in facts.reports
     }
+    listed = [
+        replace(nodes.get(node.name) or _witness(node.name, lease), distance=far.get(node.name))
+        for node in settings.cluster.nodes
+    ]
+    if facts.is_own_litefs:
+        listed += _heard_primary(listed[0], settings.max_lag)
     return ClusterStatus(
         this=settings.cluster.this_name,
-        nodes=tuple(
-            replace(nodes.get(node.name) or _witness(node.name, lease), distance=far.get(node.name))
-            for node in settings.cluster.nodes
-        ),
+        nodes=tuple(listed),
         problems=tuple(find_problems(facts)),
         lease=lease,
         standby=next(iter(standbys), None),
@@ -102,6 +57,13 @@ def cluster_status(settings: LiteFSSettings, peers: Peers | None = None) -> Clus
         events=tuple(sorted(_events(facts.supervisors))),
         spaces=_spaces(settings.data_path),
     )
+
+
+def _heard_primary(this: NodeStatus, max_lag: float) -> list[NodeStatus]:
+    """Return the primary if this replica has recently heard from it."""
+    if this.is_primary or this.primary in (None, this.name) or this.lag is None or this.lag > max_lag:
+        return []
+    return [NodeStatus(name=str(this.primary), role="primary")]
 
 
 def _spaces(data_path: Path) -> dict[str, Space]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import Any
 
-from litefs_django._litefs.diagnosis.status import ClusterStatus
+from litefs_django._litefs.diagnosis.cluster_results import ClusterStatus
 
 
 def as_dict(status: ClusterStatus) -> dict[str, Any]:

@@ -6,10 +6,13 @@ import os
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 
 from litefs_django._litefs.backup.status_file import read_json
 from litefs_django._litefs.config.directories import free_space
+from litefs_django._litefs.config.own_litefs import followed_name, is_own_litefs, mount_of
 from litefs_django._litefs.config.settings import LiteFSSettings
+from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.health.disk import wanted_space
 from litefs_django._litefs.health.supervisor_status import SupervisorStatus, ask_own_status, ask_status
 from litefs_django._litefs.peers.clocks import clock_offsets
@@ -26,12 +29,14 @@ class Facts:
     - `reports`: the answer of each data node's LiteFS
     - `supervisors`: by name, of all nodes with Raft, otherwise only of this one
     - `clocks`: the lower and upper bound of each other node's clock offset, in seconds; positive if it is ahead
+    - `is_own_litefs`: True if the site runs LiteFS itself; then only this node is known
     """
 
     settings: LiteFSSettings
     reports: Sequence[NodeReport] = ()
     supervisors: Mapping[str, SupervisorStatus] = field(default_factory=dict)
     clocks: Mapping[str, tuple[float, float]] = field(default_factory=dict)
+    is_own_litefs: bool = False
 
     def supervisor(self, name: str | None) -> SupervisorStatus:
         return self.supervisors.get(name or "", SupervisorStatus())
@@ -54,6 +59,8 @@ class Facts:
 def gather_facts(settings: LiteFSSettings, timeout: float = 2.0, peers: Peers | None = None) -> Facts:
     """Ask all nodes at once, for at most twice `timeout` seconds. With `peers`, SECRET is not needed."""
     peers = peers or peers_from_settings(settings)
+    if is_own_litefs(settings):
+        return _gather_own_facts(settings, peers, timeout)
     cluster = settings.cluster
     relays = replace(peers, urls={node.name: node.relay_url for node in cluster.nodes})
     # A supervisor itself waits 1 s each for LiteFS and the lease process.
@@ -78,6 +85,29 @@ def gather_facts(settings: LiteFSSettings, timeout: float = 2.0, peers: Peers | 
     silent = {name: SupervisorStatus(node=name, error="litefs_run did not answer.", hangs=True) for name in names}
     supervisors = silent | call_for_each(names, ask_supervisor, patience)
     return Facts(settings, reports.result(), supervisors, clocks.result() | witness_clocks)
+
+
+def _gather_own_facts(settings: LiteFSSettings, peers: Peers, timeout: float) -> Facts:
+    """Ask a site's own LiteFS. Its mount shows the primary even if a static lease has no host name."""
+    name = settings.cluster.this_name
+    mount = mount_of(settings)
+
+    def read_mount() -> str | None:
+        mount.lag()  # raises MountError if nothing is mounted
+        return followed_name(settings, mount)
+
+    following = run_in_thread(read_mount)
+    (report,) = ask_all_nodes(peers, [name], timeout)
+    try:
+        followed = following.result(timeout)
+    except (MountError, TimeoutError) as error:
+        report = NodeReport(name=name, error=str(error) or f"LiteFS does not respond on {settings.mount_path}.")
+    if report.info is None:
+        return Facts(settings, [report], is_own_litefs=True)
+    data_path = Path(report.info.path)
+    status = SupervisorStatus(node=name, free_space=free_space(data_path), wanted_space=wanted_space(data_path))
+    report = replace(report, info=replace(report.info, primary=followed))
+    return Facts(settings, [report], {name: status}, is_own_litefs=True)
 
 
 def _read_own_status(settings: LiteFSSettings, timeout: float) -> SupervisorStatus:

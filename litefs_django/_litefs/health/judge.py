@@ -10,6 +10,7 @@ from litefs_django._litefs.health.disk import disk_problems
 from litefs_django._litefs.health.facts import Facts
 from litefs_django._litefs.health.in_sync import in_sync_problems
 from litefs_django._litefs.health.load import load_problems, overloaded_nodes
+from litefs_django._litefs.health.own_node import own_litefs_problems
 from litefs_django._litefs.health.replication import replication_problems
 from litefs_django._litefs.health.rules import Problem, Rule
 from litefs_django._litefs.health.supervisor_status import HEARTBEAT_CHANNEL
@@ -21,6 +22,8 @@ _WITHOUT_SERVER = (Rule.CADDY_DOWN, Rule.RELEASE_OUTDATED)  # these explain why 
 
 def find_problems(facts: Facts) -> list[Problem]:
     """Return what is wrong. Commands, the admin page, the metrics and the alerts all show this list."""
+    if facts.is_own_litefs:
+        return [*own_litefs_problems(facts), *_node_problems(facts)]
     problems = list(replication_problems(facts))
     if facts.settings.has_lease_process:
         problems += _lease_problems(facts)

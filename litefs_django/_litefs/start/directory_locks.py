@@ -10,7 +10,7 @@ import subprocess
 import time
 from pathlib import Path
 
-from litefs_django._litefs.config.directories import owner_problem
+from litefs_django._litefs.config.directories import is_empty_volume, is_open_volume, owner_problem
 from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.system.mount_table import is_mounted, unmount_command
 from litefs_django._litefs.system.threads import run_in_thread
@@ -50,6 +50,8 @@ def lock_directory(setting: str, path: Path, *, is_open_to_group: bool = False) 
         try:
             if not os.access(path, os.W_OK | os.X_OK):
                 raise SupervisorError(f"{where} is not writable. Set a directory that this user can write to.")
+            if is_open_volume(path):
+                _close_volume(path, descriptor)
             if problem := owner_problem(path):
                 raise SupervisorError(f"{where} {problem}.")
             _check_content(setting, where, os.listdir(descriptor))
@@ -71,6 +73,13 @@ def lock_directory(setting: str, path: Path, *, is_open_to_group: bool = False) 
             f"{where} cannot be used ({error}). Set a directory that this user can write to."
         ) from error
     return descriptor
+
+
+def _close_volume(path: Path, descriptor: int) -> None:
+    mode = os.fstat(descriptor).st_mode
+    os.fchmod(descriptor, 0o700)
+    if not is_empty_volume(path):  # another user created a file before the chmod
+        os.fchmod(descriptor, mode)
 
 
 def _check_content(setting: str, where: str, found: list[str]) -> None:

@@ -11,6 +11,7 @@ from django.core.checks import ERROR, WARNING, CheckMessage, run_checks
 from django.core.management.base import CommandParser
 
 from litefs_django import conf
+from litefs_django._litefs.config.own_litefs import is_own_litefs
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.diagnosis.results import Finding, Level
 from litefs_django._litefs.health.deploy_commands import (
@@ -18,7 +19,7 @@ from litefs_django._litefs.health.deploy_commands import (
     with_command,
 )
 from litefs_django._litefs.install import binary
-from litefs_django.checks.configuration import check_settings
+from litefs_django.checks.configuration import check_settings, check_unknown_keys
 from litefs_django.checks.local_data_scan import local_data_warnings
 from litefs_django.management.base import LiteFSCommand, disabled_hint, disabled_message
 from litefs_django.management.windows import refuse_litefs_on_windows
@@ -68,6 +69,7 @@ class Command(LiteFSCommand):
 def _findings() -> Iterator[Finding]:
     if not conf.is_enabled():
         yield Finding("warning", "settings", disabled_message(), disabled_hint())
+        yield from (_as_finding("settings", each) for each in check_unknown_keys(None) if not each.is_silenced())
         return
     refuse_litefs_on_windows()
     for subject in SUBJECTS:
@@ -87,6 +89,11 @@ def _findings() -> Iterator[Finding]:
         findings = list(check_up(conf.read()))
         if any((found.subject, found.level) == ("mount", "ok") for found in findings):
             findings += check_migrations()
+        # Only a replica on a site's own LiteFS has this finding.
+        if any((found.subject, found.level) == ("forwarding", "ok") for found in findings):
+            from litefs_django.management.signed_call import check_signed_call
+
+            findings.append(check_signed_call())
         yield from findings
 
 
@@ -110,12 +117,18 @@ def _as_finding(subject: str, message: CheckMessage) -> Finding:
 def _summary_if_ok(subject: str, settings: LiteFSSettings) -> str:
     """Return the message for a family of checks that found no problem, "" for none."""
     cluster = settings.cluster
+    if subject != "project" and is_own_litefs(settings):
+        return f"this node is {cluster.this_name!r}, on your own LiteFS" if subject == "settings" else ""
     if subject == "settings":
         elected = {"consul": "elected through Consul", "raft": "elected by the nodes"}
         lease = elected.get(settings.leader_election, repr(cluster.primary))
         return f"{_pluralize(len(cluster.nodes), 'node')}, this one is {cluster.this_name!r}; the primary is {lease}"
     if subject == "project":
-        return "no problem found with caches, sessions and uploads" if len(cluster.nodes) > 1 else ""
+        return (
+            "no problem found with caches, sessions and uploads"
+            if len(cluster.nodes) > 1 or settings.has_other_nodes
+            else ""
+        )
     if cluster.this_node.is_witness and subject in ("machine", "binary"):
         return ""
     if subject == "machine":

@@ -16,8 +16,8 @@ from django.db import DatabaseError, OperationalError, connections
 
 from litefs_django import conf
 from litefs_django import node as nodes
+from litefs_django._litefs.config.own_litefs import ONLY_THIS_NODE, is_own_litefs, mount_of
 from litefs_django._litefs.config.settings import ClusterConfig
-from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.errors import LiteFSApiError, MountError, SupervisorError
 from litefs_django._litefs.peers.control import PROMOTE_TIMEOUT, ask
 from litefs_django._litefs.peers.peers import Peers, peers_from_settings
@@ -101,7 +101,7 @@ class Command(LiteFSCommand):
                     delete_failures(connections[alias])
             return
         settings = conf.read()
-        LiteFSMount(settings.mount_path).check_access()
+        mount_of(settings).check_access()
         if check:
             self._check([cast(DatabaseWrapper, connections[alias]) for alias in aliases], settings.cluster)
             return
@@ -148,7 +148,7 @@ class Command(LiteFSCommand):
             # Just before the next attempt: it must not repeat an operation that has failed in another process.
             if failures := _failures(alias) - earlier_failures:
                 raise CommandError(f"The primary could not migrate. {max(failures)[1]}")
-        where = "" if self._needs_evidence() else " on this node"
+        where = "" if self._needs_evidence() and not is_own_litefs(conf.get_settings()) else " on this node"
         self.log(f"Database {alias!r} has all migrations{where}.")
 
     def _needs_evidence(self) -> bool:
@@ -267,6 +267,9 @@ class Command(LiteFSCommand):
             self.stdout.write(line)
         if problems:
             sys.exit(1)
+        if is_own_litefs(conf.get_settings()):
+            self.log(f"This node has all migrations. {ONLY_THIS_NODE}")
+            return
         exceptions = f" ({', '.join(unreachable)} not checked)" if unreachable else ""
         self.log(f"All nodes have all migrations{exceptions}.")
 

@@ -11,6 +11,7 @@ from django.core.management import execute_from_command_line
 from django.core.management.base import CommandError, CommandParser
 
 from litefs_django import conf, node
+from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django.db.evidence import confirmed_reads
 from litefs_django.management.base import LiteFSCommand
 from litefs_django.management.windows import refuse_litefs_on_windows
@@ -51,9 +52,18 @@ def _is_primary(command: str) -> bool:
     """Return True if this node is the primary or LiteFS is disabled. Raise CommandError if no primary is known."""
     status = node.status()
     if status is None:
-        return True
+        return all(_is_mount_primary(command, path) for path in conf.unguarded_files().values())
     if status.error:
         raise CommandError(f"{command} did not run on node {status.name!r}: {status.error}")
     if status.role == "replica" and node.primary() is None:
         raise CommandError(f"{command} did not run on node {status.name!r}: no primary is known.")
     return status.role == "primary"
+
+
+def _is_mount_primary(command: str, database: Path) -> bool:
+    """Ask the LiteFS of a site that has only added the app. Raise MountError if it does not respond."""
+    mount = LiteFSMount(database.parent)
+    is_primary = mount.is_primary(database.name)
+    if not is_primary and mount.primary_name() is None:
+        raise CommandError(f"{command} did not run: no primary is known.")
+    return is_primary

@@ -11,7 +11,7 @@ import litefs_django.management.unix_only  # noqa: F401
 from litefs_django import node as nodes
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django.db.handed_out import MAY_BE_REUSED
-from litefs_django.management.base import LiteFSCommand, add_noinput_argument, confirm, require_settings
+from litefs_django.management.base import LiteFSCommand, add_noinput_argument, confirm, require_supervised_settings
 
 
 class Command(LiteFSCommand):
@@ -30,7 +30,7 @@ class Command(LiteFSCommand):
         add_noinput_argument(parser, "Accept the loss without asking.")
 
     def handle(self, *, node: str | None, accept_data_loss: bool, interactive: bool, **options: object) -> None:
-        settings = require_settings()
+        settings = require_supervised_settings()
         name = node or settings.cluster.this_name
         if accept_data_loss:
             _check_loss(settings, name, self.log, interactive=interactive)

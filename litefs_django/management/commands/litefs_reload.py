@@ -12,7 +12,7 @@ from django.utils.module_loading import import_string
 
 import litefs_django.management.unix_only  # noqa: F401
 from litefs_django._litefs.peers.control import ask
-from litefs_django.management.base import LiteFSCommand, require_settings
+from litefs_django.management.base import LiteFSCommand, require_supervised_settings
 
 _TIMEOUT = 10.0  # seconds
 
@@ -21,7 +21,7 @@ class Command(LiteFSCommand):
     help = "Loads the project for a trial. If that works, reloads this node's server and its --on-primary commands."
 
     def handle(self, **options: object) -> None:
-        run_path = require_settings().run_path
+        run_path = require_supervised_settings().run_path
         try:
             _load_project()
         except Exception as error:

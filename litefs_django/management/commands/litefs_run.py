@@ -15,9 +15,10 @@ from django.core.management.base import CommandError, CommandParser
 from litefs_django import conf
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import SettingsError
+from litefs_django._litefs.system import supervised
 from litefs_django.checks import TAG
 from litefs_django.checks.configuration import engine_warnings, other_sqlite_files
-from litefs_django.checks.machine import check_volume
+from litefs_django.checks.machine import check_apparmor, check_volume
 from litefs_django.management.base import LiteFSCommand, disabled_message
 from litefs_django.management.windows import refuse_litefs_on_windows
 from litefs_django.moments import parse_moment
@@ -136,8 +137,14 @@ class Command(LiteFSCommand):
 
     def _run_checks(self, settings: LiteFSSettings) -> None:
         """Run this app's system checks. Those of other apps may need a database."""
+        with supervised.pretending():  # so that no check takes this node for one on a site's own LiteFS
+            found = [*run_checks(tags=[TAG]), *check_volume(None), *check_apparmor(None)]
         # `prepare` reports E009, together with all else that this machine lacks.
-        found = [each for each in (*run_checks(tags=[TAG]), *check_volume(None)) if each.id != "litefs_django.E009"]
+        found = [each for each in found if each.id != "litefs_django.E009"]
+        if settings.has_other_nodes and not settings.cluster.is_listed:
+            self._report(
+                'WARNING: LITEFS["NODES"] is missing, so this machine is a cluster of its own, with separate data.'
+            )
         is_cluster = len(settings.cluster.data_nodes) > 1
         if not settings.databases or (is_cluster and "default" in other_sqlite_files()):
             # The node would look healthy, and not replicate the site's data.
@@ -154,6 +161,11 @@ class Command(LiteFSCommand):
     def _check_role(
         self, settings: LiteFSSettings, command: list[str], *, is_witness: bool, is_bootstrap: bool
     ) -> None:
+        if settings.cluster.primary_url is not None:
+            raise CommandError(
+                'LITEFS["PRIMARY_URL"] is only for a LiteFS that you start yourself. Replace it with LITEFS["NODES"]. '
+                "Otherwise, each machine would become a separate primary."
+            )
         this = settings.cluster.this_node
         where = f'LITEFS["NODES"]["{this.name}"]'
         if is_witness != this.is_witness:

@@ -9,8 +9,10 @@ from pathlib import Path
 from django.core.management.base import CommandError, CommandParser
 
 import litefs_django.management.unix_only  # noqa: F401
+from litefs_django._litefs.config.own_litefs import ONLY_THIS_NODE, is_own_litefs
+from litefs_django._litefs.diagnosis.cluster_results import ClusterStatus
 from litefs_django._litefs.diagnosis.results import Lease, NodeStatus
-from litefs_django._litefs.diagnosis.status import ClusterStatus, cluster_status
+from litefs_django._litefs.diagnosis.status import cluster_status
 from litefs_django._litefs.diagnosis.status_json import as_dict
 from litefs_django._litefs.health.backup import BackupReport, formatted_duration
 from litefs_django._litefs.health.causes import join_by_cause
@@ -38,6 +40,7 @@ class Command(LiteFSCommand):
 
     def handle(self, *, format: str, watch: bool, dismiss: bool, **options: object) -> None:
         settings = require_settings()
+        self._is_own_litefs = is_own_litefs(settings)
         if dismiss:
             self._dismiss(settings.data_path)
             return
@@ -87,6 +90,8 @@ class Command(LiteFSCommand):
             lines += [*_table(rows), ""]
         if any(node.role == "replica" and node.lag is not None for node in nodes):
             lines.append("LAG is the time since a replica last heard from its primary. Up to 1 s is normal.\n")
+        if self._is_own_litefs:
+            lines.append(f"{ONLY_THIS_NODE}\n")
         if status.is_healthy:
             lines.append(self.style.SUCCESS("Healthy."))
         else:
@@ -173,7 +178,8 @@ def _rows(node: NodeStatus, this: str) -> Iterator[tuple[str, ...]]:
         yield name, "no answer", "", "", "", ""
         return
     lag = "not connected" if node.lag is None else f"{node.lag:.3f} s"
-    first = (name, node.role, "yes" if node.is_candidate else "no", "" if node.is_primary else lag)
+    candidate = {True: "yes", False: "no", None: ""}[node.is_candidate]
+    first = (name, node.role, candidate, "" if node.is_primary else lag)
     databases = [(database, str(position)) for database, position in sorted(node.positions.items())]
     for index, database in enumerate(databases or [("", "")]):
         yield *(first if index == 0 else ("",) * len(first)), *database

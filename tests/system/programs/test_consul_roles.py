@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import shlex
 
+from litefs_django._litefs.config.settings import ConsulConfig
+from litefs_django._litefs.supervisor.watches.fence import read_holder
 from tests.support.applications import IDLE, python
 from tests.support.endpoint import Endpoint
 from tests.support.fixtures import MakeCluster
@@ -13,6 +15,8 @@ def test_migrations_and_commands_follow_the_role(make_cluster: MakeCluster) -> N
     """A replica becomes the primary while it waits for migrations."""
     cluster = make_cluster(2, election="consul", STOP_TIMEOUT=10)
     first, second = cluster.nodes
+    for node in cluster.nodes:  # as in Fly.io's FLY_CONSUL_URL
+        node.litefs["CONSUL"] = {"URL": f"{cluster.consul.url}/mysite-abc/", "KEY": "litefs/mysite"}
     options = "--on-primary", shlex.join(python(IDLE))
     first.start(*options)
     first.wait_for_line("primary-1 | application runs")
@@ -25,4 +29,5 @@ def test_migrations_and_commands_follow_the_role(make_cluster: MakeCluster) -> N
     second.wait_ready()
     assert second.found("migrate |   Applying auth.0001_initial... OK")
     second.wait_for_line("primary-1 | application runs")
+    assert read_holder(ConsulConfig(url=f"{cluster.consul.url}/mysite-abc/", key="litefs/mysite")) == second.name
     assert first.stop() == second.stop() == 0

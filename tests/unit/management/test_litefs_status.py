@@ -14,8 +14,8 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.test import override_settings
 
+from litefs_django._litefs.diagnosis.cluster_results import ClusterStatus
 from litefs_django._litefs.diagnosis.results import Lease, NodeStatus
-from litefs_django._litefs.diagnosis.status import ClusterStatus
 from litefs_django._litefs.diagnosis.status_json import as_dict
 from litefs_django._litefs.health.backup import BackupReport
 from litefs_django.management.commands.litefs_status import _backup_row, _lease_rows, _standby_row

@@ -143,8 +143,10 @@ def read_holder(config: ConsulConfig) -> str | None:
     address = url.netloc.rpartition("@")[2]
     # LiteFS looks for the token in the same places.
     token = unquote(url.password or "") or os.environ.get("CONSUL_HTTP_TOKEN", "")
+    # LiteFS puts the URL's path before the key (consul.go, kvKey).
+    key = os.path.normpath(f"{unquote(url.path)}/{config.key}").lstrip("/")
     request = Request(
-        f"{url.scheme}://{address}/v1/kv/{quote(config.key)}", headers={"X-Consul-Token": token} if token else {}
+        f"{url.scheme}://{address}/v1/kv/{quote(key)}", headers={"X-Consul-Token": token} if token else {}
     )
     # As in LiteFS, http_proxy does not apply to this machine.
     opener = build_opener(ProxyHandler({} if _is_loopback(url.hostname or "") else None))

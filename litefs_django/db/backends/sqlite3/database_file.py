@@ -15,6 +15,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from litefs_django import metrics
 from litefs_django._litefs.config.directories import is_disk_full
+from litefs_django._litefs.config.own_litefs import mount_of
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.config.validators import database_name_problem
 from litefs_django._litefs.databases.mount import WRITABLE, LiteFSMount
@@ -174,7 +175,7 @@ class DatabaseFile:
             name = None
         # LiteFS names no primary while it is not connected. With a static lease there is only one candidate.
         is_away = name is None and cluster.primary not in (None, cluster.this_name)
-        primary = cluster.get(cluster.primary if is_away else name)
+        primary = self.settings.find_primary(cluster.primary if is_away else name)
         if primary is None:
             where = f"The primary is {name!r}." if name else "No primary is known."
         else:
@@ -212,7 +213,7 @@ def locate_database(alias: str, name: str | Path, settings: LiteFSSettings) -> D
         alias=alias,
         path=path,
         settings=settings,
-        mount=LiteFSMount(settings.mount_path, settings.run_path),
+        mount=mount_of(settings),
         node_file=_node_file(settings.run_path),
     )
     _located[alias, name] = file

@@ -47,7 +47,7 @@ def opening_parameters(database_file: DatabaseFile) -> dict[str, Any]:
     """
     generation = database_file.node_file.generation()
     if generation is None and database_file.node_file.is_forbidden:
-        raise _as_forbidden_error(database_file.settings.run_path)
+        raise _as_forbidden_error(database_file.settings.run_path, ACCESS_HINT)
     if generation is not None and not is_litefs_up(generation):
         node = database_file.settings.cluster.this_name
         raise LiteFSUnavailable(f"LiteFS is down on node {node!r}; litefs_run is restarting it.")
@@ -237,7 +237,7 @@ def _mounted_device(database_file: DatabaseFile, generation: int | None) -> int:
     except FileNotFoundError:
         pass
     except PermissionError as error:
-        raise _as_forbidden_error(mount_path) from error
+        raise _as_forbidden_error(mount_path, database_file.mount.access_hint) from error
     except OSError as error:
         raise _as_no_answer_error(database_file, error) from error
     raise _as_not_mounted_error(database_file)
@@ -251,8 +251,8 @@ def _as_not_mounted_error(database_file: DatabaseFile) -> LiteFSUnavailable:
     )
 
 
-def _as_forbidden_error(path: Path) -> sqlite3.OperationalError:
-    return sqlite3.OperationalError(f"User {os.geteuid()} has no access to {path}. {ACCESS_HINT}")
+def _as_forbidden_error(path: Path, hint: str) -> sqlite3.OperationalError:
+    return sqlite3.OperationalError(f"User {os.geteuid()} has no access to {path}. {hint}")
 
 
 def _as_no_answer_error(database_file: DatabaseFile, error: OSError) -> LiteFSUnavailable:

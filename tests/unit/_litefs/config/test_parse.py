@@ -16,7 +16,7 @@ from hypothesis.strategies import SearchStrategy
 from litefs_django._litefs.config.generate import ConfigGenerator
 from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.config.settings import SECRET_EXAMPLE, Node
-from litefs_django._litefs.errors import SettingProblem
+from litefs_django._litefs.errors import DEVELOPMENT_HINT, SettingProblem
 from tests.unit._litefs.config.problems import TWO_NODES, only, problems
 from tests.unit._litefs.config.strategies import CONTROL, file_names, litefs_settings, patient
 
@@ -81,13 +81,13 @@ def test_paths(value: Any) -> None:
             "NODE",
             None,
             "None is not a str. Write this machine's name in NODES, like 'web1'. "
-            "os.environ.get() returns None for a variable that is not set.",
+            "os.environ.get() returns None for a variable that is not set. " + DEVELOPMENT_HINT,
         ),
         (
             "SECRET",
             None,
             f"None is not a str or a list of str. Write {SECRET_EXAMPLE}. "
-            "os.environ.get() returns None for a variable that is not set.",
+            "os.environ.get() returns None for a variable that is not set. " + DEVELOPMENT_HINT,
         ),
         ("MOUNT_PATH", "a", "'a' is not an absolute path without '..'. Write an absolute path, like '/litefs'."),
         ("NODES", [], 'The value is not a dict. Write {"web1": {"ADDRESS": "10.0.0.1"}}.'),
@@ -196,7 +196,7 @@ def test_networks_of_metrics() -> None:
 
 def test_password_of_consul_is_not_shown() -> None:
     raw = {"NODE": "a", "NODES": TWO_NODES["NODES"], "LEADER_ELECTION": "consul"}
-    problem = only(problems({**raw, "CONSUL": {"URL": "http://:secret@10.0.0.9:8500/v1", "KEY": "k"}}))
+    problem = only(problems({**raw, "CONSUL": {"URL": "http://:secret@10.0.0.9:8500?dc=a", "KEY": "k"}}))
     assert problem.setting == 'LITEFS["CONSUL"]["URL"]'
     assert "secret" not in str(problem)
 

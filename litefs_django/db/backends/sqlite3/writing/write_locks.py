@@ -167,8 +167,8 @@ def _open_lock_file(path: Path) -> FileLock:
 
 def _as_lock_file_error(path: Path, error: OSError) -> sqlite3.OperationalError:
     return sqlite3.OperationalError(
-        f"Cannot write: the lock file {path} cannot be opened ({error.strerror}). Start the node "
-        'with litefs_run, or set LITEFS["RUN_PATH"] to a local directory that this user may write to.'
+        f"Cannot write: the lock file {path} cannot be opened ({error.strerror}). "
+        'Set LITEFS["RUN_PATH"] to a local directory that this user may write to.'
     )
 
 

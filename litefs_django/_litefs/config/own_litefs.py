@@ -1,0 +1,71 @@
+"""A site's own LiteFS: one that runs with the site's litefs.yml, not under litefs_run. Its nodes are not listed."""
+
+from __future__ import annotations
+
+import os
+import sys
+
+from litefs_django._litefs import errors
+from litefs_django._litefs.config import validators
+from litefs_django._litefs.config.directories import real_mount_path
+from litefs_django._litefs.config.settings import LiteFSSettings, Node
+from litefs_django._litefs.databases.mount import LiteFSMount
+from litefs_django._litefs.system import node_file
+from litefs_django._litefs.system.mount_table import is_mounted
+from litefs_django._litefs.system.supervised import is_supervised
+
+ONLY_THIS_NODE = "The settings do not list the other nodes, so only this one was checked."
+SETUP_HINT = (
+    "Set the database's ENGINE to 'litefs_django.db.backends.sqlite3', put LiteFSMiddleware first in MIDDLEWARE, "
+    "and set LITEFS. See 'Add the app to your own LiteFS' in the documentation."
+)
+
+
+def is_own_litefs(settings: LiteFSSettings) -> bool:
+    """Return True if there is no sign of litefs_run, and either the settings or a mount show another LiteFS."""
+    # Workers of format 6 import this module late, and their settings lack `is_listed`.
+    if is_supervised() or getattr(settings.cluster, "is_listed", True) or settings.has_lease_process:
+        return False
+    if settings.cluster.primary_url is not None:
+        return True
+    if sys.platform != "linux" or os.path.exists(settings.run_path / node_file.NAME):
+        return False
+    return settings.has_other_nodes or is_mounted(real_mount_path(settings.mount_path))
+
+
+class OwnMount(LiteFSMount):
+    """The mount of a site's own LiteFS. Its hints refer to litefs.yml."""
+
+    access_hint = "Use the user that runs LiteFS, or set fuse.allow-other to true in litefs.yml."
+
+    def missing_hint(self) -> str:
+        return f'start your LiteFS, or set LITEFS["MOUNT_PATH"] to fuse.dir in litefs.yml. {errors.DEVELOPMENT_HINT}'
+
+
+def mount_of(settings: LiteFSSettings) -> LiteFSMount:
+    kind = OwnMount if is_own_litefs(settings) else LiteFSMount
+    return kind(settings.mount_path, settings.run_path)
+
+
+def followed_name(settings: LiteFSSettings, mount: LiteFSMount) -> str | None:
+    """Return the name of the node that this replica follows, or None. Raise MountError."""
+    name = mount.primary_name()
+    primary = settings.find_primary(name)
+    return primary.name if primary else name
+
+
+def missing_route(settings: LiteFSSettings, primary: Node) -> str:
+    """Return the fix if requests cannot be sent to this primary, otherwise ""."""
+    if primary.name == settings.cluster.this_name:
+        return "LiteFS reports this node's own name. Set lease.hostname in litefs.yml to the primary's name."
+    is_named = validators.is_node_name(primary.name)
+    routes = {"forward": primary.url, "redirect": primary.public_url, "replay": is_named}
+    if routes[settings.forwarding]:
+        return ""
+    if not is_named and settings.forwarding == "replay":
+        return "Set lease.hostname in litefs.yml to the id of the primary's machine."
+    if settings.cluster.is_listed:
+        return 'Add it to LITEFS["NODES"].'
+    if not is_named:
+        return "Set LITEFS[\"PRIMARY_URL\"] to the URL of its server, without {name}, like 'http://primary:8000'."
+    return "Set LITEFS[\"PRIMARY_URL\"] to the URL of its server, like 'http://{name}:8000'."

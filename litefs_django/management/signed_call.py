@@ -1,0 +1,25 @@
+"""Checks that the primary accepts this replica's signature."""
+
+from __future__ import annotations
+
+from django.core.exceptions import ImproperlyConfigured
+from django.db import OperationalError
+
+from litefs_django._litefs.diagnosis.results import Finding
+from litefs_django.forwarding import function_caller, function_calls
+
+
+def _do_nothing() -> None:
+    pass
+
+
+_NAME = function_calls.register(_do_nothing)
+
+
+def check_signed_call() -> Finding:
+    try:
+        function_caller.call(_NAME, [], {})
+    except (OperationalError, ImproperlyConfigured) as error:
+        message = f"The primary has not accepted a signed request. {str(error).replace(_NAME, 'The test function')}"
+        return Finding("error", "forwarding", message, 'Set the same LITEFS["SECRET"] on all nodes, and read the logs.')
+    return Finding("ok", "forwarding", "the primary accepts this node's signature")

@@ -1,0 +1,138 @@
+"""The app on a LiteFS that the site starts itself, with the static lease of LiteFS's example for Docker."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.support.endpoint import Endpoint
+from tests.support.fixtures import MakeCluster
+from tests.support.machine import free_ports
+from tests.support.node import Node
+from tests.support.own_litefs import use_own_litefs
+from tests.support.variants import exhaustive
+
+pytestmark = pytest.mark.slow
+
+RECEIVERS = """
+from litefs_django import signals
+for name in ("became_primary", "became_replica", "health_changed"):
+    receiver = lambda name=name, **kwargs: print("SIGNAL", name, kwargs.get("is_healthy"), flush=True)
+    getattr(signals, name).connect(receiver, weak=False)
+"""
+ONLY_APP = """
+import os
+SECRET_KEY, INSTALLED_APPS = "key", ["litefs_django"]
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": os.environ["DATABASE"]}}
+"""
+
+
+def shell(node: Node, code: str) -> str:
+    return node.succeed("shell", "--no-imports", "--command", f"import litefs_django; {code}").strip()
+
+
+@pytest.mark.parametrize("server", ["gunicorn", exhaustive("uvicorn")])
+def test_two_keys_and_then_litefs_run(make_cluster: MakeCluster, tmp_path: Path, server: str) -> None:
+    (tmp_path / "receivers.py").write_text(RECEIVERS)
+    cluster = make_cluster(2, election="static", server=server, django={"MORE_APPS": ["receivers"]})
+    listed = cluster.nodes[:]
+    primary, replica = use_own_litefs(cluster, None)
+    for node in cluster.nodes:
+        node.environment["PYTHONPATH"] += f":{tmp_path}"
+    primary.litefs["DATA_PATH"] = str(tmp_path / "not set")
+    cluster.start()
+
+    assert replica.fetch("POST", "/tag/?name=post", b"").json == {"node": "node1"}
+    assert replica.fetch("GET", "/tag/?name=get").json == {"node": "node1"}
+    assert replica.fetch("GET", "/litefs/liveness").status == 200
+    assert replica.fetch("GET", "/litefs/readiness").json["primary"] == "127.0.0.1"
+    said = [
+        replica.succeed(*command) for command in (["litefs_status"], ["litefs_check"], ["litefs_migrate", "--check"])
+    ]
+    assert all("only this one was checked" in text for text in said)
+    assert f"the primary answers at {primary.url}" in said[1]
+    said.append(primary.succeed("litefs_check"))
+    assert f"but LiteFS uses {str(primary.data)!r}" in said[-1]
+    for node in cluster.nodes:
+        output = node.succeed("litefs_on_primary", "shell", "--no-imports", "--command", "print('ran')")
+        assert output == ("ran\n" if node is primary else "")
+        node.wait_for_line("SIGNAL health_changed True")
+    assert primary.found("SIGNAL became_primary")
+    assert replica.found("SIGNAL became_replica")
+    assert "accepts this node's signature" in said[1]
+    secret, replica.litefs["SECRET"] = replica.litefs["SECRET"], "another" * 5
+    assert 'Set the same LITEFS["SECRET"]' in replica.run_command("litefs_check").stdout
+    replica.litefs["SECRET"] = secret
+    assert "separate primary" in replica.run_command("litefs_run", "--", "true").stdout
+
+    cluster.wait_equal()
+    primary.kill_server()
+    primary.stop()
+    cluster.wait_for(lambda: not replica.report()["healthy"], "the replica misses its primary")
+    replica.stop()
+    assert replica.fetch("GET", "/litefs/liveness").status == 503
+    said += [replica.run_command(command).stdout for command in ("litefs_status", "litefs_check", "migrate")]
+    assert all("start your LiteFS" in text for text in said[-3:])
+    assert not [text for text in said if "litefs_run" in text]
+    replica.kill_server()
+
+    # The same data directories, unchanged, under litefs_run with Raft.
+    cluster.nodes[:], cluster.election = listed, "raft"
+    for node, port in zip(listed, free_ports(2), strict=True):
+        node.environment = replica.environment
+        node.member["RELAY_PORT"] = port
+        node.litefs["LEADER_ELECTION"] = "raft"
+        del node.litefs["PRIMARY"], node.litefs["LITEFS_YML"]
+    cluster.start()
+    assert cluster.replica.fetch("POST", "/tag/?name=raft", b"").status == 200
+    cluster.wait_equal()
+    assert [node.tags() for node in listed] == [["post", "get", "raft"]] * 2
+
+
+def test_replay_the_proxy_and_missing_settings(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    cluster = make_cluster(2, election="static", server="gunicorn")
+    primary, replica = use_own_litefs(cluster, {"FORWARDING": "replay", "METRICS": {}})
+    proxy = Endpoint()
+    proxy.name, (proxy.port,) = "proxy", free_ports(1)
+    replica.yml["proxy"] = {
+        "addr": f"127.0.0.1:{proxy.port}",
+        "target": f"127.0.0.1:{replica.port}",
+        "db": "db.sqlite3",
+    }
+    replica.yml["lease"]["hostname"] = "node1"
+    cluster.start()
+    cluster.wait_for(lambda: replica.found("proxy server listening"), "the proxy listens")
+    for entrance in (replica, proxy):
+        for method in ("POST", "GET"):
+            assert entrance.fetch(method, "/tag/?name=a", b"").get("fly-replay") == "instance=node1"
+    metrics = replica.fetch("GET", "/litefs/metrics").text
+    assert "litefs_django_healthy 1.0" in metrics
+    assert "litefs_db_txid" in metrics
+    assert [(each["name"], each["role"]) for each in replica.report()["nodes"]] == [
+        ("node2", "replica"),
+        ("node1", "primary"),
+    ]
+
+    replica.kill_server()
+    del replica.litefs["FORWARDING"]
+    replica.start_server()
+    replica.wait_ready()
+    assert replica.fetch("POST", "/tag/?name=b", b"", timeout=10).status == 503
+    replica.wait_for_line("Cannot send requests to the primary, 'node1'. Set LITEFS[\"PRIMARY_URL\"]")
+    findings = json.loads(replica.run_command("litefs_check", "--format=json").stdout)["findings"]
+    assert [each["subject"] for each in findings if each["level"] == "error"] == ["server"]
+    assert "W024" in [each["id"][-4:] for each in findings]
+    assert not replica.report()["healthy"]
+
+    (tmp_path / "only_app.py").write_text(ONLY_APP)
+    for node in (primary, replica):
+        node.environment |= {"DJANGO_SETTINGS_MODULE": "only_app", "DATABASE": str(node.database())}
+        node.environment["PYTHONPATH"] += f":{tmp_path}"
+        assert shell(node, "print(litefs_django.is_primary())") == str(node is primary)
+    primary.stop()
+    cluster.wait_for(lambda: replica.detector.primary_name() is None, "the replica has no primary")
+    assert "no primary is known" in replica.run_command("litefs_on_primary", "check").stdout
+    assert "W021" in replica.succeed("check")
+    assert "ENGINE" in replica.succeed("litefs_check")
