@@ -12,7 +12,9 @@ from django.urls import reverse
 
 from board.models import Message
 from board.uploads import MAX_SIZE
+from litefs_django import NotPrimaryError
 from litefs_django.files.models import MediaFile
+from litefs_django.testing import as_replica, unknown_commit
 
 
 class MessageTests(TestCase):
@@ -215,5 +217,28 @@ class UploadTests(TestCase):
 
 
 class NodeTests(TestCase):
+    def test_a_replica_shows_pages_and_forwards_forms(self) -> None:
+        self.client.force_login(User.objects.create_user("ada"))
+
+        with as_replica():
+            response = self.client.post(reverse("message-create"), {"text": "forwarded"}, follow=True)
+
+        self.assertContains(response, "forwarded")
+        self.assertContains(response, "replica")
+
+    def test_a_script_cannot_write_on_a_replica(self) -> None:
+        with as_replica(), self.assertRaises(NotPrimaryError):
+            User.objects.create_user("ada")
+
+    def test_a_doubtful_message_is_not_confirmed(self) -> None:
+        self.client.force_login(User.objects.create_user("ada"))
+        self.client.raise_request_exception = False
+
+        with unknown_commit(saved=False), self.assertLogs("django.request", "ERROR"):
+            response = self.client.post(reverse("message-create"), {"text": "doubtful"})
+
+        self.assertEqual(response.status_code, 500)
+        self.assertFalse(Message.objects.exists())
+
     def test_footer_without_litefs(self) -> None:
         self.assertContains(self.client.get(reverse("message-list")), "LiteFS is off")

@@ -1,0 +1,120 @@
+"""Forwarding for Django's test clients, by the rules of forwarding/flow.py. The site needs no LiteFSMiddleware."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, nullcontext
+from io import BytesIO
+from typing import Any
+from unittest.mock import patch
+
+from asgiref.sync import sync_to_async
+from django.conf import settings
+from django.core.handlers.asgi import ASGIRequest
+from django.core.handlers.wsgi import WSGIRequest
+from django.db import connections
+from django.db.transaction import TransactionManagementError
+from django.http import HttpRequest
+from django.test.client import AsyncClientHandler, ClientHandler, FakePayload
+
+from litefs_django import current_request
+from litefs_django.current_request import RequestState
+from litefs_django.forwarding import cache_changes, function_calls, read_or_write, sent_mail
+from litefs_django.forwarding.other_middleware import is_forward_request
+from litefs_django.side_effects import SideEffects
+from litefs_django.testing.simulation import Simulation, is_in_transaction
+
+
+class _Attempts:
+    """The runs of one request: on the replica unless it is expected to write, and then on the primary."""
+
+    def __init__(self, simulation: Simulation, request: HttpRequest) -> None:
+        self._simulation = simulation
+        self._request = request
+        self._side_effects = SideEffects()
+        patterns = tuple(getattr(settings, "LITEFS", {}).get("WRITES", ()))
+        self.is_forwarded = read_or_write.is_write(request, patterns) or read_or_write.saves_session(request)
+        self.stopped: RequestState | None = None
+
+    @contextmanager
+    def run(self) -> Iterator[None]:
+        """After the block, `stopped` is set if the request has to run again."""
+        self.stopped = None
+        self._side_effects.begin_attempt()
+        role = self._simulation.on_primary() if self.is_forwarded else nullcontext()
+        with role, current_request.track_request(self._request, skips_optional_writes=False) as state:
+            state.side_effects = self._side_effects
+            try:
+                yield
+            except BaseException as error:
+                if not is_forward_request(error):
+                    raise
+        if state.is_stopped():
+            self.stopped = state
+            self.is_forwarded = True
+
+    def finish(self, response: Any) -> Any:
+        """Return the response. Its stream is also produced by the node that has run the view."""
+        if self.is_forwarded and response.streaming:
+            stream = self._astream if response.is_async else self._stream
+            response.streaming_content = stream(response.streaming_content)
+        return response
+
+    def _stream(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
+        while True:
+            with self._simulation.on_primary():
+                chunk = next(chunks, None)
+            if chunk is None:
+                return
+            yield chunk
+
+    async def _astream(self, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+        while True:
+            with self._simulation.on_primary():
+                chunk = await anext(chunks, None)
+            if chunk is None:
+                return
+            yield chunk
+
+
+def forwarding(simulation: Simulation) -> ExitStack:
+    """Forward the requests of all test clients, and the calls of @runs_on_primary, until the stack closes."""
+    handle = ClientHandler.__call__
+    ahandle = AsyncClientHandler.__call__
+    run_function = function_calls.run
+
+    def forward(handler: ClientHandler, environ: dict[str, Any]) -> Any:
+        body = environ["wsgi.input"].read()
+        attempts = _Attempts(simulation, WSGIRequest(environ | {"wsgi.input": BytesIO(body)}))
+        while True:
+            with attempts.run():
+                response = handle(handler, environ | {"wsgi.input": FakePayload(body)})
+            if attempts.stopped is None:
+                return attempts.finish(response)
+            cache_changes.undo(attempts.stopped)
+
+    async def aforward(handler: AsyncClientHandler, scope: dict[str, Any]) -> Any:
+        body = scope["_body_file"].read() if "_body_file" in scope else b""
+        attempts = _Attempts(simulation, ASGIRequest(scope, BytesIO(body)))
+        while True:
+            with attempts.run():
+                response = await ahandle(handler, scope | {"_body_file": FakePayload(body)})
+            if attempts.stopped is None:
+                return attempts.finish(response)
+            await sync_to_async(cache_changes.undo)(attempts.stopped)
+
+    def call_function(name: str, args: Any, kwargs: Mapping[str, Any]) -> Any:
+        if current_request.get() is not None:
+            return run_function(name, args, kwargs)
+        if any(map(is_in_transaction, connections.all(initialized_only=True))) and not simulation.status().is_primary:
+            raise TransactionManagementError(f"{name} {function_calls.OUTSIDE_OF_TRANSACTION}")
+        with simulation.on_primary():
+            return run_function(name, args, kwargs)
+
+    cache_changes.track()
+    sent_mail.track()
+    stack = ExitStack()
+    stack.enter_context(patch.object(ClientHandler, "__call__", forward))
+    stack.enter_context(patch.object(AsyncClientHandler, "__call__", aforward))
+    stack.enter_context(patch.object(function_calls, "run", call_function))
+    return stack

@@ -1,0 +1,206 @@
+"""A node's role and its commits, simulated on plain SQLite databases with any ENGINE."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from functools import partial
+from typing import Any, NoReturn
+from unittest.mock import patch
+
+from django.core.exceptions import ImproperlyConfigured
+from django.db import transaction
+from django.db.backends.utils import CursorWrapper
+
+from litefs_django import conf, node
+from litefs_django._litefs import __version__
+from litefs_django._litefs.config.settings import Node
+from litefs_django._litefs.diagnosis.results import NodeStatus
+from litefs_django._litefs.health.rules import Rule
+from litefs_django.db.backends.sqlite3.error_handling import raise_for_request
+from litefs_django.exceptions import CommitOutcomeUnknown, NotPrimaryError
+
+PRIMARY = NodeStatus(name="primary", role="primary", primary="primary", lag=0.0, version=__version__)
+REPLICA = NodeStatus(name="replica", role="replica", primary="primary", lag=0.0, version=__version__)
+DISCONNECTED = Rule.REPLICA_BEHIND.problem("replica is not connected to a primary.", REPLICA.name)
+
+_TEMPORARY_DATABASE = 1  # SQLite's number for it
+
+_current: Simulation | None = None
+
+
+class Simulation:
+    """Intercepts the statements and the atomic() blocks of all threads.
+
+    TestCase wraps each test in a transaction that a node would not have. So the site's outermost block stands for a
+    transaction here, and a statement outside of such a block commits by itself.
+    """
+
+    def __init__(self) -> None:
+        # None unless the outcome of the next commit is unknown.
+        self.saves_unknown_commit: bool | None = None
+        self._is_replica = False
+        self._forwarded_count = 0
+        # By connection: the number of commit hooks before its outermost block, and whether that block has written.
+        self._earlier_hooks: dict[Any, int] = {}
+        self._written: set[Any] = set()
+        # The connections on which this class has raised an error. Django then marks TestCase's transaction as broken.
+        self._failed: set[Any] = set()
+
+    def status(self) -> NodeStatus:
+        return REPLICA if self._is_replica and not self._forwarded_count else PRIMARY
+
+    @contextmanager
+    def as_replica(self) -> Iterator[None]:
+        was_replica = self._is_replica
+        self._is_replica = True
+        try:
+            yield
+        finally:
+            self._is_replica = was_replica
+
+    @contextmanager
+    def on_primary(self) -> Iterator[None]:
+        self._forwarded_count += 1
+        try:
+            yield
+        finally:
+            self._forwarded_count -= 1
+
+    def execute(self, cursor: Any, sql: str, params: Any, run: Callable[[], Any]) -> Any:
+        connection = cursor.db
+        self.repair(connection)
+        if connection.needs_rollback or not _is_replicated(connection) or not _is_write(connection, sql, params):
+            return run()
+        if not self.status().is_primary:
+            self._failed.add(connection)
+            return raise_for_request(_as_not_primary_error(connection.alias), connection.alias, sql)
+        if is_in_transaction(connection):
+            self._written.add(connection)
+        elif self.saves_unknown_commit is not None:
+            if self.saves_unknown_commit:
+                run()
+                cursor.fetchall()  # SQLite commits after the last row of RETURNING
+            self._raise_unknown(connection)
+        return run()
+
+    def enter_block(self, block: Any, enter: Callable[[Any], None]) -> None:
+        connection: Any = transaction.get_connection(block.using)
+        if not block._from_testcase and not is_in_transaction(connection):
+            self.repair(connection)
+            self._written.discard(connection)
+            self._earlier_hooks[connection] = len(connection.run_on_commit)
+            # Inside TestCase's transaction, only a savepoint can be rolled back.
+            block = transaction.Atomic(block.using, True, block.durable)
+        enter(block)
+
+    def exit_block(self, block: Any, leave: Callable[..., None], *exception: Any) -> None:
+        connection: Any = transaction.get_connection(block.using)
+        commits = len(_site_blocks(connection)) == 1 and exception[0] is None and not connection.needs_rollback
+        if self.saves_unknown_commit is None or not commits or connection not in self._written:
+            leave(block, *exception)
+            return
+        # A node runs no hook after an unknown outcome.
+        del connection.run_on_commit[self._earlier_hooks.get(connection, 0) :]
+        connection.needs_rollback = not self.saves_unknown_commit
+        leave(block, *exception)
+        self._raise_unknown(connection)
+
+    def repair(self, connection: Any) -> None:
+        """Make TestCase's transaction usable again after one of this class's errors."""
+        if connection in self._failed and not _site_blocks(connection):
+            self._failed.discard(connection)
+            connection.needs_rollback = False
+
+    def repair_all(self) -> None:
+        for connection in list(self._failed):
+            self.repair(connection)
+
+    def _raise_unknown(self, connection: Any) -> NoReturn:
+        self.saves_unknown_commit = None
+        self._failed.add(connection)
+        message = f"The commit to database {connection.alias!r} may or may not have been saved."
+        raise CommitOutcomeUnknown(message, connection.alias)
+
+
+@contextmanager
+def running() -> Iterator[Simulation]:
+    """Yield the simulation, which nested helpers share."""
+    global _current
+    if _current is not None:
+        yield _current
+        return
+    if conf.is_enabled():
+        raise ImproperlyConfigured(
+            'litefs_django.testing needs tests without LiteFS. Remove TEST["NAME"] in DATABASES.'
+        )
+    _current = Simulation()
+    try:
+        with _patches(_current):
+            yield _current
+    finally:
+        _current.repair_all()
+        _current = None
+
+
+def is_in_transaction(connection: Any) -> bool:
+    """Return True if the site has begun a transaction."""
+    is_manual = connection.connection is not None and not connection.autocommit and not connection.in_atomic_block
+    return is_manual or bool(_site_blocks(connection))
+
+
+def _patches(current: Simulation) -> ExitStack:
+    execute = CursorWrapper.execute
+    executemany = CursorWrapper.executemany
+    enter = transaction.Atomic.__enter__
+    leave = transaction.Atomic.__exit__
+
+    def execute_one(cursor: Any, sql: str, params: Any = None) -> Any:
+        return current.execute(cursor, sql, params, partial(execute, cursor, sql, params))
+
+    def execute_many(cursor: Any, sql: str, param_list: Iterable[Any]) -> Any:
+        rows = list(param_list)
+        run = partial(executemany, cursor, sql, rows)
+        return current.execute(cursor, sql, rows[0], run) if rows else run()
+
+    def enter_block(block: Any) -> None:
+        current.enter_block(block, enter)
+
+    def exit_block(block: Any, *exception: Any) -> None:
+        current.exit_block(block, leave, *exception)
+
+    stack = ExitStack()
+    stack.enter_context(patch.object(node, "stand_in", current.status))
+    stack.enter_context(patch.multiple(CursorWrapper, execute=execute_one, executemany=execute_many))
+    stack.enter_context(patch.multiple(transaction.Atomic, __enter__=enter_block, __exit__=exit_block))
+    return stack
+
+
+def _site_blocks(connection: Any) -> list[Any]:
+    return [block for block in connection.atomic_blocks if not block._from_testcase]
+
+
+def _is_replicated(connection: Any) -> bool:
+    """Without this app's ENGINE, each SQLite database counts: litefs_deploy sets the ENGINE only on the machines."""
+    return bool(connection.alias in conf.databases() if conf.databases() else connection.vendor == "sqlite")
+
+
+def _is_write(connection: Any, sql: str, params: Any) -> bool:
+    """Return True if SQLite's program for the statement begins a write transaction, except for a temporary table."""
+    if sql.lstrip().upper().startswith(("SELECT", "BEGIN", "PRAGMA")):
+        return False
+    try:
+        with closing(connection.create_cursor()) as cursor:
+            program = cursor.execute(f"EXPLAIN {sql}", params).fetchall()
+    except sqlite3.Error:  # the statement itself will raise it
+        return False
+    return any(
+        opcode == "Transaction" and is_write and database != _TEMPORARY_DATABASE
+        for _, opcode, database, is_write, *_ in program
+    )
+
+
+def _as_not_primary_error(alias: str) -> NotPrimaryError:
+    message = f"Database {alias!r} cannot be written on node {REPLICA.name!r}. The primary is {PRIMARY.name!r}."
+    return NotPrimaryError(message, alias, Node(name=REPLICA.name, address=REPLICA.name), node.primary())
