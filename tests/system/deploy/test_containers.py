@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from litefs_django.deploy.packing.own_package import WHEEL_NAME, make_wheel
-from tests.support.machine import ROOT, built_once, conda_package, wait_until
+from tests.support.machine import ROOT, built_once, conda_package, litefs, wait_until
 from tests.support.markdown import code_after
 from tests.system.deploy.cache import built_today
 from tests.system.deploy.machines import COMPUTER, Machines, debian_mirror, run
@@ -34,10 +34,11 @@ SETTINGS = """
 import os
 SECRET_KEY = os.environ["SECRET_KEY"]
 ALLOWED_HOSTS, ROOT_URLCONF, urlpatterns = ["*"], "mysite.settings", []
-INSTALLED_APPS = ["django.contrib.contenttypes", "django.contrib.auth", "litefs_django"]
-MIDDLEWARE = ["litefs_django.middleware.LiteFSMiddleware"]
+INSTALLED_APPS = ["django.contrib.contenttypes", "django.contrib.auth", "django.contrib.staticfiles", "litefs_django"]
+MIDDLEWARE = ["litefs_django.middleware.LiteFSMiddleware", "whitenoise.middleware.WhiteNoiseMiddleware"]
+STATIC_URL, STATIC_ROOT, STATICFILES_DIRS = "static/", "staticfiles", ["static"]
 DATABASES = {"default": {"ENGINE": "litefs_django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
-LITEFS = {"LEADER_ELECTION": "raft", "NODE": os.environ["NODE"], "SECRET": os.environ["LITEFS_SECRET"]}
+LITEFS = {"LEADER_ELECTION": "raft", "NODE": os.environ.get("NODE"), "SECRET": os.environ.get("LITEFS_SECRET")}
 LITEFS["NODES"] = {"web1": {"ADDRESS": "10.0.0.1"}}
 if "BRIDGE" in os.environ:
     LITEFS["BIND_ADDRESS"] = "0.0.0.0"
@@ -57,7 +58,10 @@ def python_image(target: Path) -> None:
     with tempfile.TemporaryDirectory(dir="/var/tmp") as directory:
         root = Path(directory) / "root"
         keyring = "--keyring=/usr/share/keyrings/debian-archive-keyring.gpg"
-        run("mmdebstrap", "--variant=minbase", "--include=netbase,tzdata,python3-venv", keyring, "trixie", root)
+        # The containers reach no Debian mirror, so the image has the packages that the Dockerfile installs.
+        packages = "--include=git,netbase,tzdata,tzdata-legacy,python3-venv"
+        run("mmdebstrap", "--variant=minbase", packages, keyring, "trixie", root)
+        (root / "etc/apt/sources.list").write_text("")
         run("chroot", root, "/usr/bin/python3", "-m", "venv", "/usr/local")
         pip = f"[global]\nno-index = true\nfind-links = {MIRROR}/\ntrusted-host = {COMPUTER}\n"
         (root / "etc/pip.conf").write_text(pip)
@@ -83,7 +87,7 @@ def docker(can_boot: None) -> Iterator[Machines]:
         wheels = built_today("docker", metadata.requires("litefs-django"), download_wheels)
         shutil.copytree(wheels, mirror, dirs_exist_ok=True)
         (mirror / "go").symlink_to(Path(run("go", "env", "GOMODCACHE").strip(), "cache", "download"))
-        (mirror / "python.tar").symlink_to(built_once("python-3.13-slim.tar", python_image))
+        (mirror / "python.tar").symlink_to(built_once("python-3.13-slim-git.tar", python_image))
         (mirror / "compose").symlink_to(conda_package("docker-compose=2") / "docker-compose")
         machines.start_on_computer([sys.executable, "-m", "http.server", "-b", COMPUTER, "-d", mirror, "8080"], "log")
         machines.boot(1)
@@ -120,12 +124,18 @@ def test_compose_with_a_rolling_update(docker: Machines) -> None:
 
 
 def test_docker_run(docker: Machines) -> None:
-    (docker.wheels / "own").write_bytes(make_wheel())  # pip does not find it under this name
-    docker.run(1, f"curl -sf --create-dirs --output /site/litefs-wheel/{WHEEL_NAME} {MIRROR}/own")
+    (docker.wheels / "own").mkdir()  # pip does not find it there by its name
+    (docker.wheels / "own" / WHEEL_NAME).write_bytes(make_wheel())
+    (docker.wheels / "litefs").symlink_to(litefs())
+    # A stand-in for LiteFS's image, which has the program at this path.
+    download = f"curl -sf {MIRROR}/litefs | install -D /dev/stdin /image/usr/local/bin/litefs"
+    docker.run(1, f"{download}; tar --create --directory /image . | docker import - flyio/litefs:0.5.14")
     for name, text in {
         "Dockerfile": (ROOT / "docs/howto/containers/Dockerfile").read_text(),
-        "requirements.txt": "whitenoise",
-        "manage.py": "import mysite.wsgi, django.core.management as m; m.execute_from_command_line()",
+        "requirements.txt": commands("as `URL`").replace("git+URL", f"{MIRROR}/own/{WHEEL_NAME}"),
+        "static/site.css": "body {}",
+        "manage.py": "import os, django.core.management as m\n"
+        "os.environ['DJANGO_SETTINGS_MODULE'] = 'mysite.settings'; m.execute_from_command_line()",
         "mysite/settings.py": SETTINGS,
         "mysite/wsgi.py": "import os, whitenoise, django.core.wsgi as w\n"
         "os.environ['DJANGO_SETTINGS_MODULE'] = 'mysite.settings'; application = w.get_wsgi_application()",
@@ -143,6 +153,7 @@ def test_docker_run(docker: Machines) -> None:
 
     docker.run(1, start)
     wait_until_healthy("mysite")
+    assert docker.run(1, "curl -sf localhost:8000/static/site.css") == "body {}"
     assert "on no volume" not in docker.run(1, "docker logs mysite")
     docker.cut_power(1)
     docker.boot(1)
