@@ -68,4 +68,6 @@ def _roll_back_and_respond() -> HttpResponse:
     for connection in connections.all(initialized_only=True):
         if connection.in_atomic_block:
             connection.set_rollback(True)
-    return HttpResponse(status=503)
+    response = HttpResponse(status=503)
+    response._has_been_logged = True  # type: ignore[attr-defined]  # it is discarded
+    return response

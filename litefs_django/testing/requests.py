@@ -77,6 +77,14 @@ class _Attempts:
             yield chunk
 
 
+def _clean_up(stopped: RequestState) -> None:
+    cache_changes.undo(stopped)
+    # `other_middleware` marks each open transaction for rollback, also that of TestCase.
+    for connection in connections.all(initialized_only=True):
+        if not is_in_transaction(connection):
+            connection.needs_rollback = False
+
+
 def forwarding(simulation: Simulation) -> ExitStack:
     """Forward the requests of all test clients, and the calls of @runs_on_primary, until the stack closes."""
     handle = ClientHandler.__call__
@@ -91,7 +99,7 @@ def forwarding(simulation: Simulation) -> ExitStack:
                 response = handle(handler, environ | {"wsgi.input": FakePayload(body)})
             if attempts.stopped is None:
                 return attempts.finish(response)
-            cache_changes.undo(attempts.stopped)
+            _clean_up(attempts.stopped)
 
     async def aforward(handler: AsyncClientHandler, scope: dict[str, Any]) -> Any:
         body = scope["_body_file"].read() if "_body_file" in scope else b""
@@ -101,7 +109,7 @@ def forwarding(simulation: Simulation) -> ExitStack:
                 response = await ahandle(handler, scope | {"_body_file": FakePayload(body)})
             if attempts.stopped is None:
                 return attempts.finish(response)
-            await sync_to_async(cache_changes.undo)(attempts.stopped)
+            await sync_to_async(_clean_up)(attempts.stopped)
 
     def call_function(name: str, args: Any, kwargs: Mapping[str, Any]) -> Any:
         if current_request.get() is not None:

@@ -14,6 +14,7 @@ import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.core import mail
 from django.core.cache import cache
+from django.core.handlers import base
 from django.db import connection, transaction
 from django.db.backends.utils import CursorWrapper
 from django.dispatch import Signal
@@ -21,6 +22,7 @@ from django.test import AsyncClient, Client
 
 import litefs_django
 from litefs_django import CommitOutcomeUnknown, NotPrimaryError, conf, signals
+from litefs_django.forwarding.other_middleware import convert_forward_requests
 from litefs_django.testing import as_replica, send_signal, unknown_commit
 from tests.support.machine import ROOT
 from tests.support.markdown import code_blocks
@@ -37,7 +39,10 @@ WITH_TRANSACTIONS = pytest.mark.django_db(transaction=True)
 
 
 @pytest.fixture(autouse=True)
-def _without_litefs(settings: Any) -> None:
+def _without_litefs(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    # As after `manage.py test` with a node's settings, which loads the app before it is known to be a test.
+    monkeypatch.setattr(base, "convert_exception_to_response", base.convert_exception_to_response)  # type: ignore[attr-defined]
+    convert_forward_requests()
     settings.LITEFS = {"ENABLED": False, "WRITES": helper_views.WRITES}
 
 

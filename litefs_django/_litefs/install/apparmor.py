@@ -7,6 +7,8 @@ import shlex
 from collections.abc import Iterable
 from pathlib import Path
 
+from litefs_django._litefs.system.paths import exists
+
 PROFILE = Path("/etc/apparmor.d/fusermount3")
 ENABLED = Path("/sys/module/apparmor/parameters/enabled")
 
@@ -20,9 +22,9 @@ def refused_paths(paths: Iterable[Path]) -> list[Path]:
     """Return those paths that no rule allows. Return none if the profile is missing or off."""
     try:
         profile = PROFILE.read_text("utf-8", "replace")
-        if ENABLED.read_text().strip() != "Y" or (PROFILE.parent / "disable" / PROFILE.name).exists():
+        if ENABLED.read_text().strip() != "Y" or exists(PROFILE.parent / "disable" / PROFILE.name):
             return []
-        local = _local_rules().read_text("utf-8", "replace") if _local_rules().exists() else ""
+        local = _local_rules().read_text("utf-8", "replace") if exists(_local_rules()) else ""
         rules = re.sub("#.*", "", f"{profile}\n{local}")
         allowed = [_as_expression(quoted or plain) for quoted, plain in _MOUNT_POINT.findall(rules)]
     except (OSError, re.error):
