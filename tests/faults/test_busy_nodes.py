@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from litefs_django._litefs.peers.control import ask
 from litefs_django._litefs.peers.litefs_api import LiteFSClient
 from litefs_django._litefs.system.node_file import NOT_WAITING
 from tests.faults.actions import open_transaction, write_megabytes
@@ -27,6 +28,7 @@ from tests.support.verdicts import check_duration
 from tests.support.visitor import Visitor, now
 
 ALONE = "No other node receives writes"
+CATCH_UP = 25  # seconds; later, the supervisor would restart the LiteFS of a replica that stalls
 
 _READ = """
 import signal, sqlite3, sys
@@ -55,6 +57,11 @@ def add_rows(cluster: Cluster) -> None:
     for _ in range(4):
         assert Visitor().tag(cluster.primary).status == 200
     cluster.wait_equal()
+
+
+def crowd_on(node: Node) -> Readers:
+    """Return readers that leave no gap by chance."""
+    return Readers([node], count=6, seconds=(0.3, 0.6), kinds=["atomic"])
 
 
 def slowest(readers: Readers, since: float) -> float:
@@ -86,6 +93,19 @@ def test_a_switchover(hosts: Cluster) -> None:
     assert not any(node.found(ALONE) for node in hosts.nodes)
     assert {page.status for page in readers.pages} == {200}
     check_duration(longest_pause(traffic.writes()), below=1.5 + ALLOWANCE)
+
+
+def test_a_transaction_waits_when_the_stream_ends(hosts: Cluster) -> None:
+    """LiteFS notices the new primary only after it has applied the transaction. No write waits for this replica."""
+    primary, standby = hosts.primary, hosts.standby
+    (replica,) = hosts.others(primary, standby)
+    with crowd_on(replica):
+        with read_without_backend(replica):
+            assert Visitor().tag(primary).status == 200
+            ask(primary.run_path, "promote", timeout=60, node=standby.name)
+            hosts.wait_settled(among=[primary, standby])
+            assert Visitor().tag(standby).status == 200
+        hosts.wait_for(lambda: replica.position() == standby.position(), "the replica has caught up", CATCH_UP)
 
 
 def test_long_reads_are_no_reason_to_write_alone(hosts: Cluster) -> None:
@@ -169,3 +189,17 @@ def test_reads_without_a_primary(start_cluster: MakeCluster, options: dict[str, 
         cluster.start()
         assert Visitor().tag(replica).status == 200
         cluster.wait_equal()
+
+
+@pytest.mark.parametrize("read", [exhaustive(crowd_on), open_transaction])
+def test_a_transaction_waits_when_consul_loses_the_primary(start_cluster: MakeCluster, read: Any) -> None:
+    cluster = start_cluster(2, server="gunicorn", election="consul", MAX_REPLICATION_WAIT=600)
+    primary, replica = cluster.primary, cluster.replica
+    litefs = LiteFSClient(f"http://{replica.address}:{replica.http_port}")
+    with read(replica):
+        with read_without_backend(replica):
+            assert Visitor().tag(primary).status == 200
+            cluster.wait_for(litefs.waits_for_readers, "the transaction has arrived")
+            primary.kill("all")
+            cluster.consul.expire("litefs")
+        cluster.wait_for(replica.is_primary, "the replica has taken over", CATCH_UP)

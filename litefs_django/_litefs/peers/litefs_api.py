@@ -157,8 +157,15 @@ class LiteFSClient:
         LiteFS does that before it applies a transaction, connects to a primary or becomes one. Only the list of its
         goroutines shows it.
         """
+        return bool(self._find_lock_waits())
+
+    def waits_to_apply(self) -> bool:
+        """Return True if LiteFS waits for readers with a transaction from a primary."""
+        return any(b"litefs.(*Store).processLTXStreamFrame" in stack for stack in self._find_lock_waits())
+
+    def _find_lock_waits(self) -> list[bytes]:
         _, goroutines = self._request("GET", "/debug/pprof/goroutine?debug=1")
-        return b"litefs.(*DB).AcquireWriteLock" in goroutines
+        return [stack for stack in goroutines.split(b"\n\n") if b"litefs.(*DB).AcquireWriteLock" in stack]
 
     def metrics(self) -> bytes:
         """Return LiteFS's metrics in Prometheus' text format."""

@@ -1,4 +1,4 @@
-"""Checks if LiteFS waits for its lock: while it has no primary, while writes wait for it, and if a transaction is slow.
+"""Asks LiteFS if it waits for its lock, whenever the pending transactions alone do not show that.
 
 After each lost stream, and after each loss of the lease, LiteFS needs its lock on all databases. Until it has had it,
 it neither asks for the lease nor follows a primary, and logs nothing (v0.5.14, store.go: monitorLease, Recover).
@@ -60,7 +60,7 @@ class LockWatch:
         self._loop = Loop("lock-watch", self._check, _SHORTEST)
 
     def start(self) -> None:
-        self._pending.on_role = self.wake
+        self._pending.on_change = self.wake
         self._pending.on_wait = self._wake_if_idle
         self._woken_at = time.monotonic()
         self._loop.start()
@@ -81,7 +81,12 @@ class LockWatch:
         readers_file = ReadersFile(self._run_path)
         readers_file.set_urgent(need is Need.URGENT)
         is_watching = need is Need.URGENT or self._pending.is_between_primaries
-        is_waiting = is_watching and need is not Need.NONE and self._ask()
+        if is_watching:
+            is_waiting = need is not Need.NONE and _ask(self._litefs.waits_for_readers)
+        else:
+            is_watching = self._pending.may_miss_wait
+            # Other waits do not count: LiteFS may just have failed to reach a dead primary.
+            is_waiting = is_watching and _ask(self._litefs.waits_to_apply)
         self._pending.set_blocked(is_waiting)
         if is_waiting:
             self._waited_at = time.monotonic()
@@ -103,11 +108,12 @@ class LockWatch:
         waited = self._pending.seconds_waited()
         if has_applied or waited:
             self._loop.interval = _WITH_TRANSACTIONS
-        if waited > _WITH_TRANSACTIONS and not has_applied and not self._ask():
+        if waited > _WITH_TRANSACTIONS and not has_applied and not _ask(self._litefs.waits_for_readers):
             readers_file.report_futile_pause(_WITH_TRANSACTIONS)
 
-    def _ask(self) -> bool:
-        try:
-            return self._litefs.waits_for_readers()
-        except LiteFSApiError:
-            return False
+
+def _ask(question: Callable[[], bool]) -> bool:
+    try:
+        return question()
+    except LiteFSApiError:
+        return False

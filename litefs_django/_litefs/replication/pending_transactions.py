@@ -31,8 +31,8 @@ class PendingTransactions:
     `set_connected` and `add`. Otherwise, `find_primary` returns the URL of the primary's LiteFS, or None on the
     primary. `read_positions` returns the positions of this node's LiteFS.
 
-    `is_between_primaries` is True while LiteFS is neither the primary nor following one. `on_role` is called after
-    that may have changed, and `on_wait` with each event during a wait. Both run in any thread.
+    `is_between_primaries` is True while LiteFS is neither the primary nor following one. `on_change` is called after
+    that or the connection may have changed, and `on_wait` with each event during a wait. Both run in any thread.
     """
 
     def __init__(
@@ -43,11 +43,13 @@ class PendingTransactions:
         read_positions: Callable[[], Positions] = lambda: {},
     ) -> None:
         self.is_between_primaries = False
-        self.on_role: Callable[[], None] = lambda: None
+        self.on_change: Callable[[], None] = lambda: None
         self.on_wait: Callable[[], None] = lambda: None
         self.applied_count = 0
         self._read_positions = read_positions
         self._publish = publish
+        self._sees_stream = find_primary is None
+        self._is_following = False
         self._is_connected = False
         self._is_blocked = False
         self._recent = RecentPositions()
@@ -62,10 +64,21 @@ class PendingTransactions:
         if find_primary is not None:
             _repeat("primary-events", lambda: self._follow_primary(find_primary()))
 
+    @property
+    def may_miss_wait(self) -> bool:
+        """True if LiteFS may be waiting with a transaction that is not recorded here.
+
+        It applies the rest of a lost stream before it notices the loss. And the primary's events do not show the
+        transactions with which a replica catches up.
+        """
+        sees_all = self._sees_stream and self._is_connected
+        return self._is_following and not sees_all and not self._waiting
+
     def set_primary(self, is_primary: bool) -> None:
         """With True, stop reading LiteFS's events: a primary receives no transactions, and each commit is an event."""
         if is_primary:
             self.is_between_primaries = False
+            self._is_following = False
             self._is_replica.clear()
         else:
             self._is_replica.set()
@@ -78,6 +91,7 @@ class PendingTransactions:
             self._is_connected = is_connected
             self._waiting.clear()
             self._update()
+        self.on_change()
 
     def set_blocked(self, is_blocked: bool) -> None:
         """Note if LiteFS waits for its lock, whatever it needs the lock for (lock_watch.py)."""
@@ -145,7 +159,8 @@ class PendingTransactions:
         """Begin again with what LiteFS has applied: the primary's events about that may still arrive."""
         self._recent = RecentPositions()
         self.is_between_primaries = not data.get("isPrimary") and not data.get("hostname")
-        self.on_role()
+        self._is_following = not data.get("isPrimary") and bool(data.get("hostname"))
+        self.on_change()
         try:
             positions = self._read_positions()
         except LiteFSApiError:

@@ -11,6 +11,7 @@ from litefs_django._litefs.supervisor.processes.litefs_process import LiteFSProc
 from litefs_django._litefs.supervisor.supervisor_config import SupervisorConfig
 from litefs_django._litefs.supervisor.watches.fence import CONSUL_ERRORS, read_holder
 from litefs_django._litefs.system.node_file import NodeFileWriter
+from litefs_django._litefs.system.readers_file import LONG_READ
 
 # Seconds.
 _ANSWER_TIMEOUT = 1.0
@@ -38,8 +39,14 @@ class _LockNeed:
         self._asked_at = -math.inf
 
     def find(self) -> Need:
-        if not self._pending.is_between_primaries:
-            return Need.ORDINARY
+        if self._pending.is_between_primaries:
+            return self._recent_answer()
+        # While LiteFS waits with a transaction, it does not notice that its primary is gone.
+        if self._config.consul and self._pending.seconds_waited() > LONG_READ and self._recent_answer() is Need.URGENT:
+            return Need.URGENT
+        return Need.ORDINARY
+
+    def _recent_answer(self) -> Need:
         if time.monotonic() > self._asked_at + _MAX_AGE:
             self._need = self._ask()
             self._asked_at = time.monotonic()
