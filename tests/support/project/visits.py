@@ -175,10 +175,19 @@ def _query_in_loop(seconds: float) -> None:
             Counter.objects.exists()
 
 
+@transaction.atomic
+def _file_in_transaction(seconds: float) -> None:
+    """Another process reads the shared directory, while this one keeps its lock."""
+    Tag.objects.exists()
+    time.sleep(seconds)
+    os.stat(os.path.join(settings.MEDIA_ROOT, "photo"))
+
+
 READS: dict[str, Callable[[float], None]] = {
     "autocommit": _slow_query,
     "atomic": _two_queries,
     "iterator": _query_in_loop,
+    "file": _file_in_transaction,
 }
 
 urlpatterns = [

@@ -46,6 +46,7 @@ from weakref import proxy
 from django.db.backends.sqlite3 import _functions
 
 from litefs_django import current_request
+from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
 from litefs_django._litefs.system.interrupts import run_locked, run_with_cleanup
 from litefs_django.db.backends.sqlite3.connection_state import Counters, Setup
 from litefs_django.db.backends.sqlite3.cursor import DjangoCursor, GuardedCursor
@@ -54,7 +55,7 @@ from litefs_django.db.backends.sqlite3.error_handling import is_storage_error
 from litefs_django.db.backends.sqlite3.idle_closing import IdleCloser
 from litefs_django.db.backends.sqlite3.reading.announced_rows import wait_until_applied
 from litefs_django.db.backends.sqlite3.reading.long_reads import OpenReads
-from litefs_django.db.backends.sqlite3.reading.making_room import Room
+from litefs_django.db.backends.sqlite3.reading.making_room import FilesRoom, Room
 from litefs_django.db.backends.sqlite3.reading.read_lock import shared_read_lock
 from litefs_django.db.backends.sqlite3.role_tracking import Change, RoleTracker
 from litefs_django.db.backends.sqlite3.sql_parser import StatementKind
@@ -160,7 +161,8 @@ class GuardedConnection(sqlite3.Connection):
         # Tracks the open cursors and the transaction, so that the watcher can cancel them.
         self.reads = OpenReads(self, database_file)
         # Makes new reads wait while LiteFS needs its lock.
-        self.room = Room(database_file.node_file, database_file.readers_file(generation), self.reads)
+        room_class = FilesRoom if database_file.path.name == DIRECTORIES_DATABASE.name else Room
+        self.room = room_class(database_file.node_file, database_file.readers_file(generation), self.reads)
         # Locks, commits and confirms.
         self.transaction = Transaction(self, self.role, kwargs["timeout"])
         # Records the site's PRAGMAs and other changes, which decide if the pool and groups may be used.

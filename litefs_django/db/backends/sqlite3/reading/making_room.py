@@ -21,6 +21,8 @@ _PATIENCE = 1.0  # in which a single slow read ends without delaying the others
 _LONG_PAUSE = LONG_READ + 1.0  # for the running reads, and for LiteFS to apply the transactions that wait
 _CYCLE = 10.0  # between two long pauses, if a program without this backend keeps reading
 _URGENT_PAUSE = LONG_READ + 1.5  # long reads are canceled within this time
+_FILES_CYCLE = 0.25
+_FILES_PAUSE = 0.1  # at the beginning of each such cycle; the queries for files are quick
 _FIRST_SLEEP = 0.0005
 _LAST_SLEEP = 0.005
 
@@ -73,6 +75,17 @@ class Room:
         if urgent_since and (now - max(since, urgent_since)) / 1e9 < _URGENT_PAUSE:
             return True
         return is_pause((now - since) / 1e9, (now - readers_file.futile_until) / 1e9)
+
+
+class FilesRoom(Room):
+    """The rule for the shared directories, whose reads wait only for parts of a pause.
+
+    A view can use a file inside `atomic()`. The pause waits for that view, so the file must not wait for its end.
+    """
+
+    def _is_pause(self) -> bool:
+        waited = (boottime_ns() - self._node_file.waiting_since()) / 1e9
+        return waited % _FILES_CYCLE < _FILES_PAUSE and super()._is_pause()
 
 
 def is_caller_reading() -> bool:

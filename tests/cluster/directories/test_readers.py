@@ -1,0 +1,19 @@
+"""Replication continues while visitors use the shared directory."""
+
+from __future__ import annotations
+
+from tests.support.cluster import Cluster
+from tests.support.readers import Readers
+from tests.support.visitor import Visitor
+
+
+def test_pages_use_a_file_inside_a_transaction(nodes: Cluster) -> None:
+    """LiteFS waits for these pages, so their files must not wait for LiteFS."""
+    primary, replica = nodes.primary, nodes.replica
+    (replica.media / "photo").write_text("content")
+    with Readers([replica], count=6, seconds=(0.3, 0.6), kinds=["file"]) as readers:
+        for _ in range(2):
+            assert Visitor().tag(primary).status == 200
+            nodes.wait_for(lambda: replica.position() == primary.position(), "the replica has the row", timeout=15)
+            readers.wait_for_pages()
+    assert {page.status for page in readers.pages} == {200}
