@@ -74,6 +74,8 @@ class Clearance:
             self._check_site(requirements, is_new_site=is_new_site)
         if machines is not None:
             with refusals.collecting():
+                self._check_ipv6()
+            with refusals.collecting():
                 self._check_port_80(dropping.result())
             with refusals.collecting():
                 machines.result()
@@ -112,6 +114,17 @@ class Clearance:
                 self._lasting.append(f"{problem} Add a machine with another name, and remove this one.")
             else:
                 self.refusals.add(f"{problem} Choose another name, like '{machine.name}1'.")
+
+    def _check_ipv6(self) -> None:
+        """The first deploy has chosen BIND_ADDRESS for the machines that the site had then."""
+        if self.builder is None or self.builder.site.node_settings.get('LITEFS["BIND_ADDRESS"]') != "0.0.0.0":
+            return
+        for machine in self._cluster.machines:
+            if not machine.facts.current and ":" in machine.address:
+                self.refusals.add(
+                    f"{machine} has an IPv6 address, but the nodes listen only on IPv4. Add "
+                    f'LITEFS["BIND_ADDRESS"] = "::" at the end of {self._file.path.name}.'
+                )
 
     def _check_port_80(self, dropping: Sequence[Machine]) -> None:
         """A deployed site may have its certificates, and must be able to ship a fix. So it only gets a warning."""

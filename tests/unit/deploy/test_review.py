@@ -345,3 +345,14 @@ def test_every_id_is_documented() -> None:
     assert re.findall(r"^- `litefs_django\.(\w+)`", page, re.MULTILINE) == sorted(
         set(re.findall(r'"([EW]1\d\d)"', sources))
     )
+
+
+@pytest.mark.slow
+def test_a_later_machine_with_ipv6(checkout: Checkout) -> None:
+    assert checkout.deploy(*FIRST).has_begun
+    ssh = checkout.machine / "ssh"
+    ssh.write_text(ssh.read_text().replace("127.0.0.1", "::1"))
+    line = 'LITEFS["BIND_ADDRESS"] = "::"'
+    assert line in checkout.deploy().refusal
+    checkout.add({"litefs_settings.py": line})
+    assert checkout.deploy().has_begun
