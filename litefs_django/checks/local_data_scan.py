@@ -23,7 +23,12 @@ from litefs_django._litefs.system.mount_table import is_mounted
 from litefs_django.checks.caches_sessions_uploads import cache_warnings, is_shared, session_warnings, upload_warnings
 from litefs_django.checks.configuration import engine_warnings, other_sqlite_files
 from litefs_django.checks.forwarding import channels_warnings
-from litefs_django.checks.other_packages import dbbackup_warnings, package_warnings, scheduler_warnings
+from litefs_django.checks.other_packages import (
+    dbbackup_warnings,
+    own_connection_warnings,
+    package_warnings,
+    scheduler_warnings,
+)
 
 SYSTEM_CRONTABS = Path("/etc/crontab"), Path("/etc/cron.d")
 
@@ -45,6 +50,7 @@ def local_data_warnings() -> list[CheckMessage]:
         *dbbackup_warnings(),
         *package_warnings(),
         *scheduler_warnings(),
+        *own_connection_warnings(),
         *_find_data_files(),
         *_find_data_directories(),
         *_find_other_directories(),

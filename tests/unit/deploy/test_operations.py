@@ -347,14 +347,17 @@ def test_fixes_on_a_deployed_site(rule: Rule, arguments: str, monkeypatch: pytes
 
 @pytest.mark.slow
 def test_other_packages(checkout: Checkout) -> None:
-    assert checkout.deploy(*FIRST, "--dry-run").warnings.isdisjoint({"W015", "W016"})
+    assert checkout.deploy(*FIRST, "--dry-run").warnings.isdisjoint({"W015", "W016", "W034"})
     start = "def start():\n    BackgroundScheduler().start()"
     checkout.add({"shop/management/commands/jobs.py": start, "shop/old.py": "# BackgroundScheduler()"})
     assert "W016" not in checkout.manage("litefs_check", "--site").stdout
     checkout.add(
         {"shop/jobs.py": start, "dbbackup/__init__.py": "", "shop/settings.py": 'INSTALLED_APPS += ["dbbackup"]'}
     )
-    assert checkout.deploy(*FIRST, "--dry-run").warnings >= {"W015", "W016"}
+    engine = 'database = settings.DATABASES["default"]\nengine = create_engine("sqlite:///" + database["NAME"])'
+    checkout.add({"shop/management/commands/report.py": engine})
+    assert checkout.deploy(*FIRST, "--dry-run").warnings >= {"W015", "W016", "W034"}
     found = checkout.manage("litefs_check", "--site").stdout
     assert "(litefs_django.W015) django-dbbackup" in found
     assert "shop/jobs.py: a scheduler" in found
+    assert "report.py: this code seems to open a database" in found
