@@ -46,10 +46,23 @@ _COMMANDS = {
 }
 
 _has_begun_command = False
+# A loader that is still on the stack, although this process has gone on to other work.
+_left_loader: FrameType | None = None
 
 
 def is_loading() -> bool:
-    return _find_frame(_LOADERS) is not None
+    loader = _find_frame(_LOADERS)
+    return loader is not None and loader is not _left_loader
+
+
+def _leave_loader() -> None:
+    """Let later writes fail on a replica. No process of the primary makes the same ones."""
+    global _left_loader
+    _left_loader = _find_frame(_LOADERS)
+
+
+if hasattr(os, "register_at_fork"):  # Windows imports this module, too
+    os.register_at_fork(after_in_child=_leave_loader)
 
 
 def skip_write(error: NotPrimaryError, sql: str) -> int:
@@ -88,6 +101,7 @@ def run_command_without_site() -> None:
     argv = frame.f_locals["self"].argv
     if len(argv) > 1 and argv[1] in _COMMANDS:
         _has_begun_command = True
+        _leave_loader()
         _run_and_exit(import_module(f"litefs_django.management.commands.{argv[1]}").Command(), argv)
 
 
