@@ -1,7 +1,7 @@
 FROM python:3.13-slim
 ENV PYTHONUNBUFFERED=1
 COPY --from=flyio/litefs:0.5.14 /usr/local/bin/litefs /usr/local/bin/
-RUN apt-get update && apt-get install --yes --no-install-recommends git tzdata-legacy
+RUN apt-get update && apt-get install --yes --no-install-recommends fuse3 git tzdata-legacy
 # PySyncObj has no wheel, and a future setuptools will not build it.
 RUN echo "setuptools<78" > /tmp/limit.txt \
     && PIP_CONSTRAINT=/tmp/limit.txt PIP_BUILD_CONSTRAINT=/tmp/limit.txt pip install --no-cache-dir pysyncobj==0.3.17

@@ -59,7 +59,7 @@ def python_image(target: Path) -> None:
         root = Path(directory) / "root"
         keyring = "--keyring=/usr/share/keyrings/debian-archive-keyring.gpg"
         # The containers reach no Debian mirror, so the image has the packages that the Dockerfile installs.
-        packages = "--include=git,netbase,tzdata,tzdata-legacy,python3-venv"
+        packages = "--include=fuse3,git,netbase,tzdata,tzdata-legacy,python3-venv"
         run("mmdebstrap", "--variant=minbase", packages, keyring, "trixie", root)
         (root / "etc/apt/sources.list").write_text("")
         run("chroot", root, "/usr/bin/python3", "-m", "venv", "/usr/local")
@@ -87,7 +87,7 @@ def docker(can_boot: None) -> Iterator[Machines]:
         wheels = built_today("docker", metadata.requires("litefs-django"), download_wheels)
         shutil.copytree(wheels, mirror, dirs_exist_ok=True)
         (mirror / "go").symlink_to(Path(run("go", "env", "GOMODCACHE").strip(), "cache", "download"))
-        (mirror / "python.tar").symlink_to(built_once("python-3.13-slim-git.tar", python_image))
+        (mirror / "python.tar").symlink_to(built_once("python-3.13-slim-fuse3.tar", python_image))
         (mirror / "compose").symlink_to(conda_package("docker-compose=2") / "docker-compose")
         machines.start_on_computer([sys.executable, "-m", "http.server", "-b", COMPUTER, "-d", mirror, "8080"], "log")
         machines.boot(1)

@@ -53,6 +53,8 @@ def fly() -> Sequence:
     page = (HOWTO / "fly.md").read_text()
     config = tomllib.loads(code_after(page, "`fly.toml`:"))
     groups = list(config["processes"])
+    # A section without `processes` applies only to the first group (appconfig's Flatten).
+    assert config["mounts"][0].get("processes") == config["http_service"].get("processes") == groups
     first = commands_of(code_after(page, "each node in turn:"), "fly", {})[-1]
     chosen = [
         re.findall(r"--process-groups (\S+)", each) for each in commands_of(code_after(page, "at a time:"), "fly", {})
