@@ -18,6 +18,10 @@ __all__ = ["as_replica", "send_signal", "unknown_commit"]
 class _Helper(TestContextDecorator):
     """A context manager that also decorates tests, synchronous or not."""
 
+    def __init__(self) -> None:
+        # Accept no argument: pytest would skip a test with `@as_replica`, which lacks the parentheses.
+        super().__init__()
+
     def create_context(self) -> AbstractContextManager[None]:
         raise NotImplementedError
 

@@ -42,9 +42,9 @@ class Simulation:
         self.saves_unknown_commit: bool | None = None
         self._is_replica = False
         self._forwarded_count = 0
-        # By connection: the number of commit hooks before its outermost block, and whether that block has written.
+        # By connection: the number of hooks before its outermost block, and of changed rows before its first write.
         self._earlier_hooks: dict[Any, int] = {}
-        self._written: set[Any] = set()
+        self._earlier_changes: dict[Any, int] = {}
         # The connections on which this class has raised an error. Django then marks TestCase's transaction as broken.
         self._failed: set[Any] = set()
 
@@ -71,25 +71,26 @@ class Simulation:
     def execute(self, cursor: Any, sql: str, params: Any, run: Callable[[], Any]) -> Any:
         connection = cursor.db
         self.repair(connection)
-        if connection.needs_rollback or not _is_replicated(connection) or not _is_write(connection, sql, params):
+        if connection.needs_rollback or not is_replicated(connection) or not _is_write(connection, sql, params):
             return run()
         if not self.status().is_primary:
             self._failed.add(connection)
             return raise_for_request(_as_not_primary_error(connection.alias), connection.alias, sql)
         if is_in_transaction(connection):
-            self._written.add(connection)
+            self._earlier_changes.setdefault(connection, connection.connection.total_changes)
         elif self.saves_unknown_commit is not None:
-            if self.saves_unknown_commit:
-                run()
-                cursor.fetchall()  # SQLite commits after the last row of RETURNING
-            self._raise_unknown(connection)
+            with transaction.atomic(connection.alias):  # `exit_block` raises the error
+                self._earlier_changes[connection] = connection.connection.total_changes
+                result = run()
+                cursor.fetchall()  # the statement ends after the last row of RETURNING
+            return result
         return run()
 
     def enter_block(self, block: Any, enter: Callable[[Any], None]) -> None:
         connection: Any = transaction.get_connection(block.using)
         if not block._from_testcase and not is_in_transaction(connection):
             self.repair(connection)
-            self._written.discard(connection)
+            self._earlier_changes.pop(connection, None)
             self._earlier_hooks[connection] = len(connection.run_on_commit)
             # Inside TestCase's transaction, only a savepoint can be rolled back.
             block = transaction.Atomic(block.using, True, block.durable)
@@ -98,7 +99,7 @@ class Simulation:
     def exit_block(self, block: Any, leave: Callable[..., None], *exception: Any) -> None:
         connection: Any = transaction.get_connection(block.using)
         commits = len(_site_blocks(connection)) == 1 and exception[0] is None and not connection.needs_rollback
-        if self.saves_unknown_commit is None or not commits or connection not in self._written:
+        if self.saves_unknown_commit is None or not commits or not self._has_changed_rows(connection):
             leave(block, *exception)
             return
         # A node runs no hook after an unknown outcome.
@@ -106,6 +107,11 @@ class Simulation:
         connection.needs_rollback = not self.saves_unknown_commit
         leave(block, *exception)
         self._raise_unknown(connection)
+
+    def _has_changed_rows(self, connection: Any) -> bool:
+        """An UPDATE that finds no row commits nothing. save() begins with one if the object has a primary key."""
+        earlier = self._earlier_changes.get(connection)
+        return earlier is not None and connection.connection.total_changes > earlier
 
     def repair(self, connection: Any) -> None:
         """Make TestCase's transaction usable again after one of this class's errors."""
@@ -181,7 +187,7 @@ def _site_blocks(connection: Any) -> list[Any]:
     return [block for block in connection.atomic_blocks if not block._from_testcase]
 
 
-def _is_replicated(connection: Any) -> bool:
+def is_replicated(connection: Any) -> bool:
     """Without this app's ENGINE, each SQLite database counts: litefs_deploy sets the ENGINE only on the machines."""
     return bool(connection.alias in conf.databases() if conf.databases() else connection.vendor == "sqlite")
 

@@ -14,15 +14,14 @@ import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.core import mail
 from django.core.cache import cache
-from django.core.handlers import base
-from django.db import connection, transaction
+from django.core.handlers import base, exception
+from django.db import IntegrityError, connection, transaction
 from django.db.backends.utils import CursorWrapper
 from django.dispatch import Signal
 from django.test import AsyncClient, Client
 
 import litefs_django
 from litefs_django import CommitOutcomeUnknown, NotPrimaryError, conf, signals
-from litefs_django.forwarding.other_middleware import convert_forward_requests
 from litefs_django.testing import as_replica, send_signal, unknown_commit
 from tests.support.machine import ROOT
 from tests.support.markdown import code_blocks
@@ -34,15 +33,43 @@ SITE = """
 SECRET_KEY, INSTALLED_APPS = "key", ["django.contrib.auth", "django.contrib.contenttypes", "litefs_django"]
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
 """
+REPEATED = """
+import pytest
+from django.contrib.auth.models import Group
+from django.db import transaction
+from django.http import HttpResponse
+from django.urls import path
+from litefs_django.testing import as_replica
+
+events = []
+
+def view(request):
+    transaction.on_commit(lambda: events.append("hook"))
+    Group.objects.update(name="a")
+    return HttpResponse()
+
+def middleware(get_response):
+    return lambda request: (get_response(request), events.append("cleanup"))[0]
+
+urlpatterns = [path("", view)]
+
+@pytest.mark.parametrize(("event", "count"), [("hook", 1), ("cleanup", 2)])
+@pytest.mark.parametrize("_", [pytest.param(it, marks=pytest.mark.django_db(transaction=it)) for it in (False, True)])
+def test_repeated(client, settings, django_capture_on_commit_callbacks, event, count, _):
+    settings.ROOT_URLCONF, settings.MIDDLEWARE = __name__, [f"{__name__}.middleware"]
+    client.get("/")
+    events.clear()
+    with django_capture_on_commit_callbacks(execute=True), as_replica():
+        client.get("/")
+    assert events.count(event) == count
+"""
 IN_TESTCASE = pytest.mark.django_db
 WITH_TRANSACTIONS = pytest.mark.django_db(transaction=True)
 
 
 @pytest.fixture(autouse=True)
 def _without_litefs(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    # As after `manage.py test` with a node's settings, which loads the app before it is known to be a test.
-    monkeypatch.setattr(base, "convert_exception_to_response", base.convert_exception_to_response)  # type: ignore[attr-defined]
-    convert_forward_requests()
+    monkeypatch.setattr(base, "convert_exception_to_response", exception.convert_exception_to_response)
     settings.LITEFS = {"ENABLED": False, "WRITES": helper_views.WRITES}
 
 
@@ -149,6 +176,32 @@ def test_both_helpers(client: Client) -> None:
     assert names() == ["a"]
 
 
+@pytest.mark.usefixtures("database")
+@pytest.mark.parametrize("saved", [True, False])
+def test_only_a_changed_row_is_a_commit(saved: bool) -> None:
+    Tag.objects.create(pk=1, name="first")
+    with unknown_commit(saved=saved):
+        with transaction.atomic():
+            assert Tag.objects.filter(pk=2).update(name="none") == 0
+        with pytest.raises(IntegrityError), connection.cursor() as cursor:
+            cursor.execute("INSERT INTO cluster_tag (id, name) VALUES (1, 'again')")
+        with pytest.raises(CommitOutcomeUnknown):
+            Tag(pk=2, name="second").save()  # an UPDATE, then an INSERT
+    assert names() == (["first", "second"] if saved else ["first"])
+
+
+@pytest.mark.usefixtures("database")
+def test_replay_forwards_no_function(settings: Any) -> None:
+    settings.LITEFS = {"ENABLED": False, "FORWARDING": "replay"}
+    with as_replica(), pytest.raises(NotPrimaryError):
+        helper_views.create("function")
+
+
+def test_the_decorator_needs_parentheses() -> None:
+    with pytest.raises(TypeError):
+        as_replica(names)  # type: ignore[call-arg]
+
+
 def test_no_commit_fails_the_test() -> None:
     with pytest.raises(AssertionError, match="Nothing was committed"), unknown_commit(saved=True):
         pass
@@ -168,12 +221,14 @@ def test_signals() -> None:
         send_signal(Signal())
 
 
+@covers("BaseDatabaseWrapper.on_commit")
 def test_the_examples_of_the_manual(tmp_path: Path) -> None:
     """The site has Django's ENGINE, and neither LITEFS nor the middleware."""
     blocks = code_blocks((ROOT / "docs/howto/testing.md").read_text())
     (tmp_path / "test_site.py").write_text("\n".join(block.text for block in blocks))
+    (tmp_path / "test_repeated.py").write_text(REPEATED)
     (tmp_path / "site_settings.py").write_text(SITE)
     command = [sys.executable, "-m", "pytest", "--ds=site_settings", "--no-migrations", "-p", "no:cacheprovider"]
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST")}
     result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
-    assert "4 passed" in result.stdout, result.stdout
+    assert "8 passed" in result.stdout, result.stdout
