@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import sqlite3
 from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
 
+from litefs_django._litefs.config.own_litefs import is_own_litefs
 from litefs_django._litefs.system.atomic_file import AtomicFile
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.db.backends.sqlite3.database_file import Role
@@ -31,7 +33,13 @@ def make_directory(database: DatabaseWrapper, command: str, on_replica: str) -> 
         primary = database_file.as_not_primary_error().primary
         where = f"The primary is {primary.name!r} ({primary.url or primary.address})." if primary else "None is known."
         raise CopyError(f"{this!r} is not the primary. {where} {on_replica}")
-    directory = database_file.settings.data_path / "replaced"
+    data_path = database_file.settings.data_path
+    if is_own_litefs(database_file.settings) and not os.access(data_path / "dbs", os.W_OK):
+        raise CopyError(
+            f'{command} needs to write to the files of LiteFS. Set LITEFS["DATA_PATH"] to data.dir in litefs.yml, and '
+            "use the user that runs LiteFS."
+        )
+    directory = data_path / "replaced"
     try:
         directory.mkdir(mode=0o700, exist_ok=True)
     except OSError as error:

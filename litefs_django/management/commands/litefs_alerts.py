@@ -25,7 +25,7 @@ from litefs_django._litefs.errors import SupervisorError
 from litefs_django._litefs.health.supervisor_status import HEARTBEAT_CHANNEL
 from litefs_django._litefs.peers.control import ask
 from litefs_django._litefs.system.threads import run_in_thread
-from litefs_django.management.base import LiteFSCommand, require_settings
+from litefs_django.management.base import LiteFSCommand, require_supervised_settings
 
 
 class Command(LiteFSCommand):
@@ -38,7 +38,7 @@ class Command(LiteFSCommand):
     def handle(self, *, test: bool, deliver: bool, **options: object) -> None:
         if not test and not (deliver and MESSAGES in os.environ):
             raise CommandError("Add --test to send a test message.", returncode=2)
-        configured = require_settings()
+        configured = require_supervised_settings()
         alerts = configured.alerts or AlertsConfig()
         text = f"Sent by {configured.cluster.this_name}. This is only a test, so visitors notice nothing."
         messages = (

@@ -26,7 +26,7 @@ from litefs_django.management.backup_options import (
     offering_moments,
     open_store,
 )
-from litefs_django.management.base import LiteFSCommand, command_errors, format_size, require_settings
+from litefs_django.management.base import LiteFSCommand, command_errors, format_size, require_supervised_settings
 from litefs_django.moments import format_moment
 
 if TYPE_CHECKING:
@@ -130,7 +130,7 @@ class Command(LiteFSCommand):
         from litefs_django._litefs.backup.records import read_mark
         from litefs_django._litefs.backup.store import BackupStore, database_url
 
-        settings = require_settings()
+        settings = require_supervised_settings()
         if os.geteuid() != settings.data_path.stat().st_uid:
             raise CommandError(
                 f"--take-over writes into {settings.data_path}. Run it as the user that runs litefs_run."

@@ -177,7 +177,7 @@ def _is_complete(directory: Path) -> bool:
     try:
         return not (directory / "wal").stat().st_size
     except FileNotFoundError:
-        return True
+        return exists(directory)  # a site's own LiteFS may have another data directory
     except PermissionError:
         return False
 

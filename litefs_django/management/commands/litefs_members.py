@@ -5,7 +5,7 @@ from django.core.management.base import CommandError, CommandParser
 import litefs_django.management.unix_only  # noqa: F401
 from litefs_django._litefs.health.supervisor_status import ask_own_status
 from litefs_django._litefs.peers.control import ask
-from litefs_django.management.base import LiteFSCommand, require_settings
+from litefs_django.management.base import LiteFSCommand, require_supervised_settings
 
 # Seconds; longer than litefs_run waits for a change.
 _TIMEOUT = 15.0
@@ -20,7 +20,7 @@ class Command(LiteFSCommand):
         change.add_argument("--remove", metavar="NODE", help="Remove this node from the members.")
 
     def handle(self, *, add: str | None, remove: str | None, **options: object) -> None:
-        settings = require_settings()
+        settings = require_supervised_settings()
         if not settings.has_lease_process:
             raise CommandError(
                 f'LITEFS["LEADER_ELECTION"] is {settings.leader_election!r}. litefs_members needs "raft".'
