@@ -139,16 +139,30 @@ def database_files() -> dict[str, Any]:
 
 def unguarded_files() -> dict[str, Path]:
     """Return the path of each database that another ENGINE opens on a LiteFS mount."""
+    others = {alias: each for alias, each in settings.DATABASES.items() if not uses_litefs(each)}
+    return files_on_mounts({alias: each for alias, each in others.items() if "sqlite" in str(each.get("ENGINE"))})
+
+
+def files_on_mounts(entries: Mapping[str, Mapping[str, Any]]) -> dict[str, Path]:
+    """Return the path of each entry of DATABASES whose NAME leads to a LiteFS mount."""
     if sys.platform != "linux":
         return {}
     paths = {}
-    for alias, database in settings.DATABASES.items():
-        if "sqlite" in str(database.get("ENGINE")) and not uses_litefs(database) and not is_in_memory(database):
-            with suppress(OSError):  # some sandboxes have no /proc
-                path = Path(database.get("NAME") or "").absolute()
-                if is_mounted(real_shared_path(path.parent)):
-                    paths[alias] = path
+    for alias, database in entries.items():
+        if is_in_memory(database):
+            continue
+        with suppress(OSError):  # some sandboxes have no /proc
+            path = Path(database.get("NAME") or "").absolute()
+            # Look for a link only outside of the mount, which may hang.
+            if not _is_on_mount(path) and path.is_symlink():
+                path = path.parent / path.readlink()
+            if _is_on_mount(path):
+                paths[alias] = path
     return paths
+
+
+def _is_on_mount(path: Path) -> bool:
+    return is_mounted(real_shared_path(path.parent))
 
 
 def is_in_memory(database: Mapping[str, Any]) -> bool:

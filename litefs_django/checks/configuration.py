@@ -70,6 +70,20 @@ def check_unguarded_files(is_disabled: bool) -> Iterator[CheckMessage]:
         )
 
 
+@check("settings", _is_disabled)
+def check_disabled_node(is_disabled: bool) -> Iterator[CheckMessage]:
+    """Warn if LiteFS is disabled on a machine where it serves the database (W025)."""
+    if conf.is_test_run():
+        return
+    for alias, path in conf.files_on_mounts(conf.databases()).items():
+        yield Warning(
+            f'DATABASES["{alias}"]: {str(path)!r} is on LiteFS, but LITEFS["ENABLED"] is False. So this machine uses '
+            f"{str(conf.plain_file_path(path))!r} as a plain SQLite file.",
+            hint='On a node, LITEFS["ENABLED"] must be True, also with DEBUG.',
+            id="litefs_django.W025",
+        )
+
+
 @check("settings", own_litefs_settings)
 def check_unused_settings(configured: LiteFSSettings) -> Iterator[CheckMessage]:
     """Warn about features that a site's own LiteFS lacks (W020)."""

@@ -16,6 +16,7 @@ from litefs_django._litefs.config.directories import (
     real_shared_path,
     temporary_directory,
 )
+from litefs_django._litefs.config.own_litefs import RUN_PATH_HINT
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import BinaryError
 from litefs_django._litefs.install import apparmor, binary, requirements
@@ -92,7 +93,7 @@ def check_run_path(configured: LiteFSSettings) -> Iterator[CheckMessage]:
     if problem := directory_problem(configured.run_path):
         yield Error(
             f'LITEFS["RUN_PATH"]: {str(configured.run_path)!r} {problem}.',
-            hint="Set it to a local directory of the user that runs your server.",
+            hint=RUN_PATH_HINT,
             id="litefs_django.E018",
         )
 

@@ -123,10 +123,18 @@ def node_problems(settings: LiteFSSettings, node: NodeStatus) -> Iterator[Proble
     if node.error:
         fix = with_command(f"The log of {'LiteFS' if is_own else 'litefs_run'} contains the reason.", LOGS, node.name)
         yield Rule.NODE_DOWN.problem(f"{node.name}: {node.error}", node.name, fix)
+    elif is_own and not node.is_primary:
+        yield from _own_replica_problems(settings, node)
     elif not node.is_primary:
         yield from connection_problems(settings, node.name, node.primary, node.lag)
     if is_full(node.free_space):
         yield Rule.DISK_FULL.problem(f"{node.name}: the disk is full.", node.name)
+
+
+def _own_replica_problems(settings: LiteFSSettings, node: NodeStatus) -> Iterator[Problem]:
+    from litefs_django._litefs.health.own_node import replica_problems  # slow, and most servers do not need it
+
+    return replica_problems(settings, node.primary, node.lag)
 
 
 def _run() -> None:
@@ -145,13 +153,20 @@ def _run() -> None:
         time.sleep(_RETRY_INTERVAL)
 
 
+def sent_since_start(settings: LiteFSSettings, path: Path) -> LastSignals:
+    """Return what was sent since the node started."""
+    sent = LastSignals.read(path)
+    if not is_own_litefs(settings):  # litefs_run empties the file
+        return sent
+    info = peers_from_settings(settings).find_info(settings.cluster.this_name, _API_TIMEOUT)
+    if info is None:  # the file may be from an earlier start, and a repeated signal is better than none
+        return LastSignals()
+    return sent if sent.start == info.node_id else LastSignals(start=info.node_id)
+
+
 def _watch(settings: LiteFSSettings, path: Path) -> NoReturn:
     """Check the node and send signals. `path` is the file with the state that was sent last."""
-    sent = LastSignals.read(path)
-    if is_own_litefs(settings):  # litefs_run would have emptied the file
-        info = peers_from_settings(settings).find_info(settings.cluster.this_name, _API_TIMEOUT)
-        if info is not None and info.node_id != sent.start:
-            sent = LastSignals(start=info.node_id)
+    sent = sent_since_start(settings, path)
     unhealthy_since: float | None = None
     while True:
         status = node.status()

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from litefs_django._litefs.config.parse import parse_settings
+from litefs_django._litefs.diagnosis.status import cluster_status
 from tests.support.endpoint import Endpoint
 from tests.support.fixtures import MakeCluster
 from tests.support.machine import free_ports
@@ -33,6 +35,11 @@ def shell(node: Node, code: str) -> str:
     return node.succeed("shell", "--no-imports", "--command", f"import litefs_django; {code}").strip()
 
 
+def problems(node: Node, **keys: object) -> list[str]:
+    settings = parse_settings(node.litefs | keys, {"default": "db.sqlite3"})
+    return [problem.id for problem in cluster_status(settings).problems]
+
+
 @pytest.mark.parametrize("server", ["gunicorn", exhaustive("uvicorn")])
 def test_two_keys_and_then_litefs_run(make_cluster: MakeCluster, tmp_path: Path, server: str) -> None:
     (tmp_path / "receivers.py").write_text(RECEIVERS)
@@ -55,6 +62,8 @@ def test_two_keys_and_then_litefs_run(make_cluster: MakeCluster, tmp_path: Path,
     assert f"the primary answers at {primary.url}" in said[1]
     said.append(primary.succeed("litefs_check"))
     assert f"but LiteFS uses {str(primary.data)!r}" in said[-1]
+    primary.succeed("litefs_export", "default", str(tmp_path / "copy.sqlite3"))
+    assert "data.dir" in primary.run_command("litefs_shrink", "--noinput").stdout
     for node in cluster.nodes:
         output = node.succeed("litefs_on_primary", "shell", "--no-imports", "--command", "print('ran')")
         assert output == ("ran\n" if node is primary else "")
@@ -68,7 +77,13 @@ def test_two_keys_and_then_litefs_run(make_cluster: MakeCluster, tmp_path: Path,
     assert "separate primary" in replica.run_command("litefs_run", "--", "true").stdout
 
     cluster.wait_equal()
+    assert problems(replica) == []
+    assert problems(replica, PRIMARY_URL=replica.url) == ["server-unreachable"]
+    assert problems(replica, HTTP_PORT=primary.http_port) == ["node-down"]
+    assert problems(replica, RUN_PATH=str(tmp_path / "receivers.py/run")) == ["writes-fail"]
+    assert problems(replica, BACKUP=f"file://{tmp_path}/backup") == ["not-backed-up"]
     primary.kill_server()
+    assert problems(replica) == ["server-unreachable"]
     primary.stop()
     cluster.wait_for(lambda: not replica.report()["healthy"], "the replica misses its primary")
     replica.stop()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from pathlib import Path
 
 from litefs_django._litefs import errors
 from litefs_django._litefs.config import validators
@@ -15,6 +16,7 @@ from litefs_django._litefs.system.mount_table import is_mounted
 from litefs_django._litefs.system.supervised import is_supervised
 
 ONLY_THIS_NODE = "The settings do not list the other nodes, so only this one was checked."
+RUN_PATH_HINT = "Set it to a local directory of the user that runs your server."
 SETUP_HINT = (
     "Set the database's ENGINE to 'litefs_django.db.backends.sqlite3', put LiteFSMiddleware first in MIDDLEWARE, "
     "and set LITEFS. See 'Add the app to your own LiteFS' in the documentation."
@@ -30,7 +32,11 @@ def is_own_litefs(settings: LiteFSSettings) -> bool:
         return True
     if sys.platform != "linux" or os.path.exists(settings.run_path / node_file.NAME):
         return False
-    return settings.has_other_nodes or is_mounted(real_mount_path(settings.mount_path))
+    if settings.has_other_nodes:
+        return True
+    # Another user's litefs_run keeps its files private.
+    is_hidden = not os.access(_nearest_existing(settings.run_path), os.X_OK)
+    return not is_hidden and is_mounted(real_mount_path(settings.mount_path))
 
 
 class OwnMount(LiteFSMount):
@@ -45,6 +51,19 @@ class OwnMount(LiteFSMount):
 def mount_of(settings: LiteFSSettings) -> LiteFSMount:
     kind = OwnMount if is_own_litefs(settings) else LiteFSMount
     return kind(settings.mount_path, settings.run_path)
+
+
+def run_path_problem(settings: LiteFSSettings) -> str:
+    """Return a sentence if this user cannot create the locks that each write needs, otherwise ""."""
+    path = settings.run_path
+    existing = _nearest_existing(path)
+    if os.path.isdir(existing) and os.access(existing, os.W_OK | os.X_OK):
+        return ""
+    return f'User {os.geteuid()} cannot write to LITEFS["RUN_PATH"], {str(path)!r}.'
+
+
+def _nearest_existing(path: Path) -> Path:
+    return next(each for each in (path, *path.parents) if os.path.lexists(each))
 
 
 def followed_name(settings: LiteFSSettings, mount: LiteFSMount) -> str | None:

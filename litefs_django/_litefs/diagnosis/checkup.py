@@ -100,23 +100,11 @@ def _check_own_litefs(settings: LiteFSSettings) -> Iterator[Finding]:
         message = f'LITEFS["DATA_PATH"] is {str(settings.data_path)!r}, but LiteFS uses {report.info.path!r}.'
         yield Finding("warning", "settings", message, "Set it to data.dir in litefs.yml.")
     primary = None if report.is_primary else settings.find_primary(report.info.primary)
-    if primary is not None and primary.url and settings.forwarding == "forward":
-        yield _check_primary_url(primary.url)
+    if primary is not None and primary.url and facts.forwarding_error == "":
+        yield Finding("ok", "forwarding", f"the primary answers at {redacted(primary.url)}")
     if not problems:
         role = f"a replica of {primary.name}" if primary else "the primary"
         yield Finding("ok", "cluster", f"this node is {role}. {ONLY_THIS_NODE}")
-
-
-def _check_primary_url(url: str) -> Finding:
-    try:
-        with health_check(url, "primary", _CONNECT_TIMEOUT, None) as response:
-            problem = "" if response.status == 200 else f"/litefs/primary returned status {response.status}"
-    except (OSError, HTTPException) as error:
-        problem = str(error)
-    if not problem:
-        return Finding("ok", "forwarding", f"the primary answers at {redacted(url)}")
-    message = f'LITEFS["PRIMARY_URL"]: the primary does not answer at {redacted(url)} ({problem}).'
-    return Finding("error", "forwarding", message, "Check the URL, and that its server uses LiteFSMiddleware.")
 
 
 def _cluster_id(data_path: Path, reports: Sequence[NodeReport]) -> str | None:

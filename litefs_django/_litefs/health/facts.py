@@ -6,6 +6,7 @@ import os
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from http.client import HTTPException
 from pathlib import Path
 
 from litefs_django._litefs.backup.status_file import read_json
@@ -15,6 +16,7 @@ from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.health.disk import wanted_space
 from litefs_django._litefs.health.supervisor_status import SupervisorStatus, ask_own_status, ask_status
+from litefs_django._litefs.peers.applications import health_check
 from litefs_django._litefs.peers.clocks import clock_offsets
 from litefs_django._litefs.peers.peers import NodeReport, Peers, ask_all_nodes, peers_from_settings
 from litefs_django._litefs.raft.lease_status import LeaseStatus
@@ -30,6 +32,7 @@ class Facts:
     - `supervisors`: by name, of all nodes with Raft, otherwise only of this one
     - `clocks`: the lower and upper bound of each other node's clock offset, in seconds; positive if it is ahead
     - `is_own_litefs`: True if the site runs LiteFS itself; then only this node is known
+    - `forwarding_error`: on such a replica, why the primary does not answer at PRIMARY_URL; None if it was not asked
     """
 
     settings: LiteFSSettings
@@ -37,6 +40,7 @@ class Facts:
     supervisors: Mapping[str, SupervisorStatus] = field(default_factory=dict)
     clocks: Mapping[str, tuple[float, float]] = field(default_factory=dict)
     is_own_litefs: bool = False
+    forwarding_error: str | None = None
 
     def supervisor(self, name: str | None) -> SupervisorStatus:
         return self.supervisors.get(name or "", SupervisorStatus())
@@ -102,12 +106,35 @@ def _gather_own_facts(settings: LiteFSSettings, peers: Peers, timeout: float) ->
         followed = following.result(timeout)
     except (MountError, TimeoutError) as error:
         report = NodeReport(name=name, error=str(error) or f"LiteFS does not respond on {settings.mount_path}.")
+    else:
+        if report.is_primary and followed is not None:
+            error_text = f"LiteFS is the primary on HTTP_PORT, but a replica on {settings.mount_path}."
+            report = NodeReport(name=name, error=error_text)
     if report.info is None:
         return Facts(settings, [report], is_own_litefs=True)
     data_path = Path(report.info.path)
     status = SupervisorStatus(node=name, free_space=free_space(data_path), wanted_space=wanted_space(data_path))
     report = replace(report, info=replace(report.info, primary=followed))
-    return Facts(settings, [report], {name: status}, is_own_litefs=True)
+    forwarding_error = _ask_primary_server(settings, followed, timeout)
+    return Facts(settings, [report], {name: status}, is_own_litefs=True, forwarding_error=forwarding_error)
+
+
+def _ask_primary_server(settings: LiteFSSettings, followed: str | None, timeout: float) -> str | None:
+    """Return why no primary answers at PRIMARY_URL, or "". Return None if this node forwards nothing."""
+    primary = settings.find_primary(followed)
+    if primary is None or primary.url is None or settings.forwarding != "forward":
+        return None
+    url = primary.url
+
+    def ask() -> str:
+        with health_check(url, "primary", timeout) as response:
+            return "" if response.status == 200 else f"/litefs/primary returned status {response.status}"
+
+    try:
+        # The connection's timeout does not cover DNS.
+        return run_in_thread(ask).result(timeout)
+    except (OSError, HTTPException) as error:
+        return str(error) or "timed out"
 
 
 def _read_own_status(settings: LiteFSSettings, timeout: float) -> SupervisorStatus:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from litefs_django._litefs.config.own_litefs import missing_route
+from litefs_django._litefs.config.own_litefs import RUN_PATH_HINT, missing_route, run_path_problem
+from litefs_django._litefs.config.settings import LiteFSSettings
+from litefs_django._litefs.config.validators import redacted
 from litefs_django._litefs.health.facts import Facts
 from litefs_django._litefs.health.replication import connection_problems
 from litefs_django._litefs.health.rules import Problem, Rule
@@ -18,20 +20,33 @@ def own_litefs_problems(facts: Facts) -> Iterator[Problem]:
         yield Rule.NODE_DOWN.problem(f"{name}: {report.error}", name, fix)
         return
     if not report.is_primary:
-        yield from _replica_problems(facts, name, report.info.primary, report.lag)
+        yield from replica_problems(facts.settings, report.info.primary, report.lag, facts.forwarding_error)
+    if problem := run_path_problem(facts.settings):
+        yield Rule.WRITES_FAIL.problem(f"{name}: {problem}", name, RUN_PATH_HINT)
+    if facts.settings.backup:
+        message = 'LITEFS["BACKUP"] saves nothing, because you start LiteFS yourself.'
+        yield Rule.NOT_BACKED_UP.problem(message, name, "Remove it, and save copies with `manage.py litefs_export`.")
     for database in facts.settings.databases:
         if database.name not in report.positions:
             message = f"{database.name} does not exist on {name} yet."
             yield Rule.NO_DATABASE.problem(message, name, "Run `manage.py litefs_migrate` on the primary.")
 
 
-def _replica_problems(facts: Facts, name: str, followed: str | None, lag: float | None) -> Iterator[Problem]:
-    problems = list(connection_problems(facts.settings, name, followed, lag))
+def replica_problems(
+    settings: LiteFSSettings, followed: str | None, lag: float | None, forwarding_error: str | None = None
+) -> Iterator[Problem]:
+    name = settings.cluster.this_name
+    problems = list(connection_problems(settings, name, followed, lag))
     yield from problems
-    primary = facts.settings.find_primary(followed)
+    primary = settings.find_primary(followed)
     if primary is None or problems:
         return
-    if fix := missing_route(facts.settings, primary):
+    message = f"{name} cannot send requests to the primary, {primary.name!r}"
+    if fix := missing_route(settings, primary):
+        yield Rule.SERVER_UNREACHABLE.problem(f"{message}.", name, fix)
+    elif forwarding_error:
         yield Rule.SERVER_UNREACHABLE.problem(
-            f"{name} cannot send requests to the primary, {primary.name!r}.", name, fix
+            f"{message}, at {redacted(primary.url or '')} ({forwarding_error}).",
+            name,
+            'Check LITEFS["PRIMARY_URL"], and that this server runs with LiteFSMiddleware.',
         )

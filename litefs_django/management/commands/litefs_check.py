@@ -19,7 +19,7 @@ from litefs_django._litefs.health.deploy_commands import (
     with_command,
 )
 from litefs_django._litefs.install import binary
-from litefs_django.checks.configuration import check_settings, check_unknown_keys
+from litefs_django.checks.configuration import check_disabled_node, check_settings, check_unknown_keys
 from litefs_django.checks.local_data_scan import local_data_warnings
 from litefs_django.management.base import LiteFSCommand, disabled_hint, disabled_message
 from litefs_django.management.windows import refuse_litefs_on_windows
@@ -69,7 +69,8 @@ class Command(LiteFSCommand):
 def _findings() -> Iterator[Finding]:
     if not conf.is_enabled():
         yield Finding("warning", "settings", disabled_message(), disabled_hint())
-        yield from (_as_finding("settings", each) for each in check_unknown_keys(None) if not each.is_silenced())
+        warnings = [*check_disabled_node(None), *check_unknown_keys(None)]
+        yield from (_as_finding("settings", each) for each in warnings if not each.is_silenced())
         return
     refuse_litefs_on_windows()
     for subject in SUBJECTS:

@@ -1,0 +1,72 @@
+"""Mistakes on a site's own LiteFS. tests/cluster/test_own_litefs.py has those that need a real one."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from django.core.checks import run_checks
+from django.core.management import CommandError, call_command
+
+from litefs_django import NodeStatus, conf
+from litefs_django._litefs.config import own_litefs
+from litefs_django._litefs.config.parse import parse_settings
+from litefs_django._litefs.config.settings import LiteFSSettings
+from litefs_django._litefs.databases.mount import UNNAMED
+from litefs_django.monitoring import signal_sender
+from tests.support.machine import free_ports
+
+
+@pytest.fixture
+def own(tmp_path: Path) -> LiteFSSettings:
+    keys = {"NODE": "this", "FORWARDING": "replay", "RUN_PATH": tmp_path, "HTTP_PORT": free_ports(1)[0]}
+    return parse_settings(keys, {})
+
+
+@pytest.fixture
+def mount(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    path = tmp_path.resolve() / "litefs"
+    path.mkdir()
+    monkeypatch.setattr(conf, "is_mounted", path.__eq__)
+    return path
+
+
+def test_a_replica_without_a_route_is_not_healthy(own: LiteFSSettings) -> None:
+    status = NodeStatus(name="this", role="replica", primary=UNNAMED, lag=0.1)
+    assert [each.id for each in signal_sender.node_problems(own, status)] == ["server-unreachable"]
+
+
+def test_an_earlier_start_suppresses_no_signal(own: LiteFSSettings, tmp_path: Path) -> None:
+    signal_sender.LastSignals(primary="this", start="earlier").write(tmp_path / "signals")
+    assert signal_sender.sent_since_start(own, tmp_path / "signals").primary is None
+
+
+@pytest.mark.parametrize("command", ["litefs_alerts --test", "litefs_members"])
+def test_commands_for_litefs_run(own: LiteFSSettings, monkeypatch: pytest.MonkeyPatch, command: str) -> None:
+    monkeypatch.setattr("litefs_django.management.base.require_settings", lambda: own)
+    with pytest.raises(CommandError, match="that you start yourself"):
+        call_command(*command.split())
+
+
+def test_another_users_litefs_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    single = parse_settings({"NODE": "this", "RUN_PATH": tmp_path}, {})
+    monkeypatch.setattr(own_litefs, "is_mounted", lambda path: True)
+    assert own_litefs.is_own_litefs(single)
+    monkeypatch.setattr("os.access", lambda path, mode: False)  # no mode would stop root
+    assert not own_litefs.is_own_litefs(single)
+
+
+def test_a_link_to_the_mount(mount: Path, tmp_path: Path, settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    link = tmp_path / "db.sqlite3"
+    link.symlink_to(mount / "db")
+    with monkeypatch.context() as patch:
+        patch.setitem(settings.DATABASES, "default", {"ENGINE": "django.db.backends.sqlite3", "NAME": link})
+        assert conf.unguarded_files() == {"default": mount / "db"}
+
+
+def test_disabled_on_a_node(mount: Path, settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    settings.LITEFS = {"ENABLED": False, "MOUNT_PATH": mount}
+    monkeypatch.setattr(conf, "is_test_run", lambda: False)
+    monkeypatch.setattr(conf, "databases", lambda: {"default": {"ENGINE": conf.ENGINE, "NAME": mount / "db"}})
+    assert "litefs_django.W025" in [each.id for each in run_checks(tags=["litefs_settings"])]
