@@ -20,6 +20,6 @@ def check_signed_call() -> Finding:
     try:
         function_caller.call(_NAME, [], {})
     except (OperationalError, ImproperlyConfigured) as error:
-        message = f"The primary has not accepted a signed request. {str(error).replace(_NAME, 'The test function')}"
+        message = f"The primary has not accepted a signed request. {str(error).replace(_NAME, 'Its handler')}"
         return Finding("error", "forwarding", message, 'Set the same LITEFS["SECRET"] on all nodes, and read the logs.')
     return Finding("ok", "forwarding", "the primary accepts this node's signature")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from django.core.checks import run_checks
@@ -42,9 +43,10 @@ def test_an_earlier_start_suppresses_no_signal(own: LiteFSSettings, tmp_path: Pa
     assert signal_sender.sent_since_start(own, tmp_path / "signals").primary is None
 
 
-@pytest.mark.parametrize("command", ["litefs_alerts --test", "litefs_members"])
+@pytest.mark.parametrize("command", ["litefs_alerts --test", "litefs_members", "litefs_config"])
 def test_commands_for_litefs_run(own: LiteFSSettings, monkeypatch: pytest.MonkeyPatch, command: str) -> None:
-    monkeypatch.setattr("litefs_django.management.base.require_settings", lambda: own)
+    monkeypatch.setattr(conf, "is_enabled", lambda: True)
+    monkeypatch.setattr(conf, "read", Mock(return_value=own))
     with pytest.raises(CommandError, match="that you start yourself"):
         call_command(*command.split())
 
@@ -70,3 +72,5 @@ def test_disabled_on_a_node(mount: Path, settings: Any, monkeypatch: pytest.Monk
     monkeypatch.setattr(conf, "is_test_run", lambda: False)
     monkeypatch.setattr(conf, "databases", lambda: {"default": {"ENGINE": conf.ENGINE, "NAME": mount / "db"}})
     assert "litefs_django.W025" in [each.id for each in run_checks(tags=["litefs_settings"])]
+    with pytest.raises(SystemExit):
+        call_command("litefs_check")

@@ -5,7 +5,7 @@ import os
 import sys
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import asdict
+from dataclasses import asdict, replace
 
 from django.core.checks import ERROR, WARNING, CheckMessage, run_checks
 from django.core.management.base import CommandParser
@@ -68,9 +68,7 @@ class Command(LiteFSCommand):
 
 def _findings() -> Iterator[Finding]:
     if not conf.is_enabled():
-        yield Finding("warning", "settings", disabled_message(), disabled_hint())
-        warnings = [*check_disabled_node(None), *check_unknown_keys(None)]
-        yield from (_as_finding("settings", each) for each in warnings if not each.is_silenced())
+        yield from _findings_while_disabled()
         return
     refuse_litefs_on_windows()
     for subject in SUBJECTS:
@@ -96,6 +94,14 @@ def _findings() -> Iterator[Finding]:
 
             findings.append(check_signed_call())
         yield from findings
+
+
+def _findings_while_disabled() -> Iterator[Finding]:
+    yield Finding("warning", "settings", disabled_message(), disabled_hint())
+    for each in check_disabled_node(None):
+        if not each.is_silenced():
+            yield replace(_as_finding("settings", each), level="error")
+    yield from (_as_finding("settings", each) for each in check_unknown_keys(None) if not each.is_silenced())
 
 
 def _site_findings() -> Iterator[Finding]:

@@ -6,6 +6,7 @@ from django.core.management.base import CommandError, CommandParser
 
 import litefs_django.management.unix_only  # noqa: F401
 from litefs_django._litefs.config.generate import ConfigGenerator
+from litefs_django._litefs.config.own_litefs import is_own_litefs
 from litefs_django._litefs.system.paths import exists
 from litefs_django.management.base import LiteFSCommand, require_settings
 
@@ -19,7 +20,13 @@ class Command(LiteFSCommand):
         )
 
     def handle(self, *, output: Path | None, **options: object) -> None:
-        generator = ConfigGenerator(require_settings())
+        settings = require_settings()
+        if is_own_litefs(settings) and settings.has_other_nodes:
+            raise CommandError(
+                'Without LITEFS["NODES"], this file would make each machine a primary. Keep your litefs.yml for a '
+                "LiteFS that you start yourself."
+            )
+        generator = ConfigGenerator(settings)
         if output is None:
             self.stdout.write(generator.render(), ending="")
             return
