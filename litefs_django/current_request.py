@@ -85,8 +85,10 @@ class RequestState:
         self.cache_changes: dict[tuple[int, str], Any] = {}
         self.on_end: Callable[[], None] | None = None
         self.side_effects = SideEffects()
-        # True if the view stops before a hook or a mail, because its next attempt would not get `side_effects`.
+        # True if the view stops before a hook or a mail, because another attempt does not share `side_effects`.
         self.defers_side_effects = False
+        # True in a receiver of request_finished, if a stop would drop its write.
+        self.is_finished = False
 
     def stop(self, error: OperationalError, reason: StopReason) -> ForwardRequest:
         """Record that this node cannot process the request. Return the exception that ends the view."""
@@ -101,6 +103,16 @@ class RequestState:
 
     def is_stopped(self) -> bool:
         return self.stopped_by is not None
+
+    @property
+    def tracks_side_effects(self) -> bool:
+        """False if no attempt can follow, and no earlier one has left anything to skip."""
+        return not self.has_written or self.side_effects.has_skips
+
+    @property
+    def must_defer_side_effect(self) -> bool:
+        """True if a hook or a mail is left to the next attempt. After a commit, there is none."""
+        return (self.defers_side_effects or self.is_stopped()) and not self.has_written
 
     def stop_for_side_effect(self) -> ForwardRequest:
         return self.stop(OperationalError("Hooks and mails are left to the primary."), StopReason.OPTIONAL)

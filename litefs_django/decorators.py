@@ -59,7 +59,9 @@ def runs_on_primary(function: Callable[P, T]) -> Callable[P, T]:
     def call(*args: Any, **kwargs: Any) -> Any:
         args, kwargs = function_calls.convert_arguments(name, args, kwargs)
         # In a view, a write forwards the whole request.
-        if current_request.get() is not None or not _can_forward():
+        state = current_request.get()
+        is_in_view = state is not None and not state.is_finished
+        if is_in_view or not _can_forward():
             return function_calls.run(name, args, kwargs)
         from litefs_django.forwarding import function_caller  # needs Linux
 

@@ -6,8 +6,13 @@ import hashlib
 from collections import Counter
 from contextlib import suppress
 from decimal import Decimal
+from email.message import Message
 from functools import partial
+from types import FunctionType, MethodType
+from typing import Any
 from uuid import UUID
+
+from django.core.mail import EmailMessage
 
 # A header lists the effects. A request with more effects is not forwarded.
 MAX_EFFECTS = 200
@@ -52,6 +57,10 @@ class SideEffects:
         self._done[_digest(name)] += 1
 
     @property
+    def has_skips(self) -> bool:
+        return any(self._to_skip.values())
+
+    @property
     def forbid_forwarding(self) -> bool:
         return len(self._done) > (MAX_EFFECTS if self.can_travel else 0)
 
@@ -64,7 +73,7 @@ def name_of(function: object) -> str:
     return f"{getattr(named, '__module__', '')}.{getattr(named, '__qualname__', '')}"
 
 
-def describe_call(function: object) -> str:
+def describe_call(function: object, depth: int = 6) -> str:
     """Return the name with the values that the function is bound to. With other values, it does something else."""
     values: list[object] = []
     while isinstance(function, partial):
@@ -77,19 +86,40 @@ def describe_call(function: object) -> str:
         with suppress(ValueError):  # the variable has no value yet
             # The function itself may change a list, so that its next call would have another description.
             values.append(None if type(cell.cell_contents) is list else cell.cell_contents)
-    values.append(getattr(function, "__defaults__", None))
-    return f"{name_of(function)}{_describe(values, depth=3)}"
+    if type(function) is FunctionType:
+        # All lambdas of a function have the same name, but they call different things.
+        values += [function.__defaults__, function.__code__.co_names]
+    return f"{name_of(function)}{_describe(values, depth)}"
 
 
-def _describe(value: object, depth: int) -> str:
+def describe_mail(message: EmailMessage) -> str:
+    """A mail with another text is another mail: only the last attempt's link or code is saved."""
+    parts: list[object] = [str(message.body), *getattr(message, "alternatives", ())]
+    for attachment in message.attachments:
+        if isinstance(attachment, Message):
+            # Its repr() has an address, and its text has random boundaries.
+            parts += [part.get_payload() for part in attachment.walk() if not part.is_multipart()]
+        else:
+            parts.append(attachment)
+    return repr((message.recipients(), str(message.subject), parts))
+
+
+def _describe(value: Any, depth: int) -> str:
     """Never evaluate a lazy object, and leave out what differs between two attempts, such as addresses and times."""
     kind = type(value)
     if issubclass(kind, (str, bytes, int, Decimal, UUID)):
         return repr(value)
-    if depth and (kind is list or kind is tuple):
-        return str([_describe(each, depth - 1) for each in value])  # type: ignore[attr-defined]
+    if issubclass(kind, EmailMessage):
+        return describe_mail(value)
+    if depth and kind in (list, tuple):
+        return f"[{', '.join(_describe(each, depth - 1) for each in value)}]"
+    if depth and kind in (dict, set, frozenset):
+        items = list(value.items() if kind is dict else value)
+        return f"[{', '.join(sorted(_describe(each, depth - 1) for each in items))}]"
+    if depth and kind in (FunctionType, MethodType, partial):
+        return describe_call(value, depth - 1)
     if hasattr(kind, "_meta") and hasattr(kind, "pk"):
-        return f"{kind.__qualname__} {value.pk!r}"  # type: ignore[attr-defined]
+        return f"{kind.__qualname__} {value.pk!r}"
     return kind.__qualname__
 
 

@@ -12,6 +12,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import wraps
+from inspect import iscoroutinefunction
 from typing import Any
 
 from django.conf import settings
@@ -34,6 +35,8 @@ _LOCAL_CACHES = (DummyCache, FileBasedCache, LocMemCache)
 
 # True in a recorded method: backends implement some methods with others.
 _is_recording: ContextVar[bool] = ContextVar("litefs_django_cache", default=False)
+# True in get_or_set(), which also stores a query's result with add().
+_is_filling: ContextVar[bool] = ContextVar("litefs_django_cache_filling", default=False)
 
 
 @dataclass(slots=True)
@@ -52,7 +55,7 @@ class _Change:
 
     @property
     def stores_data(self) -> bool:
-        """False for a deletion, and for a counter or a marker, which add() creates with a number."""
+        """False for a deletion, and for a counter or a marker, which the site creates with add() and a number."""
         if self.stored is _UNCHANGED or self.stored is _MISSING:
             return False
         return not self.later_increments and not (self.was_added and isinstance(self.stored, int))
@@ -132,7 +135,7 @@ class _Recorder:
         is_added = self._call()
         if is_added:
             self._record(key, version, _MISSING, value, timeout)
-            self._change(key, version).was_added = True
+            self._change(key, version).was_added = not _is_filling.get()
         return is_added
 
     def delete(self, key: Any, version: Any = None, *_: Any, **__: Any) -> Any:
@@ -190,6 +193,10 @@ def _wrap_methods(backend: type[BaseCache]) -> None:
         # Several caches may have the same class, or inherit from one that is wrapped.
         if not hasattr(method, "litefs_records"):
             setattr(backend, name, _recording(method, getattr(_Recorder, name)))
+    for name in ("get_or_set", "aget_or_set"):
+        method = getattr(backend, name)
+        if not hasattr(method, "litefs_records"):
+            setattr(backend, name, _filling(method))
 
 
 def undo(state: RequestState) -> None:
@@ -233,5 +240,25 @@ def _recording(method: Callable[..., Any], record: Callable[..., Any]) -> Callab
         finally:
             _is_recording.reset(token)
 
+    wrapper.litefs_records = True  # type: ignore[attr-defined]
+    return wrapper
+
+
+def _filling(method: Callable[..., Any]) -> Callable[..., Any]:
+    def fill(*args: Any, **kwargs: Any) -> Any:
+        token = _is_filling.set(True)
+        try:
+            return method(*args, **kwargs)
+        finally:
+            _is_filling.reset(token)
+
+    async def afill(*args: Any, **kwargs: Any) -> Any:
+        token = _is_filling.set(True)
+        try:
+            return await method(*args, **kwargs)
+        finally:
+            _is_filling.reset(token)
+
+    wrapper = wraps(method)(afill if iscoroutinefunction(method) else fill)
     wrapper.litefs_records = True  # type: ignore[attr-defined]
     return wrapper

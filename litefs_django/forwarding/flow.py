@@ -92,7 +92,10 @@ def handle(request: HttpRequest, *, holds_thread: bool) -> Steps[HttpResponseBas
         wait.end()
     # A streaming response may still read the request's body, so keep that until Django closes the response.
     response._resource_closers.append(original.close)  # type: ignore[attr-defined]
-    receivers.watch(response, flow.request, may_write=flow.has_run_here)
+    if not function_calls.is_own(request):
+        # The call of a function is no request of the site, so its receivers must not record it.
+        is_call = flow.request.path_info == function_calls.PATH
+        receivers.watch(response, flow.request, may_write=flow.has_run_here and not is_call)
     return response
 
 
@@ -268,7 +271,8 @@ class _Flow:
             self.request = self.original.copy()
 
     def _next_attempt(self, lag: float) -> Steps[Attempt]:
-        defers_side_effects = False
+        # A primary that has not responded may have run the hooks, and sent the mails.
+        defers_side_effects = self.forwarder.is_outcome_unknown
         if not self.original.side_effects.can_travel and not self.skips_optional_writes:
             is_primary = yield ReadMount(node.is_primary)
             defers_side_effects = not is_primary
@@ -285,7 +289,7 @@ class _Flow:
         )
 
     def _limit_stale_response(self, response: HttpResponseBase, state: RequestState, lag: float) -> Steps[None]:
-        if state.has_written:  # this node has become the primary
+        if state.written:  # this node has become the primary
             return
         # In the second case, the view has been stopped before it could fill a shared cache.
         if self.lacks_clients_writes or (state.is_behind and self.skips_optional_writes):
@@ -293,8 +297,10 @@ class _Flow:
             stale_responses.forbid_caching(response)
             if state.cache_changes:
                 yield RunSync(partial(cache_changes.undo_stores, state))
-        elif lag > _STALE_LAG:
-            stale_responses.forbid_caching(response)
+        elif state.is_behind:
+            stale_responses.keep_session(response)
+            if lag > _STALE_LAG:
+                stale_responses.forbid_caching(response)
 
     def _tell_if_view_writes(self, view: ResolverMatch) -> None:
         """Ask for the writer lock on the primary only if the view itself has written, not a middleware."""

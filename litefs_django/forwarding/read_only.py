@@ -73,6 +73,7 @@ class ReadOnlyMiddleware(StepMiddleware):
         except Abort as abort:
             return abort.page.response(request)
         if response is not None:
+            receivers.watch(response, request, may_write=True)
             return response
         # Only SQL that bypasses Django's cursors can have written.
         return error_pages.PARTLY_SAVED.response(request) if state.has_written else _must_wait(request)

@@ -2,7 +2,7 @@
 
 - A receiver of request_started that has tried to write is *postponed*: it runs just before the later middleware, on the
   node that runs the view. So it sees the visitor's address, and no health checks. On a replica, and in a forwarded
-  request, its first write stops it.
+  request, its first write stops it. On any node, so does an earlier mail or commit hook.
 - A receiver of request_finished runs too late for that. A replica drops its write, and forwards the view from then on.
 """
 
@@ -46,6 +46,12 @@ _finished: ContextVar[tuple[HttpRequest | None, bool]] = ContextVar("litefs_djan
 def track() -> None:
     _guard_receivers(request_started, _guard_start)
     _guard_receivers(request_finished, _guard_finish)
+    request_started.connect(_forget_last_response)
+
+
+def _forget_last_response(**arguments: Any) -> None:
+    """A thread serves one request after another, and not each response comes from `watch`."""
+    _finished.set((None, True))
 
 
 def _guard_receivers(signal: Signal, guard: Guard) -> None:
@@ -100,14 +106,16 @@ def _guard_start(receiver: Receiver, arguments: dict[str, Any]) -> Iterator[bool
         yield False
     else:
         with _until_stopped(may_write=not _claims_to_be_forwarded(variables)) as state:
+            state.defers_side_effects = True
             yield True
         if state.stopped_by is None and not state.has_written:
             return
         _writing.add(name)
         if state.has_written:
+            # `run_postponed` has to skip this receiver, and not another one with the same name.
             variables.setdefault(_WRITTEN, []).append(name)
-            return
-        cache_changes.undo(state)
+        else:
+            cache_changes.undo(state)
     variables.setdefault(_POSTPONED, []).append((receiver, arguments["sender"]))
 
 
@@ -154,7 +162,15 @@ def _guard_finish(receiver: Receiver, arguments: dict[str, Any]) -> Iterator[boo
     # After a forwarded request, the same receiver writes on the primary.
     request, may_write = _finished.get()
     with _until_stopped(may_write=may_write) as state:
-        yield True
+        state.defers_side_effects = not may_write
+        state.is_finished = may_write and request is not None
+        try:
+            yield True
+        except Exception as error:
+            if may_write or not _writing:
+                raise
+            # The receiver may need what a postponed one would have prepared.
+            logger.info("%s has failed after a request whose view did not run here: %r", name_of(receiver), error)
     if state.stopped_by is None or request is None or not may_write:
         return
     logger.warning(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from importlib import import_module
+
 from django.conf import settings
 from django.http import HttpRequest
 from django.http.response import HttpResponseBase
@@ -25,3 +27,14 @@ def keep_browser_unchanged(request: HttpRequest, response: HttpResponseBase) -> 
             del response.cookies[name]
     del response["Set-Cookie"]
     del response["Clear-Site-Data"]
+
+
+def keep_session(response: HttpResponseBase) -> None:
+    """Keep the cookie of a session that this node may not have received yet. That of an ended session opens nothing."""
+    cookie = response.cookies.get(settings.SESSION_COOKIE_NAME)
+    if cookie is None or cookie.value:
+        return
+    # Other engines may keep the session in the cookie, so that only its deletion logs the visitor out.
+    store = import_module(settings.SESSION_ENGINE).SessionStore
+    if hasattr(store, "get_model_class"):
+        del response.cookies[settings.SESSION_COOKIE_NAME]

@@ -84,7 +84,7 @@ def _get_response(request: HttpRequest, wait: Wait, state: RequestState) -> Step
         step = RunView(request)
     began = time.monotonic()
     try:
-        if receivers.has_postponed(request):
+        if receivers.has_postponed(request) and isinstance(step, RunView):
             yield RunSync(partial(receivers.run_postponed, request, state))
         if state.is_stopped():
             return HttpResponse()

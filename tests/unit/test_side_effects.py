@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 
 from django.contrib.auth.models import Group
+from django.core.mail import EmailMessage
 from django.utils.functional import SimpleLazyObject
 
 from litefs_django.side_effects import MAX_EFFECTS, SideEffects, describe_call
@@ -17,9 +18,12 @@ def hooks(value: object) -> list[Callable[[], object]]:
 
 def test_other_values_make_another_call() -> None:
     values = ["code A", "code B", 1, (1, 2), Group(pk=1), Group(pk=2)]
+    for code in "AB":
+        values += [{"context": {"code": code}}, {code}, EmailMessage(body=code), partial(print, code)]
     descriptions = [describe_call(hook) for value in values for hook in hooks(value)]
     assert len(set(descriptions)) == len(descriptions)
     assert describe_call(Group(pk=1).delete) != describe_call(Group(pk=2).delete)
+    assert describe_call(lambda: min(1, 2)) != describe_call(lambda: max(1, 2))
 
 
 def test_values_of_one_attempt_do_not_count() -> None:

@@ -78,6 +78,14 @@ def test_writes_after_the_response_has_begun(site: Cluster) -> None:
 
 
 @uvicorn_is_slow
+def test_request_finished_can_call_the_primary(site: Cluster) -> None:
+    assert ran_on(site.replica.fetch("GET", "/who/?at_finish=called")) == site.replica.name
+    site.replica.wait_for_line("The call has returned.")
+    assert add_author(site.primary, "later").status == 200
+    assert authors(site.primary) == ["called", "later"]
+
+
+@uvicorn_is_slow
 def test_mail_is_not_sent_twice(site: Cluster) -> None:
     assert site.replica.fetch("GET", "/mails/").status == 200
     site.replica.wait_for(lambda: len(site.replica.found("Subject: Your order")) == 2, "both mails are sent")

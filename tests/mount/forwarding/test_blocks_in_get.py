@@ -1,13 +1,15 @@
-"""atomic() in a GET request takes the locks at once, as in any other request."""
+"""atomic() in a GET request takes the locks at once, and runs its hooks, as in any other request."""
 
 from __future__ import annotations
 
 import sqlite3
 from contextlib import closing
+from unittest.mock import Mock
 
 import pytest
 from django.db import transaction
 from django.http import HttpRequest
+from django.urls import ResolverMatch
 
 from litefs_django import current_request
 from tests.support.cluster import Cluster
@@ -28,3 +30,31 @@ def test_writers_wait_for_the_whole_block(bare_cluster: Cluster, django_connecti
         assert not is_free(writer_lock(connection))
         with pytest.raises(sqlite3.OperationalError, match="database is locked"):
             program.execute("BEGIN IMMEDIATE")
+
+
+def test_the_hooks_of_a_write_are_never_skipped(bare_cluster: Cluster, django_connection: DjangoConnections) -> None:
+    """The earlier attempts have seen other data, and found nothing to change."""
+    connection = django_connection(bare_cluster.primary)
+    create_tables(connection)
+    hook = Mock()
+    with current_request.track_request(HttpRequest(), skips_optional_writes=False) as state:
+        for sql, calls in [("SELECT 1", 1), ("SELECT 1", 1), ("CREATE TABLE changed (x)", 2)]:
+            state.side_effects.begin_attempt()
+            with transaction.atomic(connection.alias), connection.cursor() as cursor:
+                cursor.execute(sql)
+                connection.on_commit(hook)
+            assert hook.call_count == calls
+
+
+def test_a_view_that_begins_on_a_stale_connection_can_start_again(
+    bare_cluster: Cluster, django_connection: DjangoConnections
+) -> None:
+    connection = django_connection(bare_cluster.primary)
+    create_tables(connection)
+    connection.settings_dict["ATOMIC_REQUESTS"] = True
+    request = HttpRequest()
+    request.resolver_match = ResolverMatch(print, (), {})
+    with current_request.track_request(request, skips_optional_writes=False) as state:
+        current_request.begin_view(connection.alias)
+        connection.reopen()
+    assert state.begun_without_lock == {connection.alias}

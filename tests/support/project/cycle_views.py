@@ -12,7 +12,7 @@ from urllib.parse import parse_qs
 from django.core.cache import cache
 from django.core.cache.backends.base import BaseCache
 from django.core.cache.backends.locmem import LocMemCache
-from django.core.mail import send_mail
+from django.core.mail import send_mail, send_mass_mail
 from django.core.signals import request_finished, request_started
 from django.db import connection, transaction
 from django.http import HttpRequest, HttpResponse, JsonResponse, StreamingHttpResponse
@@ -21,6 +21,7 @@ from django.urls import path
 from django.views.decorators.cache import cache_control
 from django.views.decorators.csrf import csrf_exempt
 
+from litefs_django.decorators import runs_on_primary
 from tests.support.project import urls
 from tests.support.project.models import Author
 from tests.support.project.views import add, respond, wait
@@ -63,8 +64,18 @@ async def awrite_at_start(**arguments: Any) -> None:
         await Author.objects.acreate(name=name)
 
 
+@runs_on_primary
+def add_on_primary(name: str) -> None:
+    add(name)
+    _local.at_finish = "the call has counted as a request"
+
+
 def write_at_finish(**arguments: Any) -> None:
-    if name := vars(_local).pop("at_finish", ""):
+    name = vars(_local).pop("at_finish", "")
+    if name == "called":
+        add_on_primary(name)
+        print("The call has returned.", flush=True)
+    elif name:
         add(name)
 
 
@@ -87,8 +98,9 @@ def mails(request: HttpRequest) -> JsonResponse:
     """Send two equal mails in a hook, which then writes."""
 
     def notify() -> None:
-        for _ in range(2):
-            send_mail("Your order", "text", "shop@example.com", ["ann@example.com"])
+        mail = ("Your order", "text", "shop@example.com", ["ann@example.com"])
+        send_mail(*mail)
+        send_mass_mail([mail])
         add("notified")
 
     transaction.on_commit(notify)

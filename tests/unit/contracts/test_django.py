@@ -14,7 +14,6 @@ from django import conf
 from django.apps import AppConfig
 from django.apps.registry import Apps
 from django.contrib.sessions.middleware import SessionMiddleware
-from django.core import mail
 from django.core.cache.backends.locmem import LocMemCache
 from django.core.exceptions import SuspiciousFileOperation
 from django.core.files.base import ContentFile
@@ -89,13 +88,6 @@ def test_a_signal_asks_itself_for_its_receivers(signal: Any) -> None:
     with patch.object(signal, "_live_receivers", return_value=([receiver], [areceiver])):
         signal.send(None)
     assert (receiver.call_count, areceiver.await_count) == (1, 1)
-
-
-@covers("EmailMessage.send")
-def test_send_mail_uses_the_method_of_the_message() -> None:
-    through: Any = {"using": "default"} if hasattr(mail, "mailers") else {}
-    with patch.object(mail.EmailMessage, "send", return_value=7):
-        assert mail.send_mail("subject", "text", None, ["ann@example.com"], **through) == 7
 
 
 @covers("response._has_been_logged")

@@ -19,6 +19,7 @@ from hypothesis import HealthCheck, given, settings, strategies
 from litefs_django import current_request
 from litefs_django.current_request import RequestState
 from litefs_django.forwarding import cache_changes
+from tests.unit.contracts import covers
 
 KEYS = ["a", "b"]
 CHANGES: list[Callable[[BaseCache, str], object]] = [
@@ -111,3 +112,13 @@ def test_lists_and_counts_that_other_requests_change_meanwhile(cache: BaseCache)
         elsewhere(cache.delete, "session")
         elsewhere(cache.incr, "count")
     assert cache.get_many(["history", "session", "page", "count"]) == {"history": [1, 2, 3], "count": 1}
+
+
+@covers("cache.get_or_set", "cache.aget_or_set")
+def test_a_stale_view_leaves_its_counters_but_no_results(cache: BaseCache) -> None:
+    with current_request.track_request(None, skips_optional_writes=True) as state:
+        cache.get_or_set("authors", 1)
+        async_to_sync(cache.aget_or_set)("books", 1)
+        cache.add("visits", 1)
+    cache_changes.undo_stores(state)
+    assert cache.get_many(["authors", "books", "visits"]) == {"visits": 1}

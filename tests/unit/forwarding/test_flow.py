@@ -8,11 +8,13 @@ from typing import Any
 
 import pytest
 from django.db import OperationalError
+from django.http import HttpResponse
 from django.http.response import HttpResponseBase
 from django.test import RequestFactory, override_settings
 
-from litefs_django import conf, current_request
+from litefs_django import conf, current_request, node
 from litefs_django.current_request import StopReason
+from litefs_django.db.backends.sqlite3.commit_hooks import run_once
 from litefs_django.forwarding import signing, waiting
 from litefs_django.forwarding.blocking_steps import Forward, ReadBody, ReadMount, RunSync, RunView, Sleep, Step, Steps
 from litefs_django.forwarding.flow import handle
@@ -141,14 +143,58 @@ def test_second_signature_outlasts_the_queue(monkeypatch: pytest.MonkeyPatch) ->
     assert [hop.is_valid_at(hop.issued + 33) for hop in hops] == [False, True]
 
 
-def test_view_runs_with_a_body_that_was_sent(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The primary was sent a large body to read the browser's writes, and did not respond."""
-
+@pytest.fixture
+def _lacks_clients_write(monkeypatch: pytest.MonkeyPatch) -> None:
     def is_behind(cookie: PositionCookie) -> Steps[bool]:
         return False
         yield
 
     monkeypatch.setattr(PositionCookie, "catch_up", is_behind)
+
+
+def log_out(steps: Steps[HttpResponseBase]) -> HttpResponseBase:
+    """Let the running view delete the session's cookie. Return the response that the client gets."""
+    response = HttpResponse()
+    response.delete_cookie("sessionid")
+    with pytest.raises(StopIteration) as end:
+        advance(steps, response)
+    sent: HttpResponseBase = end.value.value
+    return sent
+
+
+@pytest.mark.usefixtures("_lacks_clients_write")
+def test_no_hook_runs_if_the_primary_may_have_run_it() -> None:
+    steps = handle(RequestFactory().get("/"), holds_thread=True)
+    forward(steps)
+    assert isinstance(steps.throw(ConnectionLost("timed out")), RunView)
+    run_once(lambda: pytest.fail("The hook has run."))()
+    assert log_out(steps).status_code == 504
+
+
+@pytest.mark.usefixtures("_lacks_clients_write")
+def test_a_response_stays_stale_after_a_commit_to_another_database() -> None:
+    steps = handle(RequestFactory().get("/"), holds_thread=True)
+    forward(steps)
+    assert isinstance(steps.throw(NotSent("Connection refused")), RunView)
+    current_request.record_commit_elsewhere()
+    assert not log_out(steps).cookies
+
+
+@pytest.mark.parametrize(("engine", "is_deleted"), [("db", False), ("signed_cookies", True)])
+def test_a_lagging_replica_keeps_the_session_of_a_client_without_a_position(
+    settings: Any, monkeypatch: pytest.MonkeyPatch, engine: str, is_deleted: bool
+) -> None:
+    settings.SESSION_ENGINE = f"django.contrib.sessions.backends.{engine}"
+    monkeypatch.setattr(node, "waiting_since", lambda: time.monotonic() - 0.5)
+    steps = handle(RequestFactory().get("/"), holds_thread=True)
+    assert isinstance(advance(steps), ReadMount)
+    assert isinstance(advance(steps, False), RunView)
+    assert ("sessionid" in log_out(steps).cookies) == is_deleted
+
+
+@pytest.mark.usefixtures("_lacks_clients_write")
+def test_view_runs_with_a_body_that_was_sent() -> None:
+    """The primary was sent a large body to read the browser's writes, and did not respond."""
     steps = handle(RequestFactory().generic("GET", "/", bytes(3_000_000)), holds_thread=True)
     sent = forward(steps)
     assert sum(map(len, sent.outgoing.body.chunks())) == 3_000_000

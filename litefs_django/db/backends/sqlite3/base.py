@@ -315,11 +315,15 @@ class DatabaseWrapper(InterruptibleWrapper):
         super().on_commit(func, robust)
 
     def run_and_clear_commit_hooks(self) -> None:
-        self.run_on_commit = [(ids, run_once(hook), robust) for ids, hook, robust in self.run_on_commit]
+        # No earlier attempt of the request has saved anything, so it cannot have run the hooks of a write.
+        follows_write = self._is_guarded and self.connection is not None and self.connection.transaction.has_written
+        if not follows_write:
+            self.run_on_commit = [(ids, run_once(hook), robust) for ids, hook, robust in self.run_on_commit]
         super().run_and_clear_commit_hooks()
 
     def set_autocommit(self, autocommit: bool, force_begin_transaction_with_broken_autocommit: bool = False) -> None:
-        if autocommit and self.settings_dict["ATOMIC_REQUESTS"]:
+        # connect() calls this, too, and may do so while the view's transaction begins.
+        if autocommit and not self.autocommit and self.settings_dict["ATOMIC_REQUESTS"]:
             current_request.end_transaction(self.alias)
         super().set_autocommit(autocommit, force_begin_transaction_with_broken_autocommit)
 

@@ -4,31 +4,46 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import wraps
+from typing import TYPE_CHECKING
 
 from litefs_django import current_request
 from litefs_django.side_effects import describe_call
 
+if TYPE_CHECKING:
+    from django.http import HttpRequest
+
 
 def run_once(hook: Callable[[], object]) -> Callable[[], object]:
-    request = current_request.get()
-    if request is None:
+    state = current_request.get()
+    if state is None or not state.tracks_side_effects:
         return hook
 
     @wraps(hook)  # Django logs the name of a hook that fails
     def run() -> None:
-        if request.defers_side_effects:
-            # No exception: a package that wraps atomic() would not clean up. The response is discarded.
-            request.stop_for_side_effect()
         name = describe_call(hook)
-        if request.is_stopped() or request.side_effects.skip(name):
+        if state.side_effects.skip(name):
             return
-        changes = request.cache_changes.copy()
-        try:
-            hook()
-        finally:
-            # A hook that was stopped at a write runs again. A finished hook does not, so its cache changes stay.
-            if not request.is_stopped() and not request.has_written:
-                request.cache_changes = changes
-                request.side_effects.add(name)
+        if state.must_defer_side_effect:
+            # No exception: a package that wraps atomic() would not clean up. The response is discarded.
+            state.stop_for_side_effect()
+            return
+        changes = state.cache_changes.copy()
+        unsaved = _describe_unsaved(state.request)
+        hook()
+        # A hook runs again if it has failed, was stopped at a write, or has changed what only this attempt could save.
+        if not state.is_stopped() and not state.has_written and _describe_unsaved(state.request) == unsaved:
+            # The next attempt skips the hook, so its cache changes stay.
+            state.cache_changes = changes
+            state.side_effects.add(name)
 
     return run
+
+
+def _describe_unsaved(request: HttpRequest | None) -> tuple[str, int]:
+    """Return the changed session and the number of new messages. Django's middleware saves both after the view."""
+    session = getattr(request, "session", None)
+    changed = ""
+    if session is not None and getattr(session, "modified", False):
+        changed = repr(session.items())
+    storage = getattr(request, "_messages", None)
+    return changed, len(getattr(storage, "_queued_messages", ()))

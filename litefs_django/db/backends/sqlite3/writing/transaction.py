@@ -85,6 +85,11 @@ class Transaction:
             return State.STALE
         return State.WRITABLE if self._role.is_writable else State.READ_ONLY
 
+    @property
+    def has_written(self) -> bool:
+        """True from a transaction's first write until the next transaction begins."""
+        return self._changes_before is not None
+
     def run(self, kind: StatementKind, statement: Callable[[], T], requests: Requests = ()) -> T:
         """Run anything but a plain read, with the locks and checks that its kind needs.
 
