@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import sys
 import traceback
 from functools import lru_cache
 from importlib import import_module
 from types import FrameType
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from django.core.management.base import BaseCommand
 from django.db.utils import OperationalError
 
+from litefs_django.db.log import logger
 from litefs_django.exceptions import NotPrimaryError
-
-logger = logging.getLogger("litefs_django.db")
 
 NEEDS_DATABASE = (
     "The site queries the database at import or in ready(), so this command needs a running node with data. To avoid "
@@ -65,9 +63,10 @@ if hasattr(os, "register_at_fork"):  # Windows imports this module, too
     os.register_at_fork(after_in_child=_leave_loader)
 
 
-def skip_write(error: NotPrimaryError, sql: str) -> int:
-    """Return the `rowcount` of a write that a replica skips. Each process of the primary makes the same one."""
-    if " RETURNING " in sql.upper():
+def skip_write(cursor: Any, error: NotPrimaryError, sql: str) -> None:
+    """Give the cursor the result of a write that a replica skips. Each process of the primary makes the same one."""
+    returns_rows = " RETURNING " in sql.upper()
+    if returns_rows and _find_frame({("logging", "callHandlers")}) is None:
         message = (
             f"{error} The site adds a row at import or in ready(), so it cannot start on a replica. Move that code "
             "into a migration, or into a receiver of post_migrate."
@@ -75,8 +74,11 @@ def skip_write(error: NotPrimaryError, sql: str) -> int:
         # After a NotPrimaryError, manage.py would advise to run the command on the primary.
         raise OperationalError(message) from error.__cause__
     _warn_once(error.alias, sql)
+    if returns_rows:
+        # The row of a log record needs no id.
+        cursor.execute("SELECT NULL")
     # Model.save() inserts the row, or fails, if its UPDATE finds none.
-    return 1 if sql.startswith("UPDATE") else 0
+    cursor.reset_rowcount(1 if sql.startswith("UPDATE") else 0)
 
 
 @lru_cache(maxsize=100)

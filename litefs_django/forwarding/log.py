@@ -4,28 +4,16 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 from django.http import HttpRequest
 from django.http.response import HttpResponseBase
 from django.utils import log
 from django.utils.encoding import escape_uri_path
 
-from litefs_django import current_request
+from litefs_django.db.log import SafeLogger, log_or_print
 
-
-class _Logger(logging.LoggerAdapter[logging.Logger]):
-    """A handler that writes to the database fails on a replica. That must not change the response."""
-
-    def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
-        # The record names the caller of this method.
-        write = partial(self.logger.log, level, msg, *args, stacklevel=3, **kwargs)
-        _log_or_print(write, str(msg) % args if args else str(msg))
-
-
-logger = _Logger(logging.getLogger("litefs_django.forwarding"))
+logger = SafeLogger(logging.getLogger("litefs_django.forwarding"))
 
 # Seconds before the same warning is logged again.
 REPEAT_AFTER = 30.0
@@ -51,17 +39,8 @@ def log_response(request: HttpRequest, response: HttpResponseBase) -> None:
 
 
 def log_response_or_print(request: HttpRequest, response: HttpResponseBase) -> None:
-    _log_or_print(partial(log_response, request, response), f"{response.reason_phrase}: {describe(request)}")
+    log_or_print(partial(log_response, request, response), f"{response.reason_phrase}: {describe(request)}")
     response._has_been_logged = True  # type: ignore[attr-defined]
-
-
-def _log_or_print(write: Callable[[], None], text: str) -> None:
-    try:
-        with current_request.suspended():
-            write()
-    except Exception as error:
-        if logging.lastResort is not None:
-            logging.lastResort.handle(logging.makeLogRecord({"msg": f"{text} (a log handler has failed: {error})"}))
 
 
 def describe(request: HttpRequest) -> str:

@@ -12,6 +12,7 @@ MODULES = {
     "__init__.py": "",
     "models.py": "from django.db import connection\nconnection.cursor().execute('SELECT count(*) FROM cluster_author')",
     "apps.py": """
+import logging
 from django.apps import AppConfig
 
 class Config(AppConfig):
@@ -19,6 +20,10 @@ class Config(AppConfig):
 
     def ready(self):
         from tests.support.project.models import Tag
+        from tests.support.project.log_handler import DatabaseHandler
+        logging.getLogger().addHandler(DatabaseHandler())
+        logging.getLogger().addHandler(logging.StreamHandler())
+        logging.warning("loading")
         Tag.objects.update_or_create(name="first", defaults={"name": "first"})
         Tag.objects.filter(name="outdated").delete()
 """,

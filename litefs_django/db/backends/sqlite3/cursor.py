@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import sqlite3
 import time
 from collections import deque
@@ -22,12 +21,11 @@ from litefs_django.db.backends.sqlite3.statement_checks import check_statement
 from litefs_django.db.backends.sqlite3.writing.group_connection import Result
 from litefs_django.db.backends.sqlite3.writing.group_queue import Statement, is_portable
 from litefs_django.db.backends.sqlite3.writing.transaction import State
+from litefs_django.db.log import logger
 from litefs_django.exceptions import NotPrimaryError
 
 if TYPE_CHECKING:
     from litefs_django.db.backends.sqlite3.connection import GuardedConnection
-
-logger = logging.getLogger("litefs_django.db")
 
 # PRAGMAs that SQLite itself skips if the database is busy.
 _OPTIONAL = {"optimize", "wal_checkpoint"}

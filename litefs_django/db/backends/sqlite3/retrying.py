@@ -49,7 +49,7 @@ class RetryingCursor(utils.CursorWrapper):
     def _fail(self, error: OperationalError, sql: str) -> None:
         """Raise the statement's error, unless the statement can be skipped."""
         if isinstance(error, NotPrimaryError) and loading.is_loading():
-            self.cursor.reset_rowcount(loading.skip_write(error, sql))
+            loading.skip_write(self.cursor, error, sql)
             return
         raise_for_request(error, self.db.alias, sql)
         self.cursor.reset_rowcount()

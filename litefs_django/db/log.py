@@ -1,0 +1,48 @@
+"""Logging that is safe with a handler that writes to the database. Such a handler fails on a replica."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextvars import ContextVar
+from functools import partial
+from typing import Any
+
+from litefs_django import current_request
+
+_is_logging: ContextVar[bool] = ContextVar("litefs_django_logging", default=False)
+
+
+class SafeLogger(logging.LoggerAdapter[logging.Logger]):
+    """A handler can neither raise an error in the caller, nor stop the current request."""
+
+    def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
+        if not self.isEnabledFor(level):
+            return
+        # The record names the caller of this method.
+        write = partial(self.logger.log, level, msg, *args, stacklevel=3, **kwargs)
+        log_or_print(write, str(msg) % args if args else str(msg))
+
+
+logger = SafeLogger(logging.getLogger("litefs_django.db"))
+
+
+def log_or_print(write: Callable[[], None], text: str) -> None:
+    """Call `write`, which logs the text. Print the text if that fails."""
+    if _is_logging.get():
+        # A handler's own write has caused this record, and would cause it again.
+        _print(text)
+        return
+    token = _is_logging.set(True)
+    try:
+        with current_request.suspended():
+            write()
+    except Exception as error:
+        _print(f"{text} (a log handler has failed: {error})")
+    finally:
+        _is_logging.reset(token)
+
+
+def _print(text: str) -> None:
+    if logging.lastResort is not None:
+        logging.lastResort.handle(logging.makeLogRecord({"msg": text}))
