@@ -92,7 +92,7 @@ def describe_call(function: object, depth: int = 6) -> str:
     return f"{name_of(function)}{_describe(values, depth)}"
 
 
-def describe_mail(message: EmailMessage) -> str:
+def describe_mail(message: EmailMessage, depth: int = 8) -> str:
     """A mail with another text is another mail: only the last attempt's link or code is saved."""
     parts: list[object] = [str(message.body), *getattr(message, "alternatives", ())]
     for attachment in message.attachments:
@@ -101,6 +101,10 @@ def describe_mail(message: EmailMessage) -> str:
             parts += [part.get_payload() for part in attachment.walk() if not part.is_multipart()]
         else:
             parts.append(attachment)
+    # With a provider's template, the text is empty, and further attributes have the values.
+    values = {name: value for name, value in vars(message).items() if isinstance(value, (dict, int, str))}
+    values.pop("extra_headers", None)  # the same mail can get another Message-ID
+    parts.append(_describe(values, depth))
     return repr((message.recipients(), str(message.subject), parts))
 
 
@@ -110,7 +114,7 @@ def _describe(value: Any, depth: int) -> str:
     if issubclass(kind, (str, bytes, int, Decimal, UUID)):
         return repr(value)
     if issubclass(kind, EmailMessage):
-        return describe_mail(value)
+        return describe_mail(value, depth)
     if depth and kind in (list, tuple):
         return f"[{', '.join(_describe(each, depth - 1) for each in value)}]"
     if depth and kind in (dict, set, frozenset):

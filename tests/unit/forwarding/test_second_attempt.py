@@ -82,6 +82,18 @@ def test_each_way_to_send_a_mail(mailoutbox: list[EmailMessage]) -> None:
     assert (len(mailoutbox), calls.call_count) == (3, 1)
 
 
+def test_a_mail_with_other_values_for_its_template(mailoutbox: list[EmailMessage]) -> None:
+    """With django-anymail, the provider renders the text."""
+    effects = SideEffects()
+    for number, code in enumerate("ABB"):
+        message: Any = EmailMessage(to=["ann@example.com"], headers={"Message-ID": str(number)})
+        message.merge_data = {"ann@example.com": {"code": code}}
+        message.context = {"mail": message}
+        with attempt(effects):
+            locmem.EmailBackend(alias="any").send_messages([message])
+    assert len(mailoutbox) == 2
+
+
 def test_a_stopped_attempt_sends_no_mail(mailoutbox: list[EmailMessage]) -> None:
     """Its `finally` blocks and the rest of its middleware still run."""
     with attempt(SideEffects()) as state:
