@@ -47,15 +47,15 @@ _writing_views: set[tuple[str | None, str]] = set()
 class RequestState:
     """One request, which can still be forwarded to the primary or run again.
 
-    `read_only_request` is the request if it is expected only to read. `skips_optional_writes` is True if no primary
-    responds: a read must not fail because a cache entry or a log record cannot be stored.
+    `request` is None in a receiver of request_started or request_finished. `skips_optional_writes` is True if no
+    primary responds: a read must not fail because a cache entry or a log record cannot be stored.
     """
 
-    def __init__(self, read_only_request: HttpRequest | None, *, skips_optional_writes: bool) -> None:
+    def __init__(self, request: HttpRequest | None, *, skips_optional_writes: bool) -> None:
         # False after the view. A task that the view has started may still have this state in its context.
         self.is_open = True
-        self.request = read_only_request
-        self.is_write = read_only_request is None
+        self.request = request
+        self.is_write = request is None
         # True if the response must wait until the standby has what the view has read.
         self.may_answer_saved = self.is_write
         # False if each write stops the request, also on the primary.
@@ -83,10 +83,14 @@ class RequestState:
         self.reads: dict[str, Any] = {}
         # For `forwarding.cache_changes`, by cache and key.
         self.cache_changes: dict[tuple[int, str], Any] = {}
+        # Those of finished hooks. The next attempt skips these hooks, so a stop does not undo their changes.
+        self.cache_changes_of_hooks: list[Any] = []
         self.on_end: Callable[[], None] | None = None
         self.side_effects = SideEffects()
         # True if the view stops before a hook or a mail, because another attempt does not share `side_effects`.
         self.defers_side_effects = False
+        # Returns True once it is certain that a later write will stop this attempt.
+        self.expects_stop: Callable[[], bool] | None = None
         # True in a receiver of request_finished, if a stop would drop its write.
         self.is_finished = False
 
@@ -112,7 +116,11 @@ class RequestState:
     @property
     def must_defer_side_effect(self) -> bool:
         """True if a hook or a mail is left to the next attempt. After a commit, there is none."""
-        return (self.defers_side_effects or self.is_stopped()) and not self.has_written
+        if self.has_written:
+            return False
+        if self.defers_side_effects or self.is_stopped():
+            return True
+        return self.expects_stop is not None and self.expects_stop()
 
     def stop_for_side_effect(self) -> ForwardRequest:
         return self.stop(OperationalError("Hooks and mails are left to the primary."), StopReason.OPTIONAL)
@@ -175,8 +183,8 @@ def get_forwardable() -> RequestState | None:
 
 
 @contextmanager
-def track_request(read_only_request: HttpRequest | None, *, skips_optional_writes: bool) -> Iterator[RequestState]:
-    state = RequestState(read_only_request, skips_optional_writes=skips_optional_writes)
+def track_request(request: HttpRequest | None, *, skips_optional_writes: bool) -> Iterator[RequestState]:
+    state = RequestState(request, skips_optional_writes=skips_optional_writes)
     token = _current.set(state)
     _had_request.set(True)
     try:
@@ -232,10 +240,11 @@ def may_have_run() -> bool:
     return state is not None and state.may_have_run
 
 
-def begin_view(alias: str) -> ViewTransaction | None:
+def begin_view(alias: str, *, has_mode: bool = False) -> ViewTransaction | None:
     """Return the kind of the transaction that begins, or None if it is not the one of ATOMIC_REQUESTS.
 
-    ATOMIC_REQUESTS begins the first transaction after URL resolution.
+    ATOMIC_REQUESTS begins the first transaction after URL resolution. `has_mode` is True if the site has set
+    `transaction_mode`.
     """
     state = get()
     if state is None or state.request is None or alias in state.begun_views:
@@ -245,7 +254,8 @@ def begin_view(alias: str) -> ViewTransaction | None:
         return None
     state.begun_views.add(alias)
     # After a commit, the request could not run again if another writer outdates the view's snapshot.
-    if state.is_write or (state.has_written and has_view_written(state.request.method, match.route)):
+    needs_lock = state.has_written and (has_mode or has_view_written(state.request.method, match.route))
+    if state.is_write or needs_lock:
         return ViewTransaction.WRITES
     state.begun_without_lock.add(alias)
     return ViewTransaction.READS

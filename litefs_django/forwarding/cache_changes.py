@@ -52,6 +52,7 @@ class _Change:
     timeout: Any = DEFAULT_TIMEOUT
     later_increments: int = 0
     was_added: bool = False
+    count: int = 0  # grows with each change
 
     @property
     def stores_data(self) -> bool:
@@ -170,6 +171,7 @@ class _Recorder:
     def _change(self, key: Any, version: int | None) -> _Change:
         name = id(self._cache), self._cache.make_key(key, version)
         change: _Change = self._state.cache_changes.setdefault(name, _Change(self._cache, key, version))
+        change.count += 1
         return change
 
 
@@ -206,7 +208,8 @@ def undo(state: RequestState) -> None:
 
 def undo_stores(state: RequestState) -> None:
     """Remove what a view has stored from old data. Its response is sent, so its deletions and counts stay."""
-    _undo_all([change for change in state.cache_changes.values() if change.stores_data])
+    changes = [*state.cache_changes_of_hooks, *state.cache_changes.values()]
+    _undo_all([change for change in changes if change.stores_data])
 
 
 def _undo_all(changes: list[_Change]) -> None:

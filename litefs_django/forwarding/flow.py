@@ -95,7 +95,9 @@ def handle(request: HttpRequest, *, holds_thread: bool) -> Steps[HttpResponseBas
     if not function_calls.is_own(request):
         # The call of a function is no request of the site, so its receivers must not record it.
         is_call = flow.request.path_info == function_calls.PATH
-        receivers.watch(response, flow.request, may_write=flow.has_run_here and not is_call)
+        # A primary that has not responded may have run the request, and with it the receivers.
+        has_run_only_here = flow.has_run_here and not flow.forwarder.is_outcome_unknown
+        receivers.watch(response, flow.request, may_write=has_run_only_here and not is_call)
     return response
 
 
@@ -250,10 +252,10 @@ class _Flow:
             self._remember_view(state, began)
             if response is not None:
                 self.has_run_here = True
-                yield from self._limit_stale_response(response, state, lag)
                 # A streaming response reads later, so its read can still be canceled.
                 long_views.watch(self.request, response, began)
                 yield from self.cookie.update(response, state)
+                yield from self._limit_stale_response(response, state, lag)
                 return response
 
             self._log_stop(state)
@@ -283,10 +285,17 @@ class _Flow:
             may_answer_saved=self.is_write or is_forwarded_for_write,
             may_have_run=self.forwarder.is_outcome_unknown,
             defers_side_effects=defers_side_effects,
+            expects_stop=self._needs_primary_for_session,
             skips_optional_writes=self.skips_optional_writes,
             is_behind=lag > 0,
             side_effects=self.original.side_effects,
         )
+
+    def _needs_primary_for_session(self) -> bool:
+        """Return True if this replica has changed a session. A mail must have the code that the primary saves."""
+        if self.skips_optional_writes:  # no primary has responded
+            return False
+        return read_or_write.has_changed_session(self.request) and not node.is_primary()
 
     def _limit_stale_response(self, response: HttpResponseBase, state: RequestState, lag: float) -> Steps[None]:
         if state.written:  # this node has become the primary
@@ -295,7 +304,7 @@ class _Flow:
         if self.lacks_clients_writes or (state.is_behind and self.skips_optional_writes):
             stale_responses.keep_browser_unchanged(self.request, response)
             stale_responses.forbid_caching(response)
-            if state.cache_changes:
+            if state.cache_changes or state.cache_changes_of_hooks:
                 yield RunSync(partial(cache_changes.undo_stores, state))
         elif state.is_behind:
             stale_responses.keep_session(response)

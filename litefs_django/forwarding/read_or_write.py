@@ -78,6 +78,12 @@ def saves_session(request: HttpRequest) -> bool:
     return not (settings.STATIC_URL and request.path.startswith(settings.STATIC_URL))
 
 
+def has_changed_session(request: HttpRequest) -> bool:
+    """Return True if Django will save the session to the database after the view."""
+    session = getattr(request, "session", None)
+    return hasattr(session, "get_model_class") and getattr(session, "modified", False)
+
+
 def _is_graphql_query(request: HttpRequest) -> bool:
     if not graphql_queries.is_query(request) or _has_mark(request, WRITES):
         return False

@@ -114,6 +114,8 @@ def _guard_start(receiver: Receiver, arguments: dict[str, Any]) -> Iterator[bool
         if state.has_written:
             # `run_postponed` has to skip this receiver, and not another one with the same name.
             variables.setdefault(_WRITTEN, []).append(name)
+            if state.is_stopped():
+                logger.warning("Dropped a later write of %s in request_started. %s", name, state.stopped_by)
         else:
             cache_changes.undo(state)
     variables.setdefault(_POSTPONED, []).append((receiver, arguments["sender"]))

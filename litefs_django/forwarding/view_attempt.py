@@ -7,6 +7,7 @@ record counts, because other code may catch the exception.
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -38,6 +39,7 @@ class Attempt:
     may_answer_saved: bool = False
     may_have_run: bool = False
     defers_side_effects: bool = False
+    expects_stop: Callable[[], bool] | None = None
     skips_optional_writes: bool = False
     is_behind: bool = False
     side_effects: SideEffects

@@ -91,6 +91,9 @@ def test_mail_is_not_sent_twice(site: Cluster) -> None:
     site.replica.wait_for(lambda: len(site.replica.found("Subject: Your order")) == 2, "both mails are sent")
     assert authors(site.primary) == ["notified"]
     assert not site.primary.found("Subject: Your order")
+    code = site.replica.fetch("GET", "/code/").json["code"]
+    site.primary.wait_for_line(f"Subject: Your code: {code}")
+    assert not site.replica.found("Subject: Your code")
 
 
 @pytest.mark.parametrize("query", ["", "after=after", "before=before", "code=10115&state=NY"])

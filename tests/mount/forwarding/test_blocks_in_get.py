@@ -58,3 +58,19 @@ def test_a_view_that_begins_on_a_stale_connection_can_start_again(
         current_request.begin_view(connection.alias)
         connection.reopen()
     assert state.begun_without_lock == {connection.alias}
+
+
+@pytest.mark.parametrize("mode", [None, "IMMEDIATE"])
+def test_a_view_that_cannot_start_again_follows_the_transaction_mode(
+    bare_cluster: Cluster, django_connection: DjangoConnections, mode: str | None
+) -> None:
+    """A middleware has written. With IMMEDIATE, no other writer can make the view's write fail on one machine."""
+    connection = django_connection(bare_cluster.primary, transaction_mode=mode)
+    connection.ensure_connection()
+    connection.settings_dict["ATOMIC_REQUESTS"] = True
+    request = HttpRequest()
+    request.resolver_match = ResolverMatch(print, (), {}, route="after a middleware")
+    with current_request.track_request(request, skips_optional_writes=False) as state:
+        state.has_written = True
+        with transaction.atomic(connection.alias):
+            assert is_free(writer_lock(connection)) == (mode is None)

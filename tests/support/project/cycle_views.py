@@ -18,6 +18,7 @@ from django.db import connection, transaction
 from django.http import HttpRequest, HttpResponse, JsonResponse, StreamingHttpResponse
 from django.middleware.csrf import get_token
 from django.urls import path
+from django.utils.crypto import get_random_string
 from django.views.decorators.cache import cache_control
 from django.views.decorators.csrf import csrf_exempt
 
@@ -107,6 +108,13 @@ def mails(request: HttpRequest) -> JsonResponse:
     return respond()
 
 
+def code(request: HttpRequest) -> JsonResponse:
+    """Mail a code that only the session keeps."""
+    request.session["code"] = get_random_string(12)
+    send_mail(f"Your code: {request.session['code']}", "text", "shop@example.com", ["ann@example.com"])
+    return respond(code=request.session["code"])
+
+
 @cache_control(public=True, max_age=600)
 def lasting(request: HttpRequest) -> JsonResponse:
     """Change all that can outlast a response."""
@@ -163,7 +171,7 @@ def waits(request: HttpRequest) -> HttpResponse:
 
 
 urlpatterns = [
-    *(path(f"{view.__name__}/", view) for view in (hooks, mails, lasting, stream, fork, waits)),
+    *(path(f"{view.__name__}/", view) for view in (hooks, mails, code, lasting, stream, fork, waits)),
     path("report/", waits),  # a process remembers a route whose view has written
     *urls.urlpatterns,
 ]

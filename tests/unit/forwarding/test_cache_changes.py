@@ -18,7 +18,9 @@ from hypothesis import HealthCheck, given, settings, strategies
 
 from litefs_django import current_request
 from litefs_django.current_request import RequestState
+from litefs_django.db.backends.sqlite3.commit_hooks import run_once
 from litefs_django.forwarding import cache_changes
+from litefs_django.side_effects import SideEffects
 from tests.unit.contracts import covers
 
 KEYS = ["a", "b"]
@@ -122,3 +124,26 @@ def test_a_stale_view_leaves_its_counters_but_no_results(cache: BaseCache) -> No
         cache.add("visits", 1)
     cache_changes.undo_stores(state)
     assert cache.get_many(["authors", "books", "visits"]) == {"visits": 1}
+
+
+def test_a_stale_view_leaves_no_results_of_its_hooks(cache: BaseCache) -> None:
+    with current_request.track_request(None, skips_optional_writes=True) as state:
+        run_once(lambda: cache.set("authors", ["old"]))()
+    cache_changes.undo_stores(state)
+    assert "authors" not in cache
+
+
+def test_a_second_attempt_ends_with_the_entries_of_one_run(cache: BaseCache) -> None:
+    """The hook that releases the view's lock has to run again, and the other one must not."""
+    effects = SideEffects()
+    cache.set("visits", 0)
+    for is_last in (False, True):
+        effects.begin_attempt()
+        with current_request.track_request(None, skips_optional_writes=False) as state:
+            state.side_effects = effects
+            assert cache.add("lock", 1)
+            run_once(lambda: cache.delete("lock"))()
+            run_once(lambda: cache.incr("visits"))()
+        if not is_last:
+            cache_changes.undo(state)
+    assert cache.get_many(["lock", "visits"]) == {"visits": 1}

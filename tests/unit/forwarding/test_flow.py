@@ -5,8 +5,10 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
+from django.contrib.sessions.backends.db import SessionStore
 from django.db import OperationalError
 from django.http import HttpResponse
 from django.http.response import HttpResponseBase
@@ -15,12 +17,12 @@ from django.test import RequestFactory, override_settings
 from litefs_django import conf, current_request, node
 from litefs_django.current_request import StopReason
 from litefs_django.db.backends.sqlite3.commit_hooks import run_once
-from litefs_django.forwarding import signing, waiting
+from litefs_django.forwarding import receivers, signing, waiting
 from litefs_django.forwarding.blocking_steps import Forward, ReadBody, ReadMount, RunSync, RunView, Sleep, Step, Steps
 from litefs_django.forwarding.flow import handle
 from litefs_django.forwarding.read_your_writes import PositionCookie
 from litefs_django.forwarding.signing import HOP, REFUSAL, Signer
-from litefs_django.forwarding.transport import ConnectionLost, NotSent, PrimaryResponse
+from litefs_django.forwarding.transport import ConnectionLost, NotSent, PrimaryResponse, close_resources
 from tests.support.machine import SECRET
 
 NODES = {name: {"ADDRESS": name, "URL": f"http://{name}:8000"} for name in ("web1", "web2", "web3")}
@@ -178,6 +180,47 @@ def test_a_response_stays_stale_after_a_commit_to_another_database() -> None:
     assert isinstance(steps.throw(NotSent("Connection refused")), RunView)
     current_request.record_commit_elsewhere()
     assert not log_out(steps).cookies
+
+
+@pytest.mark.usefixtures("_lacks_clients_write")
+def test_no_receiver_writes_if_the_primary_may_have_run_it() -> None:
+    steps = handle(RequestFactory().get("/"), holds_thread=True)
+    forward(steps)
+    assert isinstance(steps.throw(ConnectionLost("timed out")), RunView)
+    close_resources(log_out(steps))
+    hook = Mock()
+    with receivers._guard_finish(hook, {}):
+        run_once(hook)()
+    receivers._forget_last_response()
+    assert not hook.called
+
+
+@pytest.mark.usefixtures("_lacks_clients_write")
+def test_a_stale_response_keeps_the_clients_position(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another request has changed a shared file meanwhile."""
+    monkeypatch.setattr(PositionCookie, "_changed_directories", lambda cookie: ["files"])
+    steps = handle(RequestFactory().get("/"), holds_thread=True)
+    forward(steps)
+    assert isinstance(steps.throw(NotSent("Connection refused")), RunView)
+    assert not log_out(steps).cookies
+
+
+def test_a_replica_leaves_the_hooks_after_a_change_of_the_session_to_the_primary() -> None:
+    """The hook mails the code that the view has put there. Only the primary's code is saved."""
+    request = RequestFactory().get("/")
+    steps = handle(request, holds_thread=True)
+    assert isinstance(advance(steps), RunView)
+    request.session = SessionStore()
+    request.session["code"] = "1234"
+    hook = Mock()
+    run_once(hook)()
+    assert not hook.called
+    primary = conf.get_settings().cluster.get("web2")
+    assert isinstance(steps.send(HttpResponse()), RunSync)
+    assert isinstance(advance(steps), ReadMount)
+    assert isinstance(advance(steps, primary), ReadMount)
+    assert isinstance(advance(steps, primary), Forward)
+    steps.close()
 
 
 @pytest.mark.parametrize(("engine", "is_deleted"), [("db", False), ("signed_cookies", True)])

@@ -8,11 +8,13 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from django.db import OperationalError
 from django.dispatch import Signal
 from django.http import HttpRequest, HttpResponse
 from django.test import RequestFactory
 
 from litefs_django import current_request
+from litefs_django.current_request import StopReason
 from litefs_django.db.backends.sqlite3.commit_hooks import run_once
 from litefs_django.forwarding import receivers
 from litefs_django.forwarding.transport import close_resources
@@ -101,3 +103,17 @@ def test_a_receiver_that_needs_a_postponed_one(site: Server) -> None:
     site.start()
     with pytest.raises(IndexError):
         site.finished.send(None)
+
+
+def test_a_receiver_that_is_stopped_after_a_commit(site: Server, caplog: pytest.LogCaptureFixture) -> None:
+    """It cannot run again."""
+
+    def write_twice(**arguments: Any) -> None:
+        state = current_request.get()
+        assert state is not None
+        state.has_written = True
+        raise state.stop(OperationalError("This is a replica."), StopReason.NODE)
+
+    site.started.connect(write_twice)
+    site.run_here(site.start())
+    assert "Dropped a later write of" in caplog.text

@@ -394,7 +394,7 @@ class DatabaseWrapper(InterruptibleWrapper):
         """Return None unless ATOMIC_REQUESTS begins this block."""
         if not self.settings_dict["ATOMIC_REQUESTS"] or not self.connection.setup.is_complete:
             return None
-        return current_request.begin_view(self.alias)
+        return current_request.begin_view(self.alias, has_mode=bool(self.transaction_mode))
 
     def _rollback(self) -> None:
         connection = self.connection

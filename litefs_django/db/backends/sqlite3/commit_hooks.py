@@ -27,14 +27,18 @@ def run_once(hook: Callable[[], object]) -> Callable[[], object]:
             # No exception: a package that wraps atomic() would not clean up. The response is discarded.
             state.stop_for_side_effect()
             return
-        changes = state.cache_changes.copy()
+        counts = {key: change.count for key, change in state.cache_changes.items()}
         unsaved = _describe_unsaved(state.request)
         hook()
         # A hook runs again if it has failed, was stopped at a write, or has changed what only this attempt could save.
-        if not state.is_stopped() and not state.has_written and _describe_unsaved(state.request) == unsaved:
-            # The next attempt skips the hook, so its cache changes stay.
-            state.cache_changes = changes
-            state.side_effects.add(name)
+        if state.is_stopped() or state.has_written or _describe_unsaved(state.request) != unsaved:
+            return
+        # It also does if it has changed the view's cache entry: the next attempt takes a lock again, for example.
+        if any(state.cache_changes[key].count != count for key, count in counts.items()):
+            return
+        for key in state.cache_changes.keys() - counts.keys():
+            state.cache_changes_of_hooks.append(state.cache_changes.pop(key))
+        state.side_effects.add(name)
 
     return run
 
