@@ -25,7 +25,10 @@ from litefs_django.deploy.review.description import cluster_warnings
 from litefs_django.deploy.review.findings import Finding, listing
 from litefs_django.deploy.review.settings_checks import SettingsChecks
 
-_SHARING = "Let the nodes share the files. Add to litefs_settings.py, or to your settings (after LITEFS_DEPLOY = {}):"
+
+def _place_for_options(directory: Path) -> str:
+    """Return the file in which the site sets LITEFS_DEPLOY, for a hint."""
+    return layout.SETTINGS_FILE if (directory / layout.SETTINGS_FILE).exists() else "your settings"
 
 
 def of_node(root: Path) -> Iterator[Finding]:
@@ -37,14 +40,20 @@ def of_node(root: Path) -> Iterator[Finding]:
     locations = {name: str(storage.location) for name, storage in storages.items()}
     if on_disk := {name: location for name, location in locations.items() if not is_shared(location)}:
         yield _as_uploads_on_disk(on_disk, root)
-    yield from check_uploads(deploy_settings(settings.LITEFS_DEPLOY), "your settings")  # type: ignore[misc]
+    deploy = deploy_settings(settings.LITEFS_DEPLOY)  # type: ignore[misc]
+    yield from check_uploads(deploy, _place_for_options(root))
 
 
 def _as_uploads_on_disk(locations: Mapping[str, str], root: Path) -> Finding:
     message = f"{listing(locations)}: a new upload is on one node only."
     if not all(root in Path(location).parents for location in locations.values()):
         return Finding("W006", message, "Give the uploads a directory of their own, inside the project.")
-    return Finding("W006", message, _SHARING, [_sharing_line(os.path.relpath(it, root) for it in locations.values())])
+    line = _sharing_line(os.path.relpath(location, root) for location in locations.values())
+    return Finding("W006", message, _sharing_hint(root), [line])
+
+
+def _sharing_hint(directory: Path) -> str:
+    return f"Let the nodes share the files. Add to {_place_for_options(directory)}:"
 
 
 def _sharing_line(names: Iterable[str]) -> str:
@@ -74,10 +83,7 @@ def of_settings(site: LocalSite) -> Iterator[Finding]:
     for finding in checks.check_local_servers():
         yield replace(finding, hint=_first_sentence(finding.hint), lines=())
     for finding in checks.check_workers():
-        if site.deployed:
-            yield finding
-        else:
-            yield replace(finding, hint="Add to your settings:", lines=["LITEFS_DEPLOY = {}", *finding.lines])
+        yield finding if site.deployed else replace(finding, hint="Add to your settings:")
 
 
 def _check_written(site: LocalSite, project: Project) -> Iterator[Finding]:
@@ -91,7 +97,7 @@ def _check_written(site: LocalSite, project: Project) -> Iterator[Finding]:
     databases = {place: path for place, path in written.items() if project.is_local_data(place)}
     directories = {place: path for place, path in written.items() if place not in databases}
     fixes: Sequence[tuple[Mapping[str, Path], str, Sequence[str]]] = (
-        (directories, _SHARING, [_sharing_line(map(project.name, directories.values()))]),
+        (directories, _sharing_hint(site.directory), [_sharing_line(map(project.name, directories.values()))]),
         (databases, "Add it to DATABASES, or use litefs_django.huey.DatabaseHuey for Huey's queue.", []),
     )
     for paths, hint, lines in fixes:
@@ -133,12 +139,19 @@ def as_replaced_engine(aliases: Sequence[str], *, is_deployed: bool) -> Finding:
 def summarize(findings: Iterable[Finding], site: LocalSite) -> str:
     """Return a paragraph with the findings that are not silenced, or ""."""
     silenced = {*settings.SILENCED_SYSTEM_CHECKS, *site.deployed.get("SILENCED_SYSTEM_CHECKS", ())}
+    has_options = bool(site.deployed) or "LITEFS_DEPLOY" in site.loaded.values
     lines = []
     for finding in findings:
-        if finding.id not in silenced:
-            lines.append(f"- {finding.message} ({finding.id})")
-            lines.append(f"  {finding.hint if finding.lines else _first_sentence(finding.hint)}")
-            lines += [f"      {line}" for line in finding.lines]
+        if finding.id in silenced:
+            continue
+        lines.append(f"- {finding.message} ({finding.id})")
+        lines.append(f"  {finding.hint if finding.lines else _first_sentence(finding.hint)}")
+        for line in finding.lines:
+            # A second definition would erase what the earlier hints have added.
+            if line.startswith("LITEFS_DEPLOY") and not has_options:
+                lines.append("      LITEFS_DEPLOY = {}")
+                has_options = True
+            lines.append(f"      {line}")
     return "\n".join(["\nThese settings cause problems on several nodes:", *lines]) if lines else ""
 
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from copy import deepcopy
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -81,6 +83,20 @@ def test_a_silenced_finding_is_not_printed(tmp_path: Path) -> None:
     assert findings.summarize(found, site).endswith("- A problem. (litefs_django.W004)\n  The fix.")
     site.deployed = {"SILENCED_SYSTEM_CHECKS": ["litefs_django.W004"]}
     assert findings.summarize(found, site) == ""
+
+
+@pytest.mark.parametrize("own", [{}, {"LITEFS_DEPLOY": {"PACKAGES": ["ffmpeg"]}}], ids=["no options", "options"])
+def test_the_hints_can_be_pasted_in_their_order(tmp_path: Path, own: dict[str, Any]) -> None:
+    found = [
+        Finding("E112", "Files.", "Add:", ['LITEFS_DEPLOY.setdefault("SHARED_DIRECTORIES", []).extend(["data"])']),
+        Finding("W107", "Tasks.", "Add:", ['LITEFS_DEPLOY["WORKERS"] = ["run_huey"]']),
+    ]
+    expected = {**own.get("LITEFS_DEPLOY", {}), "SHARED_DIRECTORIES": ["data"], "WORKERS": ["run_huey"]}
+    with override_settings(**own):
+        text = findings.summarize(found, LocalSite(tmp_path, tmp_path))
+    pasted = deepcopy(own)
+    exec("\n".join(line.strip() for line in text.splitlines() if line.startswith(" " * 6)), pasted)
+    assert pasted["LITEFS_DEPLOY"] == expected
 
 
 def test_the_first_deploy_keeps_the_workers(tmp_path: Path) -> None:
