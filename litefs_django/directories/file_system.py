@@ -19,7 +19,7 @@ from litefs_django import conf
 from litefs_django.db.handed_out.upload_names import DELETED, marker
 from litefs_django.directories import callers, replica
 from litefs_django.directories.database import CHUNK_SIZE
-from litefs_django.directories.namespace import Namespace
+from litefs_django.directories.namespace import Namespace, is_within
 from litefs_django.directories.open_file import OpenFile
 from litefs_django.directories.store import Store
 from litefs_django.directories.tree import NEW_ROOT, Entry, as_error, split
@@ -140,6 +140,9 @@ class FileSystem(mfusepy.Operations):  # type: ignore[misc]
     def rename(self, old: str, new: str) -> None:
         self._names.rename(old, _checked_new(new))
         self._record_removal(old)
+        for number, path in self._listed.copy().items():
+            if is_within(path, old):
+                self._listed[number] = new + path.removeprefix(old)
 
     def chmod(self, path: str, mode: int) -> None:
         path = _checked(path)
@@ -177,19 +180,21 @@ class FileSystem(mfusepy.Operations):  # type: ignore[misc]
     def _open(self, path: str, flags: int, mode: int | None = None) -> int:
         thread = _thread()
         wanted = {os.O_RDONLY: os.R_OK, os.O_WRONLY: os.W_OK}.get(flags & os.O_ACCMODE, os.R_OK | os.W_OK)
+        has_changed = bool(flags & os.O_TRUNC) or mode is not None
+        process = callers.process_of(thread) if wanted & os.W_OK or has_changed else -1
+        number = next(self._numbers)
         file = self._names.open(path, thread, flags, mode)
         try:
             if mode is None:
                 _check_access(file.entry, wanted)
+            # The handle comes first. Without it, a late `release` of another would save the truncated file.
+            self._handles[number] = _Handle(file, flags, thread, process, has_changed)
             if flags & os.O_TRUNC:
                 file.truncate(0)
         except BaseException:
+            self._handles.pop(number, None)
             self._names.release(file, thread)
             raise
-        has_changed = bool(flags & os.O_TRUNC) or mode is not None
-        process = callers.process_of(thread) if wanted & os.W_OK or has_changed else -1
-        number = next(self._numbers)
-        self._handles[number] = _Handle(file, flags, thread, process, has_changed)
         return number
 
     def _use(self, info: Any) -> _Handle:
@@ -213,7 +218,8 @@ class FileSystem(mfusepy.Operations):  # type: ignore[misc]
         is_opened_by_sqlite = handle.flags & (_SQLITE_FLAGS | os.O_EXCL | os.O_TRUNC) == _SQLITE_FLAGS
         if is_opened_by_sqlite and offset == 0 and data.startswith(_SQLITE_HEADER):
             self._refuse_database(handle.file)
-        handle.file.write(data, None if handle.flags & os.O_APPEND else offset)
+        # Not the handle's flags: Linux writes a memory map through any handle, also one that appends.
+        handle.file.write(data, None if info.flags & os.O_APPEND else offset)
         return len(data)
 
     def truncate(self, path: str | None, size: int, info: Any = None) -> None:

@@ -145,7 +145,7 @@ class Namespace:
                 files[old].replaces = None
             else:
                 self._store.change("rename", old, new)
-            moved = {path: new + path.removeprefix(old) for path in files if _is_within(path, old)}
+            moved = {path: new + path.removeprefix(old) for path in files if is_within(path, old)}
             self._move(files, {**dict.fromkeys(files), **moved})
 
     def set_attributes(self, path: str, permissions: int | None = None, modified: int | None = None) -> None:
@@ -173,7 +173,7 @@ class Namespace:
         files = {
             each: file
             for each, file in sorted(self._open.copy().items())
-            if not file.error and any(_is_within(each, path) for path in paths)
+            if not file.error and any(is_within(each, path) for path in paths)
         }
         with ExitStack() as stack:
             for file in files.values():
@@ -193,5 +193,5 @@ class Namespace:
                     self._open[target] = files[path]
 
 
-def _is_within(path: str, directory: str) -> bool:
+def is_within(path: str, directory: str) -> bool:
     return f"{path}/".startswith(f"{directory}/")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import errno
+import mmap
 import os
 import sqlite3
 import subprocess
@@ -170,6 +171,25 @@ def test_an_unsaved_file_is_renamed(nodes: Cluster) -> None:
         (first / "both").rename(first / "own")
     expected = {"final": b"new", "temporary": None, "both": b"second", "own": b"first"}
     assert {name: seen(nodes, name) for name in expected} == {name: [it] * 3 for name, it in expected.items()}
+
+
+def test_a_memory_map_of_a_file_that_is_open_for_appending(nodes: Cluster) -> None:
+    path = nodes.replica.media / "a"
+    path.write_text("old")
+    with path.open("a+b") as file, mmap.mmap(file.fileno(), 0) as memory:
+        memory[:] = b"new"
+    assert seen(nodes, "a") == [b"new"] * 3
+
+
+def test_an_open_directory_is_renamed(nodes: Cluster) -> None:
+    path = nodes.primary.media / "a"
+    (path / "b").mkdir(parents=True)
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        path.rename(path.with_name("c"))
+        assert os.listdir(descriptor) == ["b"]
+    finally:
+        os.close(descriptor)
 
 
 def test_a_writer_that_is_killed_leaves_the_old_content(nodes: Cluster) -> None:
