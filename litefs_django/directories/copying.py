@@ -29,15 +29,17 @@ class Brought:
     failures: dict[str, str] = field(default_factory=dict)
 
 
-def bring_along(store: Store, directory: str | Path, changed_after: int = 0) -> Brought:
-    """Copy each local file once, so that one which the site deletes does not come back. Replace nothing.
+def bring_along(store: Store, directory: str | Path) -> Brought:
+    """Copy each local file and empty directory once, so that one which the site deletes does not come back.
 
-    Skip the files whose st_ctime_ns is below `changed_after`. Raise OSError if the cluster cannot save anything.
+    Replace nothing. Raise OSError if the cluster cannot save anything.
     """
     brought = Brought()
     for name, path in _walk(str(directory), brought):
         try:
-            if os.lstat(path).st_ctime_ns >= changed_after:
+            if stat.S_ISDIR(os.lstat(path).st_mode):
+                _bring_directory(store, name)
+            else:
                 _bring_file(store, name, path, brought)
         except UnicodeError:
             brought.failures[name] = "its name is not UTF-8"
@@ -48,16 +50,39 @@ def bring_along(store: Store, directory: str | Path, changed_after: int = 0) -> 
     return brought
 
 
+def fingerprint(directory: str) -> str:
+    """Return a text that changes when a local directory gets anything to bring along."""
+    result = hashlib.sha256()
+    unreadable = Brought()
+    for name, path in _walk(directory, unreadable):
+        result.update(ascii(name).encode())
+        with suppress(OSError):  # `bring_along` reports it
+            status = os.lstat(path)
+            result.update(ascii((status.st_ino, status.st_size, status.st_mtime_ns)).encode())
+    result.update(ascii(unreadable.failures).encode())
+    return result.hexdigest()
+
+
 def _walk(directory: str, brought: Brought) -> Iterator[tuple[str, str]]:
-    """Yield the name and the path of each entry that is not a directory."""
+    """Yield the name and the path of each entry, except the directories that have entries."""
 
     def record(error: OSError) -> None:
         brought.failures[os.path.relpath(error.filename, directory)] = str(error.strerror)
 
     for parent, directories, files in os.walk(directory, onerror=record):
+        if parent != directory and not directories and not files:
+            yield os.path.relpath(parent, directory), parent
         links = [name for name in directories if os.path.islink(f"{parent}/{name}")]
         for name in sorted(files + links):
             yield os.path.relpath(f"{parent}/{name}", directory), f"{parent}/{name}"
+
+
+def _bring_directory(store: Store, name: str) -> None:
+    mark = hashlib.sha256(f"{name}/".encode()).hexdigest()[:32]
+    if not store.query(lambda tree: tree.has_mark(mark)):
+        _refuse_reserved(name)
+        _make_directories(store, f"/{name}")
+        store.change("add_marks", [mark])
 
 
 def _bring_file(store: Store, name: str, path: str, brought: Brought) -> None:
@@ -76,7 +101,7 @@ def _bring_file(store: Store, name: str, path: str, brought: Brought) -> None:
                 put(store, name, file, entry, replaces="", mark=mark)
                 brought.copied.append(name)
                 return
-    if _digest(store, f"/{name}") == digest:
+    if stored_digest(store, f"/{name}") == digest:
         store.change("add_marks", [mark])
     else:
         brought.conflicts.append(name)
@@ -84,10 +109,14 @@ def _bring_file(store: Store, name: str, path: str, brought: Brought) -> None:
 
 def put(store: Store, name: str, file: IO[bytes], entry: Entry, *, replaces: str | None, mark: str) -> None:
     """Store a file, and create its parents."""
-    if f"{name}/".startswith(DELETED):
-        raise as_error(errno.EPERM)
+    _refuse_reserved(name)
     _make_directories(store, split(f"/{name}")[0])
     store.save(f"/{name}", file.fileno(), entry, replaces, mark)
+
+
+def _refuse_reserved(name: str) -> None:
+    if f"{name}/".startswith(DELETED):
+        raise as_error(errno.EPERM)
 
 
 def _make_directories(store: Store, path: str) -> None:
@@ -97,7 +126,8 @@ def _make_directories(store: Store, path: str) -> None:
             store.change("make_directory", path, 0o755)
 
 
-def _digest(store: Store, path: str) -> bytes | None:
+def stored_digest(store: Store, path: str) -> bytes | None:
+    """Return the SHA-256 of a shared file; None if there is none."""
     entry = store.find(path)
     if entry is None or entry.is_directory:
         return None

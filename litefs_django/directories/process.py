@@ -115,18 +115,19 @@ def _keep_trying(attempt: Callable[[], bool]) -> None:
 
 
 def _bring_along(mount: Mount, store: Store) -> bool:
-    """Copy the local files that are new since the last time. Return False if the cluster cannot save them now."""
+    """Copy the local files, unless they are as they were the last time. Return False if that is not possible now."""
     digest = hashlib.sha256(os.fsencode(f"{mount.name}\0{mount.path}")).hexdigest()[:16]
     record = conf.get_settings().data_path / f"brought-{digest}"
-    began = time.time_ns() - 10**9  # file times can be a little behind the clock
+    local = f"/proc/self/fd/{mount.descriptor}/"
     try:
-        last_time = record.stat().st_mtime_ns if os.path.exists(record) else 0
+        fingerprint = copying.fingerprint(local).encode()
+        if os.path.exists(record) and record.read_bytes() == fingerprint:
+            return True
         replica.catch_up()
-        brought = copying.bring_along(store, f"/proc/self/fd/{mount.descriptor}/", last_time)
+        brought = copying.bring_along(store, local)
         problems = brought.failures | dict.fromkeys(brought.conflicts, "a different file has this name")
         if not problems:
-            record.touch()
-            os.utime(record, ns=(began, began))
+            record.write_bytes(fingerprint)
     except OSError as error:
         logger.warning("cannot copy the local files of %s yet, retrying: %s", mount.path, error.strerror)
         return False
