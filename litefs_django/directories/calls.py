@@ -89,8 +89,6 @@ _REMOTE_NAME = function_calls.register(apply_change)
 
 
 def _apply(call: str, directory: str, name: str, arguments: Sequence[Any], data: bytes) -> Outcome:
-    if data and database.is_on_litefs():
-        check_space(len(data))
     with database.connected() as connection:
         with transaction.atomic(database.ALIAS), connection.cursor() as cursor:
             changes = Changes(cursor, directory)
@@ -100,6 +98,8 @@ def _apply(call: str, directory: str, name: str, arguments: Sequence[Any], data:
             sql = "INSERT INTO litefs_calls VALUES (%s, 1) ON CONFLICT (id) DO UPDATE SET attempts = attempts + 1"
             changes.rows(sql, call)
             if changes.rows("SELECT attempts FROM litefs_calls WHERE id = %s", call) == [(1,)]:
+                if data and database.is_on_litefs():
+                    check_space(len(data))
                 getattr(changes, name)(*arguments)
             changes.rows("DELETE FROM litefs_calls WHERE id < %s", f"{time.time_ns() - _KEEP_CALLS:020}")
             seconds_until_sweep = changes.seconds_until_sweep()

@@ -34,6 +34,7 @@ _PAUSE = 0.05
 # Each connection and each part takes memory.
 _readers = threading.BoundedSemaphore(3)
 _writers = threading.BoundedSemaphore(2)
+_next_writer = threading.Lock()  # a semaphore alone would go straight back to a large file's next part
 
 
 class Store:
@@ -109,8 +110,12 @@ class Store:
         self._call("sweep", [])
 
     def _call(self, name: str, arguments: Any, read_data: Callable[[], bytes] = bytes) -> calls.Outcome:
-        with _writers:
+        with _next_writer:
+            _writers.acquire()
+        try:
             outcome = calls.run(self.name, name, arguments, read_data())
+        finally:
+            _writers.release()
         self._on_outcome(outcome)
         return outcome
 
