@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import hashlib
 import re
 import shutil
 import stat
@@ -47,10 +48,11 @@ def copy_uploads(*, is_in_use: bool, is_restored: bool = False) -> int:
     failures = []
     try:
         _copy_markers(store)
-        replaceable = _copied_names(store)
+        marks = _row_marks(store)
+        replaceable = _names_in(marks)
         for file in _rows().exclude(name=None).exclude(name__startswith=DELETED).order_by("pk"):
             mark = f"{_ROW}{file.pk} {file.created.timestamp()} {file.name}"
-            if not _has_mark(store, mark):
+            if mark not in marks:
                 problem = _copy(store, file, mark, may_replace=is_restored or file.name in replaceable)
                 failures += [f"{file.name!r}: {problem}"] if problem else []
                 copied += 1
@@ -66,12 +68,20 @@ def copy_uploads(*, is_in_use: bool, is_restored: bool = False) -> int:
 
 def delete_uploads() -> int:
     """Delete the rows of files that the directory has, now that the site uses it. Return their number."""
-    copy_uploads(is_in_use=False)
-    # The markers go first. Without its file, a marker would tell `_remove_deleted` that the site has deleted it.
-    _rows().filter(name__startswith=DELETED).delete()
-    count: int = _rows().exclude(name=None).count()
-    for file in list(_rows()):
-        file.delete()
+    rows = _rows()
+    count = 0
+    # The old release may still add rows. So each pass deletes only those that existed before its copy.
+    while last := rows.order_by("pk").last():
+        earlier = rows.filter(pk__lte=last.pk)
+        files = list(earlier.exclude(name__startswith=DELETED))
+        copy_uploads(is_in_use=False)
+        # The markers go first. Without its file, a marker would tell `_remove_deleted` that the site has deleted it.
+        earlier.filter(name__startswith=DELETED).delete()
+        for file in files:
+            if rows.filter(pk=file.pk, name=file.name).exists():  # an upload gets its name when it is complete
+                file.delete()
+                if file.name:
+                    count += 1
     Store(MEDIA).change("remove_marks", _ROW)
     return count
 
@@ -102,9 +112,6 @@ def _copy(store: Store, file: Any, mark: str, *, may_replace: bool) -> str:
     if name != file.name and _rows().filter(name=name).exists():
         return f"{name!r} is another upload"
     entry = Entry(stat.S_IFREG | 0o644, file.size, int(file.created.timestamp() * 1e9), 0, None)
-    other = store.find(f"/{name}")
-    if other and not may_replace and (other.size, other.modified) != (entry.size, entry.modified):
-        return "the shared directory has another file with this name"
     with tempfile.TemporaryFile() as copy:
         try:
             with import_string("litefs_django.files.storage.open_file")(file) as content:
@@ -113,7 +120,10 @@ def _copy(store: Store, file: Any, mark: str, *, may_replace: bool) -> str:
             if _rows().filter(pk=file.pk, name=file.name).exists():
                 return "a part of it is missing"
             return ""  # the site has just deleted it
-        copy.flush()
+        copy.seek(0)
+        other = None if may_replace else copying.stored_digest(store, f"/{name}")
+        if other and other != hashlib.file_digest(copy, "sha256").digest():
+            return "the shared directory has another file with this name"
         try:
             copying.put(store, name, copy, entry, replaces=None, mark=mark)
         except OSError as error:
@@ -128,16 +138,19 @@ def _name_on_disk(name: str) -> str:
     return re.sub("/+", "/", name)
 
 
-def _copied_names(store: Store) -> set[str]:
-    """Return the names that this move has copied so far."""
+def _row_marks(store: Store) -> set[str]:
+    """Return the marks of the files that this move has copied so far."""
     sql = "SELECT mark FROM litefs_marks WHERE directory = %s AND mark LIKE %s"
-    marks = store.query(lambda tree: tree.rows(sql, MEDIA, f"{_ROW}%"))
-    return {mark.split(" ", 3)[3] for (mark,) in marks}
+    return {mark for (mark,) in store.query(lambda tree: tree.rows(sql, MEDIA, f"{_ROW}%"))}
+
+
+def _names_in(marks: set[str]) -> set[str]:
+    return {mark.split(" ", 3)[3] for mark in marks}
 
 
 def _remove_deleted(store: Store) -> None:
     stored = set(_rows().values_list("name", flat=True))
-    for name in _copied_names(store) - stored:
+    for name in _names_in(_row_marks(store)) - stored:
         path = f"/{_name_on_disk(name)}"
         if marker(name) in stored and store.find(path) is not None:
             with suppress(FileNotFoundError, IsADirectoryError):
