@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 from typing import Any
 
 from django.conf import global_settings
@@ -103,6 +104,9 @@ def share_directories(settings: dict[str, Any], *, media_root: bool = False) -> 
     """
     settings["LITEFS_SHARES_MEDIA_ROOT"] = media_root
     settings["LITEFS"]["SHARED_DIRECTORIES"] = _SharedDirectories(settings)
+    # Django would rename a large upload while it is open. Only its close(), after the response, would save it.
+    if settings.get("FILE_UPLOAD_TEMP_DIR") and _is_shared(settings, settings["FILE_UPLOAD_TEMP_DIR"]):
+        settings["FILE_UPLOAD_TEMP_DIR"] = None
     if media_root:
         _store_uploads(settings, shares_media=True)
 
@@ -114,6 +118,10 @@ def shared_directories(settings: Mapping[str, Any]) -> dict[str, str]:
     if settings.get("LITEFS_SHARES_MEDIA_ROOT"):
         paths[MEDIA] = os.fspath(settings["MEDIA_ROOT"])
     return paths
+
+
+def _is_shared(settings: Mapping[str, Any], path: str) -> bool:
+    return any(map(Path(os.path.abspath(path)).is_relative_to, _SharedDirectories(settings).values()))
 
 
 class _SharedDirectories(Mapping[str, str]):

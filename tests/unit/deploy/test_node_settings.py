@@ -22,13 +22,19 @@ def configured(monkeypatch: pytest.MonkeyPatch) -> Any:
     for name in ("SECRET_KEY", "LITEFS_SECRET", "LITEFS_STATIC_ROOT", "NODE"):
         monkeypatch.setenv(name, name)
 
-    def configure(**site: Any) -> dict[str, Any]:
+    def configure(uploads: str = "database", **site: Any) -> dict[str, Any]:
         deploy = {"DOMAINS": ["a.test"], "MACHINES": {"web1": "root@a.test"}}
         settings = {"ROOT_URLCONF": "urls", "LITEFS_DEPLOY": deploy, **site}
-        configure_machine(settings, databases={"default": "db.sqlite3"})
+        configure_machine(settings, databases={"default": "db.sqlite3"}, uploads=uploads)
         return settings
 
     return configure
+
+
+@pytest.mark.parametrize(("given", "used"), [("/site/media/tmp", None), ("/site/media-tmp", "/site/media-tmp")])
+def test_temporary_uploads_stay_out_of_shared_directories(configured: Any, given: str, used: str | None) -> None:
+    settings = configured("directory", MEDIA_ROOT="/site/media", FILE_UPLOAD_TEMP_DIR=given)
+    assert settings["FILE_UPLOAD_TEMP_DIR"] == used
 
 
 def test_a_renamed_database_keeps_its_name_on_the_machines(configured: Any) -> None:
