@@ -222,9 +222,10 @@ class Job:
     def _wait_for_files(self, second: int) -> None:
         """Let the shared directories store their earlier transactions first, so that no row lacks its file."""
         files = self._shared.jobs.get(DIRECTORIES_DATABASE.name)
+        if files is None or files is self:
+            return
         deadline = time.monotonic() + _MAX_WAIT_FOR_FILES
-        while files not in (None, self) and self._maintenance is not None and time.monotonic() < deadline:
-            assert files is not None
+        while self._maintenance is not None and time.monotonic() < deadline:
             is_storing = files._maintenance is not None and not files._status.error
             if not is_storing or (files._status.complete_at or 0) >= second or self._shared.stop.wait(_FILES_PAUSE):
                 return

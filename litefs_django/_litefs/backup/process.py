@@ -18,6 +18,7 @@ from litefs_django._litefs.backup.cluster_memory import ClusterMemory, place_of
 from litefs_django._litefs.backup.job import Job, Shared
 from litefs_django._litefs.backup.process_config import BackupConfig
 from litefs_django._litefs.backup.status_file import StatusFile
+from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
 from litefs_django._litefs.config.validators import database_name_problem
 from litefs_django._litefs.databases.mount import LiteFSMount
 from litefs_django._litefs.errors import LiteFSError, MountError
@@ -86,6 +87,11 @@ def _exit_after_error(arguments: threading.ExceptHookArgs) -> None:
         os._exit(1)
 
 
+def _own_threads() -> tuple[ThreadPoolExecutor, ThreadPoolExecutor]:
+    # The second thread of the maintenance is for a new owner, while the former one's run is ending.
+    return ThreadPoolExecutor(1), ThreadPoolExecutor(2)
+
+
 class _Jobs:
     """Advances a job for each database at the beginning of each second."""
 
@@ -96,10 +102,9 @@ class _Jobs:
         self._status = StatusFile(config.run_path)
         self._shared = Shared(config, cluster, self._status, stop, self._is_primary, partial(cluster.update, peers))
         self._threads = ThreadPoolExecutor(_STORING_THREADS), ThreadPoolExecutor(_MAINTENANCE_THREADS)
-        # The second thread of the maintenance is for a new owner, while the former one's run is ending.
         self._jobs = self._shared.jobs
         for name in config.databases:
-            self._jobs[name] = Job(name, self._shared, ThreadPoolExecutor(1), ThreadPoolExecutor(2), None)
+            self._jobs[name] = Job(name, self._shared, *_own_threads(), None)
         self._leader = next(iter(self._jobs.values()), None)
 
     def run(self) -> None:
@@ -126,7 +131,9 @@ class _Jobs:
         for name in os.listdir(self._config.data_path / "dbs"):
             if name not in self._jobs and not database_name_problem(name):
                 self._status.add(name)
-                self._jobs[name] = Job(name, self._shared, *self._threads, self._leader)
+                # The other databases wait for the files, and may take all shared threads meanwhile.
+                threads = _own_threads() if name == DIRECTORIES_DATABASE.name else self._threads
+                self._jobs[name] = Job(name, self._shared, *threads, self._leader)
 
     def _is_primary(self) -> bool | None:
         """Return None while LiteFS does not run, or without a valid lease; False without a database."""

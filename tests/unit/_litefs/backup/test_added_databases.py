@@ -6,9 +6,11 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from litefs_django._litefs.backup import process
 from litefs_django._litefs.backup.catalog import Catalog
 from litefs_django._litefs.backup.discovery import why_absent
 from litefs_django._litefs.backup.errors import NotInBackup
@@ -19,7 +21,22 @@ from litefs_django._litefs.backup.records import read_mark
 from litefs_django._litefs.backup.status_file import StatusFile
 from litefs_django._litefs.backup.store import SNAPSHOTS, BackupStore
 from litefs_django._litefs.backup.takeover import Waiting
+from litefs_django._litefs.config.settings import DIRECTORIES_DATABASE
 from tests.unit._litefs.backup.simulation import DAY, Node
+
+
+def config_for(tmp_path: Path, url: str) -> BackupConfig:
+    return BackupConfig(
+        name="a",
+        url=url,
+        keep=DAY,
+        databases=("db",),
+        mount_path=tmp_path,
+        data_path=tmp_path,
+        run_path=tmp_path,
+        litefs_url="",
+        is_raft=False,
+    )
 
 
 def test_lost_snapshots(node: Node, store: BackupStore) -> None:
@@ -66,17 +83,7 @@ def test_a_refused_node_continues_none(tmp_path: Path, refusal: str, error: Exce
     (tmp_path / "dbs/db/ltx").mkdir(parents=True)
     NodeRecord(tmp_path, "acme", node.store.url).record_takeover("", node.disk.last)
     NodeRecord(tmp_path, "db", f"{url}/db").remember(refusal=refusal)
-    config = BackupConfig(
-        name="a",
-        url=url,
-        keep=DAY,
-        databases=("db",),
-        mount_path=tmp_path,
-        data_path=tmp_path,
-        run_path=tmp_path,
-        litefs_url="",
-        is_raft=False,
-    )
+    config = config_for(tmp_path, url)
     shared = Shared(config, node.cluster, StatusFile(tmp_path), threading.Event(), lambda: True, lambda: None)
     with ThreadPoolExecutor(1) as maintaining, ThreadPoolExecutor(1) as storing:
         leader = Job("db", shared, storing, maintaining, None)
@@ -85,3 +92,17 @@ def test_a_refused_node_continues_none(tmp_path: Path, refusal: str, error: Exce
     mark = read_mark(node.store)
     assert mark is not None
     assert mark.term == term
+
+
+def test_the_files_do_not_queue_behind_the_databases_that_wait_for_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(process, "_STORING_THREADS", 1)
+    for name in ("acme", DIRECTORIES_DATABASE.name):
+        (tmp_path / "dbs" / name).mkdir(parents=True)
+    jobs = process._Jobs(config_for(tmp_path, f"file://{tmp_path}/store"), Mock(), Mock(), threading.Event())
+    jobs._add_jobs()
+    has_stored = threading.Event()
+    waiting = jobs._jobs["acme"]._storing.submit(has_stored.wait, 2)
+    jobs._jobs[DIRECTORIES_DATABASE.name]._storing.submit(has_stored.set)
+    assert waiting.result()
