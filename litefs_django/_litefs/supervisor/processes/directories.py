@@ -53,7 +53,7 @@ class SharedDirectories:
         self._wanted = {**paths, **self._wanted}
         deadline = time.monotonic() + _MOUNT_TIMEOUT
         while not self._are_working(paths):
-            if time.monotonic() > deadline:
+            if time.monotonic() > deadline or not paths.keys() <= self._wanted.keys():
                 raise SupervisorError("The shared directories cannot be mounted. The log of litefs_run has the reason.")
             time.sleep(_INTERVAL_AFTER_FAULT)
 
@@ -66,9 +66,19 @@ class SharedDirectories:
         started = {path for process in self._processes for path in process.paths}
         new = {path: name for path, name in self._wanted.items() if path not in started}
         if new:
-            self._processes.append(_DirectoryProcess(self._config, self._children, new).start())
+            self._start(new)
         for process in self._processes:
             process.ensure_running()
+
+    def _start(self, paths: Mapping[Path, str]) -> None:
+        try:
+            self._processes.append(_DirectoryProcess(self._config, self._children, paths).start())
+        except SupervisorError as error:
+            if paths.keys() & self._configured.keys():
+                raise
+            # Only the deploy fails. The running release does not need these directories.
+            logger.error(str(error))
+            self._wanted = {path: name for path, name in self._wanted.items() if path not in paths}
 
     def problems(self) -> list[Problem]:
         return [Rule.NODE_FAULT.problem(process.fault) for process in self._processes if process.fault]
