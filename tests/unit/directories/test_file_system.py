@@ -6,19 +6,21 @@ import os
 from pathlib import Path
 from types import SimpleNamespace
 
-import mfusepy
 import pytest
 
-from litefs_django.directories.file_system import FileSystem
 from litefs_django.directories.open_file import OpenFile
 from litefs_django.directories.store import Store
 from tests.unit.directories.conftest import content_of
+
+pytestmark = pytest.mark.usefixtures("libfuse")
 
 
 def test_a_late_release_does_not_save_what_the_next_open_has_truncated(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(mfusepy, "fuse_get_context", lambda: (os.getuid(), os.getgid(), os.getpid()))
+    from litefs_django.directories.file_system import FileSystem
+
+    monkeypatch.setattr("mfusepy.fuse_get_context", lambda: (os.getuid(), os.getgid(), os.getpid()))
     files = FileSystem(store, Path("/media"), lambda: None)
     first = SimpleNamespace(flags=os.O_WRONLY | os.O_TRUNC)
     second = SimpleNamespace(flags=os.O_WRONLY | os.O_TRUNC)

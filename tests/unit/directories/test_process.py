@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django.directories import process
 from litefs_django.directories.store import Store
 from tests.unit.directories.conftest import content_of
+
+pytestmark = pytest.mark.usefixtures("libfuse")
 
 
 @pytest.fixture
@@ -21,6 +22,8 @@ def local(tmp_path: Path) -> Path:
 
 
 def start(store: Store, local: Path) -> None:
+    from litefs_django.directories import process
+
     descriptor = os.open(local, os.O_RDONLY)
     try:
         assert process._bring_along(process.Mount(store.name, local, descriptor), store)
