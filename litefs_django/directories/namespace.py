@@ -92,7 +92,7 @@ class Namespace:
             now = time.time_ns()
             file = OpenFile(self._store, path, Entry(stat.S_IFREG | stat.S_IMODE(mode), 0, now, now, None))
             file.replaces = None if flags & os.O_TRUNC and not flags & os.O_EXCL else ""
-            if flags & os.O_EXCL or not flags & os.O_APPEND:
+            if flags & os.O_EXCL:
                 file.forbid_appending()
         if removed := self._open.get(path):  # by another node
             removed.error = errno.ESTALE

@@ -106,7 +106,9 @@ class OpenFile:
                 except OSError as error:
                     if error.errno not in (errno.ESTALE, errno.EEXIST) or not left:
                         raise
-                    self._append_to_newest(self.path)
+                self._append_to_newest(self.path)
+                if self._appended_at == self.entry.size:  # nothing was written, as by touch()
+                    break
             self.replaces = self.entry.content
             self._appended_at = self.entry.size
             self.is_changed = False
