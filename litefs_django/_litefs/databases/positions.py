@@ -37,19 +37,24 @@ Txids = Mapping[str, int]
 
 
 class RecentPositions:
-    """The positions after the last transactions of all databases. One thread adds them, and others may look."""
+    """The positions after the last transactions of all databases. One thread adds them, and others may look.
+
+    The last position of each database remains, however many transactions the others have.
+    """
 
     def __init__(self, limit: int = 4096) -> None:
         self._limit = limit
         self._positions: OrderedDict[tuple[str, Position], None] = OrderedDict()
+        self._last: dict[str, Position] = {}
 
     def add(self, database: str, position: Position) -> None:
+        self._last[database] = position
         self._positions[database, position] = None
         if len(self._positions) > self._limit:
             self._positions.popitem(last=False)
 
     def has(self, database: str, position: Position) -> bool:
-        return (database, position) in self._positions
+        return (database, position) in self._positions or self._last.get(database) == position
 
 
 def parse_positions(texts: Mapping[str, str]) -> dict[str, Position]:

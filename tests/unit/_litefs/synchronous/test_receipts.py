@@ -244,6 +244,16 @@ async def test_litefs_may_be_ahead_of_what_it_lacked(web2: Replica) -> None:
     await web2.wait_for_confirmation(7)
 
 
+async def test_a_busy_database_does_not_hide_the_position_of_a_quiet_one(web2: Replica) -> None:
+    """While LiteFS waits for a read, the stream delivers more transactions than the node remembers."""
+    connection = web2.receipts.open_connection()
+    connection.feed(frame(1, transaction("quiet", 2, "a" * 16) + READY + transaction("quiet", 3, "a" * 16)))
+    for txid in range(6, 5001):
+        web2.receive(connection, txid)
+    web2.applied = {**at(5000), "quiet": Position(3, "a" * 16)}
+    await wait(lambda: web2.sent and web2.last[2] == format_positions(web2.applied))
+
+
 async def test_a_database_that_the_primary_lacks_is_not_confirmed(web2: Replica) -> None:
     """The primary may create one with that name, whose first transactions would count as received."""
     web2.applied = {**at(5), "old": Position(50, "b" * 16)}
