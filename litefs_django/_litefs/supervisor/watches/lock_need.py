@@ -60,6 +60,9 @@ class _LockNeed:
             return Need.NONE
         if primary is None:
             return Need.URGENT
+        if primary not in config.urls:
+            # LiteFS follows a new node before it is in this one's NODES.
+            return Need.ORDINARY
         info = config.peers.find_info(primary, _ANSWER_TIMEOUT)
         if info is None:
             return Need.NONE
