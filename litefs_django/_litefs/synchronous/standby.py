@@ -174,6 +174,13 @@ class Standby:
     def _required(self) -> set[tuple[str, str]]:
         return self._entering.items() | required_nodes(self._member.name, self._others, self._records())
 
+    def _needs_others(self) -> bool:
+        """Return True unless this node may acknowledge writes alone, apart from "strict"."""
+        if self._required():
+            return True
+        # After an orderly stop, the record names only this node, although the others are about to follow it again.
+        return not self._records()[0].alone_since and bool(self._find_able())
+
     def _is_record_safe(self) -> bool:
         """Return True once a power cut cannot bring back a record with other nodes, which lack the next writes."""
         record = self._records()[0]
@@ -207,7 +214,7 @@ class Standby:
             self._file.set_received(database, txid)
 
     def _publish_all(self) -> None:
-        if not self._required() and not self._is_strict and self._is_record_safe():
+        if not self._needs_others() and not self._is_strict and self._is_record_safe():
             self._file.set_state(State.ALONE)
         elif self._is_refusing:
             self._file.set_state(State.REFUSING)
@@ -268,11 +275,14 @@ class Standby:
             names = [name for name in names if name not in failed]
         await self._handle_missing_standby(candidates, besides=names)
 
+    def _find_able(self) -> list[str]:
+        """Return the connected nodes that may soon be standbys."""
+        return [name for name in self._find_expected() if self._member.may_get_lease(name)]
+
     def _find_reading(self, besides: Collection[str]) -> list[str]:
         """Return the other nodes that could be standbys as soon as their readers have made room."""
         peers = self._member.peers
-        able = [name for name in self._find_expected() if self._member.may_get_lease(name)]
-        return [name for name in able if name not in besides and peers[name].waits_for_readers]
+        return [name for name in self._find_able() if name not in besides and peers[name].waits_for_readers]
 
     def _awaits_further_standby(self, names: Collection[str], candidates: Mapping[str, str]) -> bool:
         """Return True if these nodes are too few, commits wait anyway, and another node only waits for its readers."""
@@ -291,9 +301,9 @@ class Standby:
         now = monotonic()
         records = self._records()
         expected = self._find_expected()
-        if self._is_strict or self._required():
+        if self._is_strict or self._needs_others():
             self._awaited = tuple(expected)
-        if self._missing_since is None or (self._find_reading(besides) and self._required()):
+        if self._missing_since is None or (self._find_reading(besides) and self._needs_others()):
             self._missing_since = now
         if (candidates or expected) and now < self._missing_since + self._member.times.ttl:
             return

@@ -40,6 +40,8 @@ class Primary:
         self.names = tuple(names)
         self.member = LocalMember("web1", names, ttl=TTL, directory=directory / "raft")
         self.record = NO_RECORD
+        self.proposed: list[InSync] = []  # while Raft is stalled
+        self.is_raft_stalled = False
         self.txid = 5
         self.stored_version = math.inf  # of the record on a majority of the disks
         self.lags: dict[str, float] = {}
@@ -50,7 +52,7 @@ class Primary:
             names,
             writer,
             is_strict=is_strict,
-            records=lambda: [self.record],
+            records=lambda: [self.record, *self.proposed],
             update=self._update,
             read_positions=lambda: {"db": Position(self.txid, "a" * 16)} if self.txid else {},
             lag=lambda name: self.lags.get(name, 0.0),
@@ -60,6 +62,9 @@ class Primary:
 
     async def _update(self, record: InSync) -> bool:
         assert record.version > self.record.version
+        if self.is_raft_stalled:
+            self.proposed.append(record)
+            return False
         self.record = record
         return True
 
@@ -260,6 +265,26 @@ async def test_the_primary_starts_alone(tmp_path: Path) -> None:
         web1.confirm("web2", 5)
         await web1.wait_for_record("web1", "web2")
         assert web1.record.out_of_sync_since == {"web3": 2.0}
+
+
+async def test_a_primary_that_returns_after_its_stop_waits_for_a_standby(tmp_path: Path) -> None:
+    """The record names only this node, but the replicas are about to follow it."""
+    async with primary(tmp_path) as web1:
+        web1.record = InSync(version=3, nodes=("web1",))
+        web1.set_reading("web2", is_reading=True)
+        await asyncio.sleep(10 * TTL)
+        assert not web1.file.has_received("db", 5)
+        assert web1.member.hello().awaited == ("web2", "web3")
+        web1.confirm("web2", 5)
+        await web1.wait_for_record("web1", "web2")
+        assert web1.file.has_received("db", 5)
+
+
+async def test_a_primary_that_returns_after_its_stop_does_not_wait_for_long(tmp_path: Path) -> None:
+    async with primary(tmp_path) as web1:
+        web1.record = InSync(version=3, nodes=("web1",))
+        await asyncio.sleep(2 * TTL)
+        assert web1.file.state() is State.ALONE
 
 
 async def test_five_nodes_have_two_standbys(tmp_path: Path) -> None:
