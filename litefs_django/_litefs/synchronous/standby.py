@@ -111,6 +111,7 @@ class Standby:
         self._is_stored = is_stored
         self._grant = 0
         self._first_record = NO_RECORD  # of this grant, with the present standbys
+        self._proposed_version = 0  # of the last change of the standbys
         self._is_record_stored = False
         self._warn_at = math.inf  # if the record is not stored by then
         self._short_since = math.inf  # the time since which there have been too few candidates
@@ -135,6 +136,7 @@ class Standby:
         self._reports.clear()
         self._member.tell(unawaited=(), awaited=())
         self._first_record = NO_RECORD
+        self._proposed_version = 0
         self._is_record_stored = False
         self._missing_since = None
         self._is_refusing = False
@@ -184,7 +186,11 @@ class Standby:
     def _is_record_safe(self) -> bool:
         """Return True once a power cut cannot bring back a record with other nodes, which lack the next writes."""
         record = self._records()[0]
-        if (record.nodes, record.receivers) != (self._first_record.nodes, self._first_record.receivers):
+        first = self._first_record
+        has_other_nodes = (record.nodes, record.receivers) != (first.nodes, first.receivers)
+        # A change and its reversal can become valid in one step. Another node may have stored only the change.
+        may_hide_change = first.version < min(record.version, self._proposed_version)
+        if has_other_nodes or may_hide_change:
             self._first_record = record
             self._is_record_stored = False
             self._warn_at = monotonic() + self._member.times.ttl
@@ -449,6 +455,7 @@ class Standby:
             stored_by=self._member.reports.find_storing(records[0]),
             **fields,
         )
+        self._proposed_version = new.version
         is_valid = await self._update(new)
         if is_valid and self._others:
             for name in standbys:

@@ -357,6 +357,28 @@ async def test_nothing_is_acknowledged_before_a_majority_has_stored_the_record(t
         assert web1.file.state() is State.ALONE
 
 
+async def test_a_change_and_its_reversal_become_valid_at_once(tmp_path: Path) -> None:
+    """Another node may have stored the first of them, whose standby lacks the next writes."""
+    async with primary(tmp_path) as web1:
+        web1.confirm("web2", 5)
+        await web1.wait_for_record("web1", "web2")
+        web1.stored_version = web1.record.version
+        web1.is_raft_stalled = True
+        web1.connect("web3")
+        web1.confirm("web3", 5)
+        await web1.wait(lambda: bool(web1.proposed))
+        web1.connect("web2")
+        web1.confirm("web2", 5)
+        await web1.wait(lambda: web1.proposed[-1].nodes == ("web1", "web2"))
+        web1.record = web1.proposed[-1]
+        web1.proposed.clear()
+        web1.confirm("web2", 6)
+        assert not web1.file.has_received("db", 6)
+        web1.stored_version = web1.record.version
+        web1.standby.on_change()
+        assert web1.file.has_received("db", 6)
+
+
 async def test_a_replica_that_waits_for_readers_is_no_reason_to_write_alone(tmp_path: Path) -> None:
     async with primary(tmp_path) as web1:
         web1.set_reading("web2", is_reading=True)
