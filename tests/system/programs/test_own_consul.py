@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
-import pytest
+import sqlite3
+from contextlib import closing
 
+import pytest
+from django.db import OperationalError
+
+from tests.support.cluster import Cluster
+from tests.support.connections import DjangoConnections
 from tests.support.endpoint import Endpoint
 from tests.support.fixtures import MakeCluster
 from tests.support.machine import free_ports
+from tests.support.node import Node
 from tests.support.own_litefs import use_own_litefs
 from tests.support.traffic import Traffic
 from tests.support.variants import exhaustive
@@ -39,3 +46,51 @@ def test_machines_come_and_go(make_cluster: MakeCluster, count: int, server: str
     print(f"{len(traffic.acknowledged())} of {len(traffic.writes())} writes acknowledged, {len(traffic.lost)} lost")
     status = next(node for node in cluster.answering if node is not cluster.primary).report()
     assert (status["healthy"], status["nodes"][1]["name"]) == (True, cluster.primary.name)
+
+
+def execute(node: Node, sql: str) -> list[object]:
+    with closing(sqlite3.connect(node.database(), isolation_level=None)) as connection:
+        return connection.execute(sql).fetchall()
+
+
+def promote(cluster: Cluster, node: Node) -> None:
+    api = Endpoint()
+    api.name, api.port = node.name, node.http_port
+    assert api.fetch("POST", "/promote").status == 200
+    cluster.wait_for(node.is_primary, f"{node.name} is the primary")
+
+
+def test_no_connection_outlives_a_change(make_cluster: MakeCluster, django_connection: DjangoConnections) -> None:
+    """Two histories have the same schema version, so an old connection would write into the wrong table."""
+    cluster = make_cluster(2, election="consul")
+    first, second = use_own_litefs(cluster)
+    for node in (first, second):
+        node.yml["lease"]["reconnect-delay"] = "100ms"
+        node.yml["lease"]["consul"]["lock-delay"] = "1ms"
+    # The commits of the second node reach nobody.
+    second.yml["lease"]["advertise-url"] = f"http://127.0.0.1:{free_ports(1)[0]}"
+    cluster.start(nodes=[first])
+    cluster.start(nodes=[second])
+    cluster.wait_equal()
+    promote(cluster, second)
+    idle = django_connection(second, alias="idle")
+    idle.cursor().execute("CREATE TABLE lost (x)")
+    begun = django_connection(second, alias="begun")
+    begun.cursor().execute("SELECT * FROM lost").fetchall()
+    begun.cursor().execute("BEGIN")
+
+    with second.paused("litefs"):
+        cluster.consul.expire("mysite-abc/litefs/mysite")
+        cluster.wait_for(first.is_primary, "the first node is the primary")
+        execute(first, "CREATE TABLE kept (x)")
+    cluster.wait_settled()
+    cluster.wait_equal()
+    noticed = "the watcher has noticed the new role"
+    cluster.wait_for(lambda: idle.connection.is_closed and begun.connection.role.has_changed, noticed, timeout=20)
+    promote(cluster, second)
+    with pytest.raises(OperationalError, match="no such table"):
+        idle.cursor().execute("INSERT INTO lost VALUES (1)")
+    with pytest.raises(OperationalError, match="changed its role during this transaction"):
+        begun.cursor().execute("INSERT INTO lost VALUES (1)")
+    begun.rollback()
+    assert execute(second, "SELECT * FROM kept") == []

@@ -117,8 +117,9 @@ class RoleTracker:
             return True
         if self.generation not in (_STOPPED, self.node_file.generation()):
             return False
-        if self.is_writable and self.database_file.settings.leader_election == "consul":
-            # With Consul, `_has_left_role` has no history to compare, so ask LiteFS regularly.
+        # With Consul, `_has_left_role` has no history to compare, and without a supervisor not even a count.
+        is_unreported = self.generation is None or self.database_file.settings.leader_election == "consul"
+        if self.is_writable and is_unreported:
             self.refresh()
         if self.has_changed or self.node_file.role_changes() > self.role_changes:
             return True
@@ -170,6 +171,9 @@ class RoleTracker:
     def _has_left_role(self) -> bool:
         """True if this node is a replica, or has been one. The count alone is late if the supervisor's log blocks."""
         if self.refresh() is not Role.PRIMARY:
+            return True
+        if self.generation is None and self.has_changed:
+            # Without a supervisor, only an earlier `refresh` has seen the change.
             return True
         return self.node_file.role_changes() > self.role_changes or self.node_file.history() != self._history
 
