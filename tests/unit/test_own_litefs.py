@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sqlite3
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -15,6 +16,9 @@ from litefs_django._litefs.config import own_litefs
 from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.databases.mount import UNNAMED
+from litefs_django._litefs.system.node_file import NodeFile
+from litefs_django.db.backends.sqlite3.database_file import locate_database
+from litefs_django.db.backends.sqlite3.opening import opening_parameters
 from litefs_django.monitoring import signal_sender
 from tests.support.machine import free_ports
 
@@ -57,6 +61,14 @@ def test_another_users_litefs_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     assert own_litefs.is_own_litefs(single)
     monkeypatch.setattr("os.access", lambda path, mode: False)  # no mode would stop root
     assert not own_litefs.is_own_litefs(single)
+
+
+def test_a_run_path_of_another_user(own: LiteFSSettings, monkeypatch: pytest.MonkeyPatch) -> None:
+    """LiteFS has run litefs_migrate as root, and the server has another user."""
+    monkeypatch.setattr(NodeFile, "is_forbidden", True)  # no mode would stop root
+    with pytest.raises(sqlite3.OperationalError, match="RUN_PATH") as caught:
+        opening_parameters(locate_database("default", "db.sqlite3", own))
+    assert "litefs_run" not in str(caught.value)
 
 
 def test_a_link_to_the_mount(mount: Path, tmp_path: Path, settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,7 @@ from litefs_django._litefs.system.mount_table import is_mounted
 from litefs_django._litefs.system.supervised import is_supervised
 
 ONLY_THIS_NODE = "The settings do not list the other nodes, so only this one was checked."
-RUN_PATH_HINT = "Set it to a local directory of the user that runs your server."
+RUN_PATH_HINT = 'Set LITEFS["RUN_PATH"] to a local directory of your server\'s user, and run all commands as that user.'
 SETUP_HINT = (
     "Set the database's ENGINE to 'litefs_django.db.backends.sqlite3', put LiteFSMiddleware first in MIDDLEWARE, "
     "and set LITEFS. See 'Add the app to your own LiteFS' in the documentation."

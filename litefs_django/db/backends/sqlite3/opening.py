@@ -14,6 +14,7 @@ from typing import Any
 
 from django.db.backends.sqlite3._functions import register as register_functions  # type: ignore[import-untyped]
 
+from litefs_django._litefs.config.own_litefs import RUN_PATH_HINT, is_own_litefs
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.system.interrupts import run_locked
 from litefs_django._litefs.system.mount_table import litefs_devices
@@ -47,7 +48,8 @@ def opening_parameters(database_file: DatabaseFile) -> dict[str, Any]:
     """
     generation = database_file.node_file.generation()
     if generation is None and database_file.node_file.is_forbidden:
-        raise _as_forbidden_error(database_file.settings.run_path, ACCESS_HINT)
+        hint = RUN_PATH_HINT if is_own_litefs(database_file.settings) else ACCESS_HINT
+        raise _as_forbidden_error(database_file.settings.run_path, hint)
     if generation is not None and not is_litefs_up(generation):
         node = database_file.settings.cluster.this_name
         raise LiteFSUnavailable(f"LiteFS is down on node {node!r}; litefs_run is restarting it.")
