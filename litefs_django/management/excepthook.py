@@ -15,6 +15,9 @@ from django.db.utils import OperationalError
 from litefs_django._litefs.errors import DEVELOPMENT_HINT
 from litefs_django.exceptions import NotPrimaryError
 
+# The errors that a node's settings cause on another computer.
+_SETTINGS_ERRORS = (OperationalError, ImproperlyConfigured, SystemCheckError)
+
 
 def install_excepthook() -> None:
     """Print no traceback for these errors if they end this program, unless `--traceback` is given."""
@@ -47,9 +50,7 @@ def _print_briefly(error: BaseException | None) -> bool:
         if isinstance(error, NotPrimaryError):
             sys.stderr.write(f"{format_error(error, sys.argv)}\n")
             return True
-        if isinstance(error, (OperationalError, ImproperlyConfigured, SystemCheckError)) and DEVELOPMENT_HINT in str(
-            error
-        ):
+        if isinstance(error, _SETTINGS_ERRORS) and DEVELOPMENT_HINT in str(error):
             sys.stderr.write(f"{error}\n")
             return True
         error = error.__cause__

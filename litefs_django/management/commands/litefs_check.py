@@ -131,11 +131,8 @@ def _summary_if_ok(subject: str, settings: LiteFSSettings) -> str:
         lease = elected.get(settings.leader_election, repr(cluster.primary))
         return f"{_pluralize(len(cluster.nodes), 'node')}, this one is {cluster.this_name!r}; the primary is {lease}"
     if subject == "project":
-        return (
-            "no problem found with caches, sessions and uploads"
-            if len(cluster.nodes) > 1 or settings.has_other_nodes
-            else ""
-        )
+        is_cluster = len(cluster.nodes) > 1 or settings.has_other_nodes
+        return "no problem found with caches, sessions and uploads" if is_cluster else ""
     if cluster.this_node.is_witness and subject in ("machine", "binary"):
         return ""
     if subject == "machine":
