@@ -90,7 +90,7 @@ def check_unused_settings(configured: LiteFSSettings) -> Iterator[CheckMessage]:
     for key in ("ALERTS", "BACKUP", "LITEFS_YML", "SHARED_DIRECTORIES"):
         if getattr(configured, key.lower()):
             yield Warning(
-                f'LITEFS["{key}"] has no effect, because you start LiteFS yourself.',
+                f'LITEFS["{key}"] does not work, because you start LiteFS yourself.',
                 hint="Remove it, or see 'Add the app to your own LiteFS' in the documentation.",
                 id="litefs_django.W020",
             )

@@ -82,6 +82,7 @@ def test_two_keys_and_then_litefs_run(make_cluster: MakeCluster, tmp_path: Path,
     assert problems(replica, HTTP_PORT=primary.http_port) == ["node-down"]
     assert problems(replica, RUN_PATH=str(tmp_path / "receivers.py/run")) == ["writes-fail"]
     assert problems(replica, BACKUP=f"file://{tmp_path}/backup") == ["not-backed-up"]
+    assert problems(replica, SHARED_DIRECTORIES={"media": tmp_path / "media"}) == ["node-fault"]
     primary.kill_server()
     assert problems(replica) == ["server-unreachable"]
     primary.stop()

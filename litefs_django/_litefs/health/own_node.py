@@ -26,6 +26,9 @@ def own_litefs_problems(facts: Facts) -> Iterator[Problem]:
     if facts.settings.backup:
         message = 'LITEFS["BACKUP"] saves nothing, because you start LiteFS yourself.'
         yield Rule.NOT_BACKED_UP.problem(message, name, "Remove it, and save copies with `manage.py litefs_export`.")
+    if facts.settings.shared_directories:
+        message = 'LITEFS["SHARED_DIRECTORIES"] are not mounted, because you start LiteFS yourself.'
+        yield Rule.NODE_FAULT.problem(message, name, "Remove this setting, and use another storage for these files.")
     for database in facts.settings.databases:
         if database.name not in report.positions:
             message = f"{database.name} does not exist on {name} yet."
