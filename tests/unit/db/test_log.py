@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import logging
+from unittest.mock import Mock
 
 import pytest
 
+from litefs_django.db.backends.sqlite3.writing import standby_wait
 from litefs_django.db.log import SafeLogger
 
 
@@ -23,3 +25,12 @@ def test_a_handler_whose_write_is_logged_and_fails(
     logger.warning("Skipped %s", "a write")
     printed = capsys.readouterr().err.splitlines()
     assert printed == ["Skipped its write", "Skipped a write (a log handler has failed: read-only)"]
+
+
+def test_a_failing_handler_does_not_end_the_wait_for_the_standby(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Under ASGI, this wait runs in the event loop, where Django refuses the handler's query."""
+    handler = Mock(level=logging.WARNING, **{"handle.side_effect": RuntimeError("async context")})
+    monkeypatch.setattr(logging.getLogger("litefs_django.db"), "handlers", [handler])
+    monkeypatch.setattr(standby_wait, "_SLOW_STANDBY", -1)
+    assert next(standby_wait.pauses(Mock())) > 0
+    handler.handle.assert_called_once()

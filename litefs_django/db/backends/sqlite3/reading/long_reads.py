@@ -10,7 +10,6 @@ also reports such a read to the other readers (`making_room.py`).
 
 from __future__ import annotations
 
-import logging
 import math
 import os
 import sqlite3
@@ -31,9 +30,8 @@ from litefs_django._litefs.errors import LiteFSApiError
 from litefs_django._litefs.system.interrupts import run_if_free
 from litefs_django._litefs.system.readers_file import LONG_READ, ReadersFile
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
+from litefs_django.db.log import logger
 from litefs_django.exceptions import ReadCanceled
-
-logger = logging.getLogger("litefs_django.db")
 
 # Seconds.
 _REPORT = 1.2  # lifetime of a long read's report, which the watcher repeats each second

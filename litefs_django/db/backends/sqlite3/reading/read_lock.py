@@ -14,7 +14,6 @@ the primary: for that, no read transaction may be open during a commit.
 
 from __future__ import annotations
 
-import logging
 import os
 import sqlite3
 import sys
@@ -31,8 +30,7 @@ from litefs_django._litefs.databases.mount import WRITABLE
 from litefs_django._litefs.system.interrupts import run_if_free, run_locked, run_with_cleanup, start_thread
 from litefs_django._litefs.system.node_file import NOT_WAITING, NodeFile, boottime_ns
 from litefs_django.db.backends.sqlite3.changes import FileHandle
-
-logger = logging.getLogger("litefs_django.db")
+from litefs_django.db.log import logger
 
 _MAX_AGE_NS = 50_000_000  # of a read transaction
 _GAP_INTERVAL_NS = 1_000_000_000

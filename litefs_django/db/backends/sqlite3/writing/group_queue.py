@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import logging
 import os
 import sqlite3
 import threading
@@ -21,9 +20,8 @@ from litefs_django._litefs.system.interrupts import run_locked, run_with_cleanup
 from litefs_django.db.backends.sqlite3.writing.confirmation import Commit
 from litefs_django.db.backends.sqlite3.writing.failures import as_unknown_outcome
 from litefs_django.db.backends.sqlite3.writing.group_connection import GroupConnection, Result
+from litefs_django.db.log import logger
 from litefs_django.exceptions import CommitOutcomeUnknown
-
-logger = logging.getLogger("litefs_django.db")
 
 _MAX_AGE = 0.05  # seconds after which a group takes no further statement, so that other writers get their turn
 _IDLE = 1.0  # seconds without statements after which the thread ends

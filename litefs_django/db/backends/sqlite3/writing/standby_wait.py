@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 import time
 from collections.abc import Callable, Iterator
@@ -16,8 +15,7 @@ from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.backends.sqlite3.writing import txids
 from litefs_django.db.backends.sqlite3.writing.wal_index import IndexState, WalIndex
 from litefs_django.db.backends.sqlite3.writing.write_locks import open_lock
-
-logger = logging.getLogger("litefs_django.db")
+from litefs_django.db.log import logger
 
 # Seconds between two checks if another node has received a commit. It takes about 2 ms.
 _SHORTEST_PAUSE = 0.0003

@@ -10,7 +10,6 @@ also rewrites both files without SQLite. ../DESIGN.md describes each case.
 from __future__ import annotations
 
 import fcntl
-import logging
 import os
 import re
 import sqlite3
@@ -27,8 +26,7 @@ from litefs_django._litefs.system.file_lock import writer_lock_path
 from litefs_django._litefs.system.interrupts import run_with_cleanup
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.backends.sqlite3.writing.write_locks import open_lock
-
-logger = logging.getLogger("litefs_django.db")
+from litefs_django.db.log import logger
 
 _HEADER = struct.Struct("=12I")  # the file has two copies; the last two words are a checksum
 # Positions of words in the header.
