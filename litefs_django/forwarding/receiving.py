@@ -150,6 +150,8 @@ def record(directory: Path, nonce: str, until: float) -> bool:
             _create(f"{period}/{nonce}")
         except FileNotFoundError:
             _remove_expired(directory)
+            # Without litefs_run, RUN_PATH may be missing. Other users must not reach its locks.
+            directory.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             os.makedirs(period, exist_ok=True)
             _create(f"{period}/{nonce}")
     except FileExistsError:

@@ -14,6 +14,7 @@ def test_each_request_is_recorded_once(tmp_path: Path) -> None:
     assert record(directory, "a", until)
     assert record(directory, "b", until)
     assert not record(directory, "a", until)
+    assert directory.parent.stat().st_mode & 0o777 == 0o700
 
 
 def test_expired_records_are_removed(tmp_path: Path) -> None:
