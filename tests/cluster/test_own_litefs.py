@@ -9,11 +9,13 @@ import pytest
 
 from litefs_django._litefs.config.parse import parse_settings
 from litefs_django._litefs.diagnosis.status import cluster_status
+from tests.support.cluster import Cluster
 from tests.support.endpoint import Endpoint
 from tests.support.fixtures import MakeCluster
 from tests.support.machine import free_ports
 from tests.support.node import Node
 from tests.support.own_litefs import use_own_litefs
+from tests.support.traffic import Traffic
 from tests.support.variants import exhaustive
 
 pytestmark = pytest.mark.slow
@@ -38,6 +40,17 @@ def shell(node: Node, code: str) -> str:
 def problems(node: Node, **keys: object) -> list[str]:
     settings = parse_settings(node.litefs | keys, {"default": "db.sqlite3"})
     return [problem.id for problem in cluster_status(settings).problems]
+
+
+def change_to_raft(cluster: Cluster, listed: list[Node]) -> None:
+    environment = cluster.nodes[-1].environment
+    cluster.nodes[:] = listed
+    cluster.election = "raft"
+    for node, port in zip(listed, free_ports(len(listed)), strict=True):
+        node.environment = environment
+        node.member["RELAY_PORT"] = port
+        node.litefs["LEADER_ELECTION"] = "raft"
+        del node.litefs["PRIMARY"], node.litefs["LITEFS_YML"]
 
 
 @pytest.mark.parametrize("server", ["gunicorn", exhaustive("uvicorn")])
@@ -95,16 +108,38 @@ def test_two_keys_and_then_litefs_run(make_cluster: MakeCluster, tmp_path: Path,
     replica.kill_server()
 
     # The same data directories, unchanged, under litefs_run with Raft.
-    cluster.nodes[:], cluster.election = listed, "raft"
-    for node, port in zip(listed, free_ports(2), strict=True):
-        node.environment = replica.environment
-        node.member["RELAY_PORT"] = port
-        node.litefs["LEADER_ELECTION"] = "raft"
-        del node.litefs["PRIMARY"], node.litefs["LITEFS_YML"]
+    change_to_raft(cluster, listed)
     cluster.start()
     assert cluster.replica.fetch("POST", "/tag/?name=raft", b"").status == 200
     cluster.wait_equal()
     assert [node.tags() for node in listed] == [["post", "get", "raft"]] * 2
+
+
+@pytest.mark.exhaustive
+def test_a_database_with_a_rollback_journal(make_cluster: MakeCluster) -> None:
+    """Django's own backend creates such databases."""
+    cluster = make_cluster(3, election="static", server="gunicorn")
+    cluster.journal_mode = "DELETE"
+    listed = cluster.nodes[:]
+    use_own_litefs(cluster)
+    cluster.start()
+    with Traffic(cluster.nodes, pause=0, roaming=True) as traffic:
+        cluster.wait_for(lambda: len(traffic.acknowledged()) > 100, "each visitor has written many times")
+    traffic.check(cluster)
+    for node in cluster.nodes:
+        node.kill_server()
+        node.stop()
+
+    change_to_raft(cluster, listed)
+    cluster.start()
+    assert len(cluster.replica.tags()) == len(traffic.acknowledged())
+    with Traffic(cluster.replicas, pause=0, roaming=True) as traffic:
+        cluster.wait_for(lambda: len(traffic.acknowledged()) > 100, "each visitor has written many times")
+        with traffic.disturbed():
+            cluster.primary.kill("all")
+            cluster.wait_settled()
+        traffic.wait_for_writes()
+    traffic.check(cluster)
 
 
 def test_replay_the_proxy_and_missing_settings(make_cluster: MakeCluster, tmp_path: Path) -> None:

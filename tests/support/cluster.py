@@ -68,6 +68,7 @@ class Cluster(CleanedUp):
         host_count = count + 1 if election == "consul" else count
         self.network = Network(host_count if network else 0)
         self._needs_tables = bool(server or not bare) if tables is None else tables
+        self.journal_mode = "WAL"  # of the first tables; the ENGINE chooses WAL for a new database
         self._disks, self._has_clocks = disks, clocks
         self._services: ExitStack | None = None
         self.members: dict[str, dict[str, Any]] = {f"node{number}": {} for number in range(1, count + 1)}
@@ -142,7 +143,7 @@ class Cluster(CleanedUp):
             primary = self.wait_settled()
             for name in names:
                 with closing(sqlite3.connect(primary.database(name), timeout=30)) as target:
-                    target.execute("PRAGMA journal_mode = WAL")  # as the ENGINE does
+                    target.execute(f"PRAGMA journal_mode = {self.journal_mode}")
                     content.backup(target)
         self.wait_equal(*names)
 
