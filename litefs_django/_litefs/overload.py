@@ -64,7 +64,7 @@ def record(run_path: Path, refused: int, seconds_by_view: Mapping[str, float], h
     directory = run_path / DIRECTORY
     part = directory / f"{os.getpid()}.part"
     with suppress(OSError):
-        directory.mkdir(exist_ok=True)  # litefs_run of 482b8005 and older does not create it
+        directory.mkdir(exist_ok=True)  # the server may run without litefs_run
         _remove_expired(directory)  # `read` may never be called
         part.write_bytes(content.encode())
         part.chmod(0o644)  # litefs_run may be another user

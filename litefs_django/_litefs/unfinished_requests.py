@@ -5,8 +5,7 @@ between, the request could neither continue nor run again.
 
 All processes of the application that have such requests share a lock on a file in RUN_PATH.
 
-Workers of all versions since 955c9b4 import this module at their first write, perhaps after an upgrade. So it must
-keep its place.
+Workers import this module at their first write, perhaps after an upgrade. So it must keep its place.
 """
 
 from __future__ import annotations

@@ -110,8 +110,7 @@ class Evidence:
         status = ask_status(peers, primary, _TIMEOUT).lease
         if status is None or status.state.lease is None or status.holder != primary:
             raise _Doubt(f"{primary} has not confirmed that it holds the lease")
-        # A supervisor of 955c9b4 publishes no history, which reads as 0.
-        if self._history not in (0, status.state.lease.grant):
+        if self._history != status.state.lease.grant:
             raise _Doubt(f"this node has not yet compared its transactions with those of {primary}")
         if settings.synchronous_mode and status.in_sync is not None:
             return {primary, *status.in_sync.nodes}

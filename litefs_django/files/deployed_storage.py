@@ -105,7 +105,7 @@ class DeployedStorage(SignedStorage, DatabaseStorage):
         if os.path.isabs(name) and read_only_copies.is_copy(name):
             return read_only_copies.name_of(name) or name  # no upload has an absolute name
         normalized = super()._stored_name(name)
-        # 001e453a and older store a name like "a//b" as it is.
+        # Format 5 and older store a name like "a//b" as it is.
         return name if name != normalized and self.has_file(name) else normalized
 
     def _may_be_known(self, name: str) -> bool:

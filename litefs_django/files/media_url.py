@@ -19,7 +19,7 @@ def base_url() -> str:
 def prefixes() -> list[str]:
     """Return the paths below the script prefix at which the site serves uploads, like "media/". New URLs use the last.
 
-    001e453a and older repeat the script prefix if MEDIA_URL contains it, and quote a "%" in it again.
+    Format 5 and older repeat the script prefix if MEDIA_URL contains it, and quote a "%" in it again.
     """
     return _prefixes(str(settings.MEDIA_URL), _script_prefix())
 

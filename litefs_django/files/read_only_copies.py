@@ -110,7 +110,7 @@ def _path_of(file: MediaFile) -> Path:
 
 
 def _file_id(directory: Path) -> int:
-    """Return the primary key of a copy's file; 0 for a copy of another site, or one that 001e453a has made."""
+    """Return the primary key of a copy's file; 0 for a copy of another site, or one of format 5."""
     found = re.match(rf"{_site()}-([0-9]+)-", directory.name)
     return int(found[1]) if found else 0
 

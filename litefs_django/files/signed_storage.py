@@ -74,7 +74,7 @@ class SignedStorage(Storage):
         """Add a random suffix if another visitor could have a signature for the name.
 
         Each private name gets one, because an upload that is lost with its machine leaves no marker. So does a name
-        without a directory: after an invalid form, 001e453a and older have signed such names.
+        without a directory: after an invalid form, format 5 and older have signed such names.
         """
         name = self._stored_name(super().generate_filename(filename))
         if needs_signature(name) or "/" not in name or self.has_file(name) or self.is_marked(name):

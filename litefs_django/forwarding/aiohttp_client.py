@@ -24,7 +24,7 @@ from litefs_django._litefs.peers.applications import https_context, set_tcp_opti
 from litefs_django._litefs.peers.tunnel_socket import Tunnel
 from litefs_django._litefs.system import host_names
 from litefs_django.forwarding.body import CHUNK_SIZE, Body
-from litefs_django.forwarding.headers import OCTETS, Headers, packed
+from litefs_django.forwarding.headers import Headers
 from litefs_django.forwarding.transport import (
     CHECK_INTERVAL,
     CONFIRMS,
@@ -146,21 +146,11 @@ async def _request(outgoing: OutgoingRequest, held: _HeldBody | None = None) -> 
 
 
 def _encodable(headers: Headers) -> Headers:
-    """Move headers that are not valid UTF-8 to OCTETS: aiohttp encodes all headers as UTF-8.
-
-    Only 955c9b4 and middleware around Django need them, because the envelope contains them, too.
-    """
+    """Drop headers that are not valid UTF-8, because aiohttp encodes all headers as UTF-8. The envelope has them."""
     written: Headers = []
-    others: Headers = []
     for name, value in headers:
-        try:
+        with suppress(UnicodeDecodeError):
             written.append((name, value.encode("latin-1").decode()))
-        except UnicodeDecodeError:
-            # Monitoring libraries would report these under another name.
-            if name.lower() not in ("authorization", "cookie"):
-                others.append((name, value))
-    if others:
-        written.append((OCTETS, packed(others)))
     return written
 
 

@@ -2,7 +2,7 @@
 
 Between the nodes, libraries and proxies add, drop, merge and change headers, and servers differ in how they show paths
 and headers. So the primary takes all but the method and the body from the envelope, and ignores other headers. They are
-still sent for WSGI and ASGI middleware around Django, and for 955c9b4, which has no envelope.
+still sent for WSGI and ASGI middleware around Django.
 
 The envelope is encrypted, because monitoring libraries report unknown headers, but not cookies and passwords.
 

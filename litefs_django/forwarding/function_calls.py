@@ -1,7 +1,7 @@
 """Calls of functions with @runs_on_primary, in the form of requests and responses. function_caller.py sends them.
 
 A call is a POST request, so it is forwarded, repeated and confirmed like any other. Its body has a signature of its
-own, because 3248435 and older forward whatever a visitor sends to this path.
+own, because a node of format 2 or older forwards whatever a visitor sends to this path.
 """
 
 from __future__ import annotations

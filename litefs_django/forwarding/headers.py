@@ -8,13 +8,11 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from typing import Any
-from urllib.parse import parse_qsl, quote, urlencode
+from urllib.parse import quote
 
 Headers = list[tuple[str, str]]
 
 OURS = "litefs-django-"
-# Contains the headers that are not valid UTF-8, which aiohttp cannot send.
-OCTETS = "Litefs-Django-Octets"
 
 # Headers for one connection only (RFC 9110, 7.6.1).
 _HOP_BY_HOP = frozenset(
@@ -102,16 +100,6 @@ def request_headers(headers: Headers) -> Headers:
             raise MalformedRequest(f"The header {name!r} is malformed.")
         sent.append((name, value))
     return sorted(sent)
-
-
-def packed(headers: Headers) -> str:
-    """Return the value of OCTETS that contains these headers."""
-    return urlencode(headers, encoding="latin-1")
-
-
-def unpacked(octets: str) -> Headers:
-    """Return the headers in a value of OCTETS."""
-    return parse_qsl(octets, keep_blank_values=True, encoding="latin-1")
 
 
 def as_environ(headers: Headers) -> dict[str, str]:

@@ -31,14 +31,12 @@ from litefs_django.side_effects import SideEffects
 _OURS = "HTTP_LITEFS_DJANGO_"
 _HOP = f"{_OURS}HOP"
 _ENVELOPE = f"{_OURS}ENVELOPE"
-_OCTETS = f"{_OURS}OCTETS"
 
 # Variables that the application server sets, and Django uses. PATH is added to them.
 _VARIABLES = ("SERVER_NAME", "SERVER_PORT", "SCRIPT_NAME", "REMOTE_USER")
 
-# 5aab46b and older ignore this variable.
 _LONG_READ = "litefs_django.long_read"
-# Format 6 and older ignore these variables.
+# Format 6 ignores these variables.
 _VIEW_READS = "litefs_django.view_reads"
 _SIDE_EFFECTS = "litefs_django.side_effects"
 
@@ -69,7 +67,7 @@ class OriginalRequest(ABC):
     def __init__(self, request: HttpRequest) -> None:
         self.request = request
         self.side_effects = SideEffects()
-        self.hop, self.envelope, self._octets = _pop_our_headers(request.META)
+        self.hop, self.envelope = _pop_our_headers(request.META)
         meta = {name: request.META[name] for name in ("HTTP_HOST", *_VARIABLES) if name in request.META}
         self._host = meta.pop("HTTP_HOST", "") or f"{meta.get('SERVER_NAME')}:{meta.get('SERVER_PORT')}"
         self._variables = {**meta, "PATH": request.path} if self.hop is None else {}
@@ -92,7 +90,7 @@ class OriginalRequest(ABC):
             method=str(self.request.method),
             target=self._target(),
             host=headers.checked_host(self._host),
-            headers=headers.request_headers([*self._headers(), *headers.unpacked(self._octets)]),
+            headers=headers.request_headers(self._headers()),
             variables=variables,
         )
 
@@ -197,17 +195,15 @@ def _clear_cached_properties(request: HttpRequest) -> None:
             delattr(request, name)
 
 
-def _pop_our_headers(meta: dict[str, Any]) -> tuple[str | None, str | None, str]:
-    """Remove all Litefs-Django headers. Return the values of HOP, ENVELOPE and OCTETS."""
+def _pop_our_headers(meta: dict[str, Any]) -> tuple[str | None, str | None]:
+    """Remove all Litefs-Django headers. Return the values of HOP and ENVELOPE."""
     hop = meta.get(_HOP)
     envelope = meta.get(_ENVELOPE)
-    # OCTETS contains further headers, which a visitor must not add in this way.
-    octets = "" if hop is None else meta.get(_OCTETS, "")
     # One search in all names is faster than one per name, and this runs for each request.
     if _OURS in "\n".join(meta):
         for key in [key for key in meta if key.startswith(_OURS)]:
             del meta[key]
-    return hop, envelope, octets
+    return hop, envelope
 
 
 class _WsgiOriginal(OriginalRequest):
@@ -327,22 +323,20 @@ class _AsgiOriginal(OriginalRequest):
 
 def _restored_environ(environ: Mapping[str, Any], hop: Hop, parts: SignedParts) -> dict[str, Any]:
     """Return the environ of the first node, with all other variables of this node."""
-    # 955c9b4 sends no variables. This node's own then stay.
     variables = dict(parts.variables)
-    dropped = _CONNECTION | _SERVER if variables else _CONNECTION
+    dropped = _CONNECTION | _SERVER
     restored = {name: value for name, value in environ.items() if name not in dropped and not name.startswith("HTTP_")}
     restored |= {"REMOTE_ADDR": hop.client, "wsgi.url_scheme": hop.scheme, "HTTP_HOST": parts.host}
     restored |= headers.as_environ(parts.headers)
-    if variables:
-        script_name = variables["SCRIPT_NAME"]
-        path = variables.pop("PATH")
-        restored.update(variables)
-        restored["SCRIPT_NAME"] = _latin_1(script_name)
-        restored["PATH_INFO"] = _latin_1(_path_info(path, script_name))
-        restored["QUERY_STRING"] = parts.target.partition("?")[2]
-        for name in ("RAW_URI", "REQUEST_URI"):
-            if name in environ:
-                restored[name] = parts.target
+    script_name = variables["SCRIPT_NAME"]
+    path = variables.pop("PATH")
+    restored.update(variables)
+    restored["SCRIPT_NAME"] = _latin_1(script_name)
+    restored["PATH_INFO"] = _latin_1(_path_info(path, script_name))
+    restored["QUERY_STRING"] = parts.target.partition("?")[2]
+    for name in ("RAW_URI", "REQUEST_URI"):
+        if name in environ:
+            restored[name] = parts.target
     return restored
 
 
@@ -351,24 +345,19 @@ def _restored_scope(scope: Mapping[str, Any], hop: Hop, parts: SignedParts) -> d
     raw_headers = [(b"host", parts.host.encode())]
     raw_headers += [(name, value) for name, value in scope["headers"] if name == b"content-length"]
     raw_headers += [(name.encode(), value.encode("latin-1")) for name, value in parts.headers]
-    restored: dict[str, Any] = {
+    variables = parts.variables
+    path, _, query = parts.target.partition("?")
+    return {
         **scope,
         "scheme": hop.scheme,
         "client": (hop.client, 0) if hop.client else None,
         "headers": raw_headers,
+        "path": variables["PATH"],
+        "raw_path": path.encode(),
+        "query_string": query.encode(),
+        "root_path": variables["SCRIPT_NAME"],
+        "server": (variables["SERVER_NAME"], variables["SERVER_PORT"]),
     }
-    # 955c9b4 sends no variables.
-    variables = parts.variables
-    if variables:
-        path, _, query = parts.target.partition("?")
-        restored |= {
-            "path": variables["PATH"],
-            "raw_path": path.encode(),
-            "query_string": query.encode(),
-            "root_path": variables["SCRIPT_NAME"],
-            "server": (variables["SERVER_NAME"], variables["SERVER_PORT"]),
-        }
-    return restored
 
 
 def _latin_1(text: str) -> str:

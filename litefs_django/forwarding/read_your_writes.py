@@ -30,7 +30,7 @@ META_KEY = "HTTP_LITEFS_POSITION"
 MAX_AGE = 300
 
 _SALT = "litefs_django.forwarding.read_your_writes"
-# Key for node.history(). 955c9b4 ignores it, since no database has this alias.
+# Key for node.history(). No database has this alias.
 _HISTORY = ""
 # Keys in request.META, such as HTTP_AUTHORIZATION, HTTP_X_API_KEY and allauth's HTTP_X_SESSION_TOKEN.
 _CREDENTIALS = re.compile(r"HTTP_(?!X_(?:CSRF|XSRF)).*(?:AUTH|TOKEN|KEY|JWT|SESSION|SECRET)")

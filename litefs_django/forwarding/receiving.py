@@ -12,6 +12,7 @@ from django.http import HttpResponse
 
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.peers.applications import set_tcp_options
+from litefs_django._litefs.too_old import UPGRADE_HINT
 from litefs_django.forwarding import error_pages, signing
 from litefs_django.forwarding.blocking_steps import ReadBody, Steps
 from litefs_django.forwarding.body import Body
@@ -75,14 +76,12 @@ def _verify(original: OriginalRequest, settings: LiteFSSettings) -> tuple[signin
     if not settings.secrets:
         raise Abort(error_pages.FORGED)
     assert original.hop is not None
+    if original.envelope is None:
+        raise _as_forged(f"it has no envelope. A proxy has removed that header, or the node is too old: {UPGRADE_HINT}")
     signer = signing.get_signer(settings.secrets)
     parts: signing.SignedParts | None = None
     try:
-        # 955c9b4 sends no envelope.
-        if original.envelope is None:
-            parts = original.signed_parts()
-        else:
-            parts = unseal(signer, original.hop, original.envelope, original.received_parts())
+        parts = unseal(signer, original.hop, original.envelope, original.received_parts())
         hop = signer.verify(original.hop, parts)
     except ChangedInTransit:
         # The envelope's signature was valid, and it covers the hop.

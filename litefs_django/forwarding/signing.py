@@ -46,7 +46,7 @@ class SignedParts:
     """The parts of a request that its signature covers. `target` is the path with the query string, still quoted.
 
     `headers` contains each name once, in lower case and sorted. `variables` are other values of the application server,
-    by their names in WSGI. Only the envelope protects them. 955c9b4 does not send them.
+    by their names in WSGI. Only the envelope protects them.
     """
 
     method: str

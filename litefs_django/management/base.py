@@ -19,6 +19,7 @@ from litefs_django import conf
 from litefs_django._litefs.config.own_litefs import SETUP_HINT, is_own_litefs
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import LiteFSError
+from litefs_django._litefs.too_old import OLD_SUPERVISOR, is_supervisor_too_old
 from litefs_django.exceptions import CommitOutcomeUnknown
 from litefs_django.management.progress import InterruptibleProgress
 
@@ -105,6 +106,11 @@ def require_supervised_settings() -> LiteFSSettings:
     if is_own_litefs(configured):
         raise CommandError("This command does not work with a LiteFS that you start yourself.")
     return configured
+
+
+def refuse_old_supervisor(configured: LiteFSSettings) -> None:
+    if is_supervisor_too_old(configured.run_path):
+        raise CommandError(OLD_SUPERVISOR)
 
 
 @contextmanager

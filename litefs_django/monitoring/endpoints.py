@@ -19,6 +19,7 @@ from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.diagnosis.results import NodeStatus
 from litefs_django._litefs.install.extras import pip_command
 from litefs_django._litefs.system.node_file import NodeFile
+from litefs_django._litefs.too_old import OLD_SUPERVISOR, is_supervisor_too_old
 from litefs_django.monitoring.quick_readiness import find_readiness
 
 # Health checks and their query parameters.
@@ -114,7 +115,10 @@ def _check_health(check: str, max_lag: float | None) -> HttpResponse:
     """Return 200 if this node passes the check, otherwise 503 with the reason."""
     settings = conf.get_settings()
     node_file = NodeFile(settings.run_path)
-    if check == "liveness" and is_own_litefs(settings):
+    if is_supervisor_too_old(settings.run_path):
+        status = NodeStatus(name=settings.cluster.this_name)
+        reason = OLD_SUPERVISOR
+    elif check == "liveness" and is_own_litefs(settings):
         status = node.status() or NodeStatus(name=settings.cluster.this_name)
         reason = status.error
     elif check == "liveness":

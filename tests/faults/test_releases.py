@@ -1,4 +1,4 @@
-"""An earlier release and this one side by side, in one cluster and on one node."""
+"""The last release and this one side by side, and upgrades from older releases with all nodes stopped."""
 
 from __future__ import annotations
 
@@ -19,20 +19,25 @@ from typing import Any
 
 import pytest
 
-from tests.released import FIRST, SECOND, THIRD, unpack
+from litefs_django._litefs.too_old import OLD_SUPERVISOR, UPGRADE_HINT
+from tests.released import FIRST, LAST, NEWEST_REFUSED, SECOND, unpack
 from tests.support.applications import python
 from tests.support.backups import wait_until_stored
 from tests.support.cluster import Cluster
 from tests.support.fixtures import MakeCluster
-from tests.support.health import problems
+from tests.support.health import problems, wait_until_healthy
 from tests.support.machine import ROOT, wait_until
 from tests.support.node import Node
-from tests.support.variants import releases_since, uvicorn_is_exhaustive
+from tests.support.variants import exhaustive, older_releases, uvicorn_is_exhaustive
 from tests.support.visitor import Outcome, Visitor
 
 # Prints the directory of the package that it has loaded.
 PACKAGE = "import os, signal, litefs_django as it; print(os.path.realpath(it.__path__[0]), flush=True); signal.pause()"
 APPS = ["django.contrib.sessions", "litefs_django", "tests.support.project"]
+WITH_UPLOADS = {
+    "INSTALLED_APPS": [*APPS, "litefs_django.files"],
+    "STORAGES": {"default": {"BACKEND": "litefs_django.files.storage.DatabaseStorage"}},
+}
 
 Check = Callable[[Cluster], None]
 
@@ -80,6 +85,24 @@ def restart(node: Node, release: Path) -> None:
     node.start_and_wait()
 
 
+def upgrade_all(cluster: Cluster, under_test: Path) -> None:
+    """Stop all nodes, and start this release on their data."""
+    for node in cluster.nodes:
+        node.stop()
+    for node in cluster.nodes:
+        node.install(under_test)
+        node.start()
+    for node in cluster.nodes:
+        node.wait_ready()
+    cluster.wait_settled()
+
+
+@pytest.fixture
+def release() -> str:
+    """The earlier release of a test without this parameter."""
+    return LAST
+
+
 @pytest.fixture
 def check() -> Check:
     """`write_and_read` with one visitor, whose cookies pass from one release to the other."""
@@ -102,7 +125,6 @@ def under_test(tmp_path: Path) -> Path:
     return directory
 
 
-@releases_since(FIRST)
 @uvicorn_is_exhaustive
 def test_nodes_upgrade_one_by_one_and_go_back(
     make_cluster: MakeCluster, check: Check, released: Path, under_test: Path, server: str
@@ -118,12 +140,11 @@ def test_nodes_upgrade_one_by_one_and_go_back(
     restart(first, released)
     check(cluster)
     wait_for_package(first, released)
-    first.succeed("litefs_promote")  # `Cluster.promote` waits for a standby, which the first release lacks
+    first.succeed("litefs_promote")
     check(cluster)
     last.succeed("litefs_migrate", "--timeout=30")  # asks the old primary for evidence
 
 
-@releases_since(THIRD)
 def test_both_releases_judge_health(make_cluster: MakeCluster, check: Check, released: Path, under_test: Path) -> None:
     """A new node sees that the server of an old one hangs, and hands its role to the other old one."""
     cluster = make_cluster(server="gunicorn", django={"INSTALLED_APPS": APPS})
@@ -140,7 +161,6 @@ def test_both_releases_judge_health(make_cluster: MakeCluster, check: Check, rel
         assert cluster.wait_primary() is old
 
 
-@releases_since(FIRST)
 def test_old_supervisor_runs_new_code(
     make_cluster: MakeCluster, check: Check, released: Path, under_test: Path
 ) -> None:
@@ -190,15 +210,12 @@ def data_of(*names: str) -> dict[str, object]:
     return {"files": dict.fromkeys(names, True), "tasks": tasks, "results": []}
 
 
-@releases_since(SECOND)
 def test_backup_files_and_tasks(
     make_cluster: MakeCluster, check: Check, released: Path, under_test: Path, tmp_path: Path
 ) -> None:
     """Each release reads what the other one has stored, and the new one continues the backup."""
-    storages = {"default": {"BACKEND": "litefs_django.files.storage.DatabaseStorage"}}
-    django = {"INSTALLED_APPS": [*APPS, "litefs_django.files"], "STORAGES": storages}
     # With the witness, the old node stays the primary while the other one restarts.
-    cluster = make_cluster(witnesses=1, server="gunicorn", django=django, BACKUP=f"file://{tmp_path}/store")
+    cluster = make_cluster(witnesses=1, server="gunicorn", django=WITH_UPLOADS, BACKUP=f"file://{tmp_path}/store")
     start(cluster, released)
     old, new = cluster.primary, cluster.replica
     stored_data(old, "store", "old")
@@ -225,6 +242,103 @@ def test_backup_files_and_tasks(
             node.succeed("litefs_restore", "default", "--output", str(copy), *options)
             assert stored_data(node, "show", copy=copy) == expected
     assert stored_data(new, "run")["results"] == ["old", "new"]
+
+
+@older_releases(FIRST)
+def test_all_nodes_stop_and_upgrade(make_cluster: MakeCluster, check: Check, released: Path, under_test: Path) -> None:
+    """The databases, Raft's files, the record of the in-sync nodes and the visitor's cookies remain valid."""
+    cluster = make_cluster(3, server="gunicorn", django={"INSTALLED_APPS": APPS})
+    start(cluster, released)
+    check(cluster)
+    cluster_id = cluster.primary.lease_status()["state"]["cluster_id"]
+    upgrade_all(cluster, under_test)
+    check(cluster)
+    assert cluster.primary.lease_status()["state"]["cluster_id"] == cluster_id
+    wait_until_healthy(cluster.primary)
+    cluster.promote(cluster.replicas[0])
+    check(cluster)
+
+
+@older_releases(SECOND)
+def test_backup_files_and_tasks_of_an_older_release(
+    make_cluster: MakeCluster, released: Path, under_test: Path, tmp_path: Path
+) -> None:
+    """This release reads what the older one has stored, and continues the backup."""
+    cluster = make_cluster(2, server="gunicorn", django=WITH_UPLOADS, BACKUP=f"file://{tmp_path}/store")
+    start(cluster, released)
+    stored_data(cluster.primary, "store", "old")
+    wait_until_stored(cluster.primary)
+    before = int(time.time()) + 1
+    upgrade_all(cluster, under_test)
+    wait_until(lambda: time.time() > before + 1, "the second has passed")
+    primary = cluster.primary
+    assert stored_data(primary, "show") == data_of("old")
+    stored_data(primary, "store", "new")
+    wait_until_stored(primary)
+    moment = datetime.fromtimestamp(before, UTC).isoformat()
+    for options, expected in ((["--at", moment], data_of("old")), ([], data_of("new", "old"))):
+        copy = tmp_path / f"copy-{len(options)}.sqlite3"
+        primary.succeed("litefs_restore", "default", "--output", str(copy), *options)
+        assert stored_data(primary, "show", copy=copy) == expected
+    assert stored_data(primary, "run")["results"] == ["old", "new"]
+
+
+@pytest.mark.parametrize("release", [exhaustive(FIRST), exhaustive(NEWEST_REFUSED)])
+def test_older_nodes_are_refused(make_cluster: MakeCluster, released: Path, under_test: Path) -> None:
+    """An admin upgrades one node after the other. The old primary has a write that the upgraded nodes lack."""
+    cluster = make_cluster(witnesses=1, django={"INSTALLED_APPS": APPS})
+    start(cluster, released)
+    old, new = cluster.primary, cluster.replica
+    (witness,) = [node for node in cluster.nodes if node.is_witness]
+
+    def upgrade(node: Node) -> None:
+        node.stop()
+        node.install(under_test)
+        node.start()
+
+    refusal = f"{old.name} runs a version of litefs_django that is too old for this one. {UPGRADE_HINT}"
+    upgrade(new)
+    new.wait_for_line(f"Refused {old.name}: {refusal}")
+    status = new.run_command("litefs_status")
+    assert status.returncode == 1
+    assert refusal in status.stdout
+    old.tag("only on the old primary")
+    upgrade(witness)
+    new.wait_for(lambda: new.lease_status().get("refusal"), "the upgraded majority leaves the lease free")
+    assert not new.is_primary()
+    upgrade(old)
+    assert cluster.wait_settled() is old
+    cluster.wait_equal()
+    assert new.tags() == ["only on the old primary"]
+
+
+@pytest.mark.parametrize("release", [exhaustive(FIRST), exhaustive(NEWEST_REFUSED)])
+def test_older_supervisor_is_refused(make_cluster: MakeCluster, released: Path, under_test: Path) -> None:
+    """This release is installed while litefs_run runs."""
+    cluster = make_cluster(1, election="raft", server="gunicorn", django={"INSTALLED_APPS": APPS})
+    start(cluster, released)
+    (node,) = cluster.nodes
+
+    def is_not_ready() -> bool:
+        with suppress(OSError):
+            reply = node.fetch("GET", "/litefs/readiness")
+            return (reply.status, reply.json["reason"]) == (503, OLD_SUPERVISOR)
+        return False
+
+    node.install(under_test)
+    write = "from django.db import connection; connection.cursor().execute('CREATE TABLE refused (a)')"
+    for command in (["litefs_status"], ["litefs_check"], ["litefs_reload"], ["shell", "--command", write]):
+        ended = node.run_command(*command)
+        assert ended.returncode == 1
+        assert OLD_SUPERVISOR in ended.stdout
+    assert node.query("SELECT name FROM sqlite_master WHERE name = 'refused'") == []
+    node.application_process().send_signal(signal.SIGHUP)
+    node.wait_for(is_not_ready, "the new workers name the reason")
+    (lease,) = node.processes("lease")
+    lease.kill()
+    node.wait_for_line(f"lease | {OLD_SUPERVISOR}")
+    upgrade_all(cluster, under_test)
+    node.tag("saved")
 
 
 def test_node_with_new_migrations_takes_the_role(start_cluster: MakeCluster) -> None:

@@ -1,4 +1,4 @@
-"""Earlier releases, each named after its commit. Running clusters must be able to upgrade from them, and to go back."""
+"""Earlier releases, each named after its commit. The last one runs beside this code, and the data of each opens."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from pathlib import Path
 
 from litefs_django._litefs.system import system_calls
 
-# Oldest first. tests/README.md says how to add one.
+# Oldest first. CONTRIBUTING.md numbers their formats, and tests/README.md says how to add one.
 RELEASES = (
-    "955c9b4",  # format version 1: databases and Raft's files
-    "3248435",  # version 2 adds the in-sync record, backups, uploaded files and Huey's queue
+    "955c9b4",  # databases and Raft's files
+    "3248435",  # adds the in-sync record, backups, uploaded files and Huey's queue
     "5aab46b",  # adds litefs_deploy
     "482b8005",  # the last one whose litefs_deploy stores no intent
     "001e453a",
@@ -19,6 +19,7 @@ RELEASES = (
 )
 FIRST, SECOND, THIRD, FOURTH = RELEASES[:4]
 LAST = RELEASES[-1]
+NEWEST_REFUSED = RELEASES[-2]
 
 # The first release needs system calls that conda-forge's Python lacks.
 _SYSTEM_CALLS = """

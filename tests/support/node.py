@@ -26,6 +26,7 @@ from litefs_django._litefs.peers.control import ask
 from litefs_django._litefs.peers.litefs_api import LiteFSClient
 from litefs_django._litefs.synchronous.received_file import ReceivedFile, State
 from litefs_django._litefs.system.node_file import _DEADLINE, NodeFile, is_litefs_up
+from litefs_django._litefs.too_old import is_supervisor_too_old
 from tests.support.applications import IDLE, python, web_server
 from tests.support.endpoint import Endpoint
 from tests.support.machine import ROOT, mount_points, unmount
@@ -264,7 +265,9 @@ class Node(Processes, Endpoint):
         return self.is_running and not self.is_witness
 
     def is_up(self) -> bool:
-        """Return True if LiteFS is up according to the node file."""
+        """Return True if LiteFS is up according to the node file, or to the mount for a release that is too old."""
+        if is_supervisor_too_old(self.run_path):
+            return self.detector.device() is not None
         return is_litefs_up(self.node_file.generation())
 
     def is_serving(self) -> bool:

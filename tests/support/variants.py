@@ -20,3 +20,8 @@ uvicorn_is_exhaustive = pytest.mark.parametrize("server", ["gunicorn", exhaustiv
 def releases_since(oldest: str) -> pytest.MarkDecorator:
     """Run a test with each `release` from this one on. CI runs only the last."""
     return pytest.mark.parametrize("release", [each if each == LAST else exhaustive(each) for each in since(oldest)])
+
+
+def older_releases(oldest: str) -> pytest.MarkDecorator:
+    """Run a test with each `release` from this one on that is too old to run beside this code. CI runs none."""
+    return pytest.mark.parametrize("release", [exhaustive(each) for each in since(oldest) if each != LAST])

@@ -43,7 +43,7 @@ class ClusterMemory:
         if mark.token == self.token:
             return True
         if mark.nodes is None:
-            # 3248435 does not record the nodes.
+            # Format 2 does not record the nodes.
             return mark.node in self.followed and mark.cluster in (None, self.cluster)
         return any(each in self.own_ids for each in mark.nodes.values())
 

@@ -7,7 +7,7 @@ Litestream ignores, contain LiteFS's checksums of the database:
 - `salts`: the checksum before the first one. If it is set, the WAL offset must not be 0.
 
 The last 20 bytes of the header, which Litestream ignores as well, contain the other fields of StoredHeader and a CRC-32
-of the header: a restore reads only the header of most files. They are zeros in format version 2 (3248435).
+of the header: a restore reads only the header of most files. They are zeros in the files of format 2.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class StoredHeader(Header):
     """The header of a file in the backup.
 
     - `begin`: the time of the first transaction; 0 if it is unknown
-    - `term`: the number of the owner that has written the file; 0 in format version 2 (3248435)
+    - `term`: the number of the owner that has written the file; 0 in format 2
     - `ends_second`: True if no transaction follows in the second of the last one
     """
 

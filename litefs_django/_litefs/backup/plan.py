@@ -14,7 +14,7 @@ from litefs_django._litefs.backup.errors import BackupError, DamagedBackup, NotI
 from litefs_django._litefs.backup.litestream_format import MAX_SKEW, SECOND, StoredHeader
 from litefs_django._litefs.backup.store import SNAPSHOTS, StoredFile
 
-# In format version 2 (3248435), the time of a snapshot is that of the end of its copy.
+# In format 2, the time of a snapshot is that of the end of its copy.
 _COPY_TIME = 3600 * SECOND
 
 
@@ -79,7 +79,7 @@ def _try_plan(catalog: Catalog, history: History, time: int | None) -> Plan:
     if time is None:
         is_proved = is_newest
     else:
-        # Format version 2 (3248435) does not record its end.
+        # Format 2 does not record its end.
         is_last_known = is_newest and not end.term and history.end is None
         is_proved = not is_cut_off and (is_last_known or time <= _proved_until(catalog, history, end, chain, following))
     if is_proved:

@@ -65,10 +65,10 @@ def run(config: BackupConfig) -> int:
         name=config.name,
         site=config.databases,
         place=place_of(config.data_path),
-        nodes=None if config.others is None else {},
+        nodes={},
         has_peers=bool(config.others),
     )
-    peers = Peers({**(config.others or {}), config.name: config.litefs_url}, config.identity, idle={})
+    peers = Peers({**config.others, config.name: config.litefs_url}, config.identity, idle={})
     Loop("backup-cluster", partial(cluster.update, peers), _CLUSTER_INTERVAL).start().wake()
     jobs = _Jobs(config, cluster, peers, stop)
     if cluster.has_peers:

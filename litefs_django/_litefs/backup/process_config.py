@@ -17,7 +17,7 @@ class BackupConfig(ConfigFile):
     - `url`, `keep`: BACKUP and BACKUP_KEEP (in seconds)
     - `litefs_url`: URL of this node's LiteFS
     - `is_raft`: True if only a node with a valid lease is the primary
-    - `others`, `identity`: the other nodes that can become the primary (Peers); None if 3248435 wrote the file
+    - `others`, `identity`: the other nodes that can become the primary (Peers)
     """
 
     name: str
@@ -29,5 +29,5 @@ class BackupConfig(ConfigFile):
     run_path: Path
     litefs_url: str
     is_raft: bool
-    others: Mapping[str, str] | None = None
+    others: Mapping[str, str]
     identity: Identity | None = None

@@ -17,7 +17,7 @@ SILENCE = 45.0  # seconds without a new mark after which the owner counts as gon
 _MARK = "litefs_django.json"
 _CLAIM = "litefs_django.claim.json"
 _HISTORIES = "histories"
-# 3248435 accepts only a mark of format 1. It can continue history 0, and would move all others to `lost`.
+# Format 2 accepts only a mark of version 1. It can continue history 0, and would move all others to `lost`.
 _FIRST_VERSION = 1
 _VERSION = 2
 
@@ -52,7 +52,7 @@ class HistoryStart(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Mark:
-    """The node that writes the backup. Format version 2 (3248435) has only the first five fields.
+    """The node that writes the backup. Format 2 has only the first five fields.
 
     - `token`: differs for each process
     - `proved_at`, `proved`: Unix time and last TXID of the last test restore
@@ -60,7 +60,7 @@ class Mark:
     - `history`, `start`, `end`, `takeovers`: the history that it writes; only the takeovers of the last minutes
     - `nodes`: the id of each LiteFS process that it has seen in its cluster, by node; None if it cannot ask them
     - `place`: identifies its DATA_PATH until the machine restarts
-    - `site`: the databases in its settings, which tell two sites with one URL apart; None for 5aab46b and older
+    - `site`: the databases in its settings, which tell two sites with one URL apart; None in format 3 and older
     - `written_at`: Unix time; None once the process has ended, when nobody needs to wait for it
     - `uploading_at`, `unfinished_at`: Unix times of a running upload in parts, and of the last one that was cut off
     """
@@ -107,7 +107,7 @@ def read_mark(store: BackupStore) -> Mark | None:
             values |= _as_tuples(values["end"], values["takeovers"])
             values["start"] = values["start"] and _as_start(*values["start"])
         elif "term" in values:
-            # Only a mark of 3248435 has no checksum, and it has no term either. So this one is damaged.
+            # Only a mark of format 2 has no checksum, and it has no term either. So this one is damaged.
             return None
         return from_json(Mark, values)
     return None

@@ -15,7 +15,7 @@ from litefs_django._litefs.system.atomic_file import AtomicFile
 from litefs_django._litefs.system.json_records import from_json
 
 NAME = "backup_status"
-# Each entry has this version. 5aab46b and older write none, and store only the databases in the settings.
+# Each entry has this version. Without it, format 6 reports added databases as not backed up.
 _VERSION = 2
 
 NOT_DELETED = "CannotDelete:"  # an id in an error, like those of S3

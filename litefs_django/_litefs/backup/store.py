@@ -183,7 +183,7 @@ def _as_local(file: StoredFile, header: StoredHeader) -> StoredHeader:
         raise FormatError("it contains other transactions than its name says")
     begin = header.begin
     if not header.term and file.level == 0:
-        # Format version 2 (3248435) records only the second.
+        # Format 2 records only the second.
         begin = header.time // 1000 * 1000
     return replace(header, first=file.first, last=file.last, begin=begin)
 

@@ -49,8 +49,7 @@ class ConfigGenerator:
             "lease": self._lease(),
         }
         config = _merged(base, settings.litefs_yml)
-        # Workers of 3248435 and older import this module late, and their settings lack `priority`.
-        return _merged(config, _AS_REPLICA) if getattr(settings.cluster.this_node, "priority", 1) == 0 else config
+        return _merged(config, _AS_REPLICA) if settings.cluster.this_node.priority == 0 else config
 
     @property
     def local_url(self) -> str:
@@ -70,20 +69,15 @@ class ConfigGenerator:
         write_atomically(path, render(_merged(self.config, _AS_REPLICA)))
 
     @property
-    def _is_raft(self) -> bool:
-        # Workers of 3248435 and older import this module late, and their settings lack `has_lease_process`.
-        return self.settings.leader_election == "raft"
-
-    @property
     def _http_address(self) -> str:
-        if not self._is_raft:
+        if not self.settings.has_lease_process:
             return self.settings.cluster.this_node.host_and_port
         return self._litefs_address or NodeFile(self.settings.run_path).litefs_address() or "127.0.0.1:0"
 
     def _lease(self) -> dict[str, Any]:
         cluster = self.settings.cluster
         consul = self.settings.consul
-        if self._is_raft:
+        if self.settings.has_lease_process:
             ttl = format_duration(self.settings.lease_ttl)
             consul_api = {"url": LEASE_URL, "key": LEASE_KEY, "ttl": ttl}
             # The lease process slows down further attempts (election/consul_api.py).

@@ -60,7 +60,7 @@ class Node:
     http_port: int = setting(validators.port, 20202, "a port, like 20202")
     relay_port: int = setting(validators.port, 20204, "a port, like 20204")
     is_witness: bool = setting(validators.flag, False, "True or False", key="WITNESS")
-    # Not in the repr, whose digest litefs_check compares with the supervisor's. 3248435 and older lack the field.
+    # Not in the repr, whose digest litefs_check compares with the supervisor's. Format 6 leaves it out, too.
     priority: int = setting(
         validators.priority,
         DEFAULT_PRIORITY,

@@ -241,7 +241,7 @@ def read_header(path: Path) -> Header:
 
 def read_pages(path: Path) -> Iterator[Page]:
     """Yield the pages of a file of any size, in ascending order. Raise OSError, with EIO if the file is damaged."""
-    # Import it only here: 3248435 and older do not require lz4, and their supervisor may have started this process.
+    # Import it only here: the check E050 has to run without lz4, to report that it is missing.
     import lz4.frame
 
     with path.open("rb") as file:

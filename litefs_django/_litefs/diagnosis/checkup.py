@@ -41,6 +41,7 @@ from litefs_django._litefs.start.joining import check_joining
 from litefs_django._litefs.start.listening import find_listener
 from litefs_django._litefs.system.node_file import NodeFile
 from litefs_django._litefs.system.threads import call_for_each
+from litefs_django._litefs.too_old import OLD_SUPERVISOR, is_supervisor_too_old
 
 _CONNECT_TIMEOUT = 2.0  # seconds
 _MAX_ANSWER = 10_000  # bytes
@@ -52,6 +53,9 @@ def check_up(settings: LiteFSSettings) -> Iterator[Finding]:
     """Yield the state of each part of this node and of the cluster."""
     if is_own_litefs(settings):
         yield from _check_own_litefs(settings)
+        return
+    if is_supervisor_too_old(settings.run_path):
+        yield Finding("error", "supervisor", OLD_SUPERVISOR)
         return
     cluster = settings.cluster
     generation = NodeFile(settings.run_path).generation()

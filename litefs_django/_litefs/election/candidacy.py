@@ -264,8 +264,7 @@ class Candidacy:
         """Return the TXIDs of each node from which this one could still fetch transactions."""
         ahead = {}
         for name, hello in self._member.peers.items():
-            # 3248435 and older, which send no priority, do not serve their last transactions.
-            if hello.priority is None or name in self._fetched_from:
+            if name in self._fetched_from:
                 continue
             theirs = self._last_known(hello) or {}
             if is_behind(own, theirs):

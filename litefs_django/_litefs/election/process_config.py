@@ -41,7 +41,7 @@ class LeaseProcessConfig(ConfigFile):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LeaseProcessOptions(ConfigFile):
-    """Further configuration, in a file of its own: 3248435 and older refuse unknown keys in the first one.
+    """Further configuration, which the supervisor passes in a second file.
 
     `priority` is this node's PRIORITY, `application` its URL, and `https_identity` is for requests to that URL.
     """

@@ -70,32 +70,25 @@ def _reports_of_primary(facts: Facts, name: str) -> Iterator[BackupReport]:
         status = statuses.get(database, BackupStatus())
         yield _report(facts, database, name, status, uptime, now)
 
-    # 5aab46b and older write no "version", and store only the databases in DATABASES.
-    has_version = any("version" in entry for entry in supervisor.backup.values())
-    stores_all = has_version if statuses else uptime < _PATIENCE
     for database, position in sorted(parse_positions(supervisor.positions).items()):
-        # Workers of 5aab46b and older import this module late, and their Position lacks the property.
-        if database in configured or getattr(position, "is_deletion", False):
+        if database in configured or position.is_deletion:
             continue
-        is_left_out = True
         if fault := database_name_problem(database):
             status = BackupStatus(error=f"its name {fault}")
-        elif not stores_all and database not in statuses:
-            status = BackupStatus(error=f"{name} stores only those in DATABASES")
+        elif not statuses:
+            status = BackupStatus()
         else:
             # The backup process finds a new database within a second.
             status = statuses.get(database, BackupStatus(now))
-            is_left_out = False
         report = _report(facts, database, name, status, uptime, now)
-        yield replace(report, is_left_out=is_left_out)
+        yield replace(report, is_left_out=bool(fault))
 
 
 def _report(facts: Facts, database: str, node: str, status: BackupStatus, uptime: float, now: float) -> BackupReport:
     def since(moment: float | None) -> float:
         return max(0.0, now - moment) if moment else uptime
 
-    # Workers of 001e453a and older import this module late, and their SupervisorStatus lacks the field.
-    counts = (getattr(each, "backup_delays", {}).get(database) for each in facts.supervisors.values())
+    counts = (each.backup_delays.get(database) for each in facts.supervisors.values())
     # The status only covers the time since this node has started, or has become the primary.
     delays = longest(counts).limited_by(status, now)
     behind = min(since(status.complete_at), uptime)  # the file may be older than this litefs_run
@@ -135,9 +128,8 @@ def _all_problems(reports: Iterable[BackupReport]) -> Iterator[Problem]:
         backup = f"The backup of {report.database}"
         reason, fix = explain(report.error)
         if report.is_left_out:
-            fix = "Copy it to another name, and delete it." if database_name_problem(report.database) else ""
             message = f"The database {report.database!r} is in no backup: {report.error}."
-            yield Rule.NOT_BACKED_UP.problem(message, report.node, fix)
+            yield Rule.NOT_BACKED_UP.problem(message, report.node)
         elif report.needs_decision:
             yield Rule.BACKUP_FAILS.problem(f"{backup} on {report.node}: {report.error}")
         elif report.behind > _PATIENCE:

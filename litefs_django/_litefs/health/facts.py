@@ -15,6 +15,7 @@ from litefs_django._litefs.config.own_litefs import followed_name, is_own_litefs
 from litefs_django._litefs.config.settings import LiteFSSettings
 from litefs_django._litefs.errors import MountError
 from litefs_django._litefs.health.disk import wanted_space
+from litefs_django._litefs.health.rules import Rule
 from litefs_django._litefs.health.supervisor_status import SupervisorStatus, ask_own_status, ask_status
 from litefs_django._litefs.peers.applications import health_check
 from litefs_django._litefs.peers.clocks import clock_offsets
@@ -22,6 +23,7 @@ from litefs_django._litefs.peers.peers import NodeReport, Peers, ask_all_nodes, 
 from litefs_django._litefs.raft.lease_status import LeaseStatus
 from litefs_django._litefs.replication import unreplicated
 from litefs_django._litefs.system.threads import call_for_each, run_in_thread
+from litefs_django._litefs.too_old import OLD_SUPERVISOR, UPGRADE_HINT, is_supervisor_too_old
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,8 +140,10 @@ def _ask_primary_server(settings: LiteFSSettings, followed: str | None, timeout:
 
 
 def _read_own_status(settings: LiteFSSettings, timeout: float) -> SupervisorStatus:
-    """Return this node's status. Complete it from the disk if the supervisor is down, or of 5aab46b or older."""
+    """Return this node's status. Complete it from the disk if the supervisor is down."""
     status = ask_own_status(settings.run_path, 2 * timeout)
+    if is_supervisor_too_old(settings.run_path):
+        return replace(status, problems=[Rule.NODE_FAULT.problem(OLD_SUPERVISOR, fix=UPGRADE_HINT), *status.problems])
     # With problems, stay off the disk: one of them may be that it hangs.
     if status.wanted_space or status.problems:
         return status

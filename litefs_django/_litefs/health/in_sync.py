@@ -31,8 +31,7 @@ def out_of_sync_times(facts: Facts) -> dict[str, datetime | None]:
 
 def _possible_primaries(facts: Facts, lease: LeaseStatus) -> list[str]:
     members = [node for node in facts.settings.cluster.data_nodes if node.name in lease.members]
-    # Workers of 3248435 and older import this module late, and their settings lack `priority`.
-    return [node.name for node in members if getattr(node, "priority", 1) > 0]
+    return [node.name for node in members if node.priority > 0]
 
 
 def find_standbys(facts: Facts) -> tuple[str, ...]:
@@ -135,8 +134,7 @@ def _describe_risk(facts: Facts, record: InSync, primary: str) -> str:
 def _wanted_standbys(facts: Facts, primary: str) -> int:
     """Return the number of standbys that the primary has while all nodes work, or 0 if that is unknown."""
     lease = facts.supervisor(primary).lease
-    # 3248435 and older report no layout.
-    if lease is None or not lease.layout.members:
+    if lease is None:
         return 0
     able = _possible_primaries(facts, lease)
     # A connected node can also be excluded by its LITEFS_YML.

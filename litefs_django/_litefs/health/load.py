@@ -20,9 +20,7 @@ _HANGING_FIX = (
 
 def overloaded_nodes(facts: Facts) -> list[str]:
     """Return the nodes that refuse requests. A few refusals count only if views hang."""
-    # Workers of 482b8005 and older import this module late, and their status lacks `overload`.
-    loads = {name: getattr(status, "overload", None) for name, status in facts.supervisors.items()}
-    refusing = {name: load for name, load in loads.items() if load and load.refused}
+    refusing = {name: status.overload for name, status in facts.supervisors.items() if status.overload.refused}
     total = add_up(refusing.values())
     return sorted(refusing) if total.refused >= _MIN_REFUSED or total.hanging else []
 

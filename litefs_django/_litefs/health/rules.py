@@ -107,7 +107,7 @@ class Rule(Enum):
     RELEASE_FAILED = "error", "server", _FAILS, _CORRECT_RELEASE
     UNFINISHED = "error", "server", _NO_WRITES, "Run the interrupted command of litefs_deploy again."
     BACKUP_FAILS = "error", "backup", _NOTHING, _CHECK_PRIMARY, run.CHECK
-    NOT_BACKED_UP = "error", "backup", _NOTHING, "Upgrade litefs_django on {node}, and restart it.", run.DEPLOY
+    NOT_BACKED_UP = "error", "backup", _NOTHING, "Copy it to another name, and delete it."
     BACKUP_UNTESTED = "error", "backup", _NOTHING, "Run `manage.py litefs_backups --verify`.", run.VERIFY
     ALERTS_FAIL = "warning", "alerts", _NOTHING, _CORRECT_ALERTS, run.TEST_ALERTS
     HEARTBEAT_FAILS = "warning", "alerts", _NOTHING, _CHECK_URL, run.TEST_ALERTS

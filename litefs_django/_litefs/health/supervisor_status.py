@@ -35,7 +35,7 @@ class UnplannedChange:
 class SupervisorStatus:
     """A supervisor's answer to `status`. Other versions read the fields as JSON.
 
-    A default stands for a field that is omitted: by a witness, or by 001e453a and older, which have fewer fields.
+    A default stands for a field that is omitted: by a witness, or by a node that is too old.
     """
 
     node: str = ""
@@ -78,7 +78,6 @@ class SupervisorStatus:
     held: bool = False  # a deploy keeps the server from answering
     # By node, this one included: a lasting fault of its server as seen from here, like "has not answered for 9 s".
     failing_servers: Mapping[str, str] = field(default_factory=dict)
-    # Not in `problems`, where 482b8005 and older would take it for a fault of each node.
     overload: Overload = field(default_factory=Overload)
     orphans_lock: str = ""
     scheduled_runs: Mapping[str, float] = field(default_factory=dict)  # Unix time of each timer's last run here
@@ -88,16 +87,14 @@ class SupervisorStatus:
 
     def as_json(self) -> dict[str, Any]:
         content = asdict(self)
-        # 5aab46b takes any "error" for a missing answer.
-        del content["error"]
-        # 5aab46b and older expect pairs as problems.
+        # Format 6 expects pairs as problems.
         content["problems"] = [(problem.message, problem.hint) for problem in self.problems]
         content["problem_ids"] = [problem.id for problem in self.problems]
         return content
 
     @classmethod
     def read(cls, content: Mapping[str, Any]) -> SupervisorStatus:
-        # 5aab46b and older send no "problem_ids".
+        # Format 3 and older send no "problem_ids". Their answer must not break the status that names them as too old.
         pairs = zip_longest(content.get("problems", ()), content.get("problem_ids", ()))
         problems = [Problem(message, hint, id=id or Rule.NODE_FAULT.id) for (message, hint), id in pairs]
         return from_json(cls, content, problems=problems)

@@ -245,7 +245,7 @@ class LiteFSClient:
                 self._connect(connection)
             connection.sock.settimeout(self.timeout)
             yield connection
-            # Relays of 050d4e30 and older close each connection.
+            # The server may have closed the connection with its response.
             if idle is not None and connection.sock is not None:
                 stack.pop_all()
                 idle.append(connection)

@@ -66,7 +66,7 @@ def peers_from_settings(settings: LiteFSSettings) -> Peers:
 
 def missing_extra(settings: LiteFSSettings) -> SettingProblem | None:
     """Return a problem if packages are required but not installed."""
-    # 3248435 and older do not require lz4, so it can be missing after an upgrade without pip.
+    # Format 2 and older do not require lz4, so it can be missing after an upgrade without pip.
     if find_spec("lz4") is None:
         message = "needs lz4, which is not installed here."
         return SettingProblem("E050", "LITEFS", message, f"Run: {pip_command(['lz4'])}")

@@ -20,6 +20,8 @@ class DataReports:
         self.stored_record = NO_RECORD
         self.copies: Mapping[str, str] | None = None  # "TXID/checksum" of each database
         self.is_disk_full = False
+        # The nodes that were refused as too old, and have not returned with an upgrade.
+        self.too_old: frozenset[str] = frozenset()
 
         self._member = member
         self._is_bootstrap = is_bootstrap
@@ -27,7 +29,7 @@ class DataReports:
     @property
     def newest_record(self) -> InSync:
         """The newest record in the state, on this node's disk, or on that of a connected node."""
-        records = [hello.in_sync for hello in self._member.peers.values() if hello.in_sync is not None]
+        records = [hello.in_sync for hello in self._member.peers.values()]
         return newest(self._member.state.in_sync, self.stored_record, *records)
 
     @property
@@ -42,6 +44,9 @@ class DataReports:
         if member.state.in_sync.version != 0 or self._is_bootstrap:
             return []
         if not stored_by:
+            # Format 1 keeps no record, and its primary may have continued without this node.
+            if refused := self.too_old.intersection(member.member_list.names):
+                return sorted(refused)
             # The cluster is new, unless the absent members have a record.
             connected = {member.name, *member.peers}
             if member.member_list.has_majority(connected):
@@ -49,7 +54,7 @@ class DataReports:
             return sorted(set(member.member_list.names) - connected)
 
         on_disks = self._records_on_disks()
-        with_record = {name for name, record in on_disks.items() if record is not None and record.version}
+        with_record = {name for name, record in on_disks.items() if record.version}
         is_majority_known = 2 * len(stored_by & with_record) > len(stored_by)
         return [] if is_majority_known else sorted(stored_by - with_record)
 
@@ -57,11 +62,10 @@ class DataReports:
         """Return True if each majority of the members has a disk with this version of the record, or a newer one."""
         members = self._member.member_list.names
         on_disks = self._records_on_disks()
-        # The first release stores no record, and ignores it in an election.
-        storing = [name for name, record in on_disks.items() if record is None or record.version >= version]
+        storing = [name for name, record in on_disks.items() if record.version >= version]
         return 2 * len(set(storing).intersection(members)) >= len(members)
 
-    def _records_on_disks(self) -> dict[str, InSync | None]:
+    def _records_on_disks(self) -> dict[str, InSync]:
         on_disks = {name: hello.in_sync for name, hello in self._member.peers.items()}
         on_disks[self._member.name] = self.stored_record
         return on_disks
@@ -80,7 +84,6 @@ class DataReports:
         )
 
     def find_storing(self, last_record: InSync) -> tuple[str, ...]:
-        """Return the members that store records, for `InSync.stored_by`. Nodes with 955c9b4 store none."""
-        reporting = {name for name, hello in self._member.peers.items() if hello.in_sync is not None}
-        storing = {self._member.name, *reporting, *last_record.stored_by}
+        """Return the members that store records, for `InSync.stored_by`."""
+        storing = {self._member.name, *self._member.peers, *last_record.stored_by}
         return tuple(name for name in self._member.member_list.names if name in storing)

@@ -132,11 +132,6 @@ class InSyncTracker:
         """Write the record of the replicated state to this node's disk, if it is newer."""
         # Never store one that is only on other nodes' disks: a new disk must not seem to have been there before.
         record = self._member.state.in_sync
-        lease = self._member.state.lease
-        primary = self._member.peers.get(lease.node) if lease else None
-        if primary is not None and primary.in_sync is None and self._member.in_sync.nodes:
-            # The primary runs 955c9b4, which does not update the record. An empty record allows every node.
-            record = InSync(version=self._member.in_sync.version + 1)
         if record.version > self._file.record.version:
             try:
                 await asyncio.to_thread(self._file.write, record)

@@ -32,6 +32,7 @@ from pathlib import Path
 from time import monotonic
 from typing import NamedTuple, Unpack
 
+from litefs_django._litefs.config.settings import DEFAULT_PRIORITY
 from litefs_django._litefs.databases.positions import Txids
 from litefs_django._litefs.raft.data_reports import DataReports
 from litefs_django._litefs.raft.leader_placement import LeaderPlacement
@@ -43,7 +44,7 @@ from litefs_django._litefs.raft.membership import Membership
 from litefs_django._litefs.raft.pysyncobj_adapter.replicated_log import AppliedState, ReplicatedLog, ResultCallback
 from litefs_django._litefs.raft.raft_file import RaftFile
 from litefs_django._litefs.raft.rules.in_sync import InSync
-from litefs_django._litefs.raft.rules.layout import DEFAULT_PRIORITY, Layout
+from litefs_django._litefs.raft.rules.layout import Layout
 from litefs_django._litefs.raft.rules.member_list import MemberList
 from litefs_django._litefs.raft.rules.state import Command, SetClusterId, State
 from litefs_django._litefs.raft.rules.timing import ExpiryTimer, LeaseTimes
@@ -402,6 +403,7 @@ class LocalMember:
         self._store_cluster_id(hello.cluster_id)
         self.on_times(name, hello)
         self.membership.on_hello(name, hello)
+        self.reports.too_old -= {name}
         previous = self.peers.get(name)
         self.peers = {**self.peers, name: hello}
         # A node measures a round trip when the time of its hello returns as an echo. The first election needs the
@@ -419,6 +421,12 @@ class LocalMember:
             # This node's clock may run fast. It must not expire the lease while the holder still uses it.
             self._expiry_timer.postpone(self.state, steady_time(), times.lease_left)
         self._distances.on_hello(name, times, monotonic())
+
+    def on_too_old(self, name: str, hello: Hello) -> None:
+        """Process the hello of a node that is refused only for its version (DESIGN.md, "Nodes that are too old")."""
+        self._store_cluster_id(hello.cluster_id)
+        self.membership.learn_from(name, hello)
+        self.reports.too_old |= {name}
 
     def on_refused(self, hello: Hello) -> None:
         """Process the hello of a node that must not connect.

@@ -107,15 +107,18 @@ class Membership:
     # The member list. Call these methods in a step.
 
     def on_hello(self, name: str, hello: Hello) -> None:
+        self.learn_from(name, hello)
+        if hello.term > self._raft.term and self._raft.is_leader:
+            # The other node ignores leaders in lower terms. Only a member would end that, with a campaign.
+            self._raft.stop_leading(hello.term)
+
+    def learn_from(self, name: str, hello: Hello) -> None:
         """Record the other node's term, and take its member list if that is newer."""
         self._permission.on_hello(name, hello.term, has_vote_record=hello.has_vote_record)
         if hello.member_list.order > self._member.member_list.order:
             # The votes for this node were based on the old list.
             self._raft.stop_leading()
             self._store_list(hello.member_list)
-        elif hello.term > self._raft.term and self._raft.is_leader:
-            # The other node ignores leaders in lower terms. Only a member would end that, with a campaign.
-            self._raft.stop_leading(hello.term)
 
     def advance_change(self) -> None:
         """Do the leader's next part of a change, if there is one."""

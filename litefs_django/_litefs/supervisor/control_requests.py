@@ -183,8 +183,7 @@ class ControlRequests:
         try:
             ask_node(self.config.peers, name, "keep_role", timeout=2 * _REPORT_INTERVAL)
         except SupervisorError:
-            # 3248435 and older do not support this request.
-            report(f"{name} did not confirm that it will keep the role. Unless it runs an earlier version, try again.")
+            report(f"{name} did not confirm that it will keep the role. Try again.")
 
     def _check(self, request: Mapping[str, Any], report: ProgressCallback) -> bool:
         """Check the databases now. Return True if one is damaged."""

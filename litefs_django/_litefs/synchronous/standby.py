@@ -162,7 +162,7 @@ class Standby:
             report = Receipt(message["id"], parse_positions(message["positions"]))
             self._reports[name] = report
             self._heard[name] = monotonic()
-            # d11d0409 and older do not send this field.
+            # Format 6 does not send this field.
             if message.get("is_slow"):
                 self._slow.add(name)
             else:
@@ -324,8 +324,7 @@ class Standby:
         """Return the connected nodes that may soon receive writes."""
         expected = []
         for name, hello in sorted(self._member.peers.items()):
-            # 955c9b4 sends no `in_sync`, and confirms no writes.
-            if name in self._others and hello.in_sync is not None and hello.priority != 0:
+            if name in self._others and hello.priority != 0:
                 expected.append(name)
         return expected
 

@@ -22,8 +22,7 @@ read and written atomically:
 Times are CLOCK_BOOTTIME in ns. With Raft, the lease process writes words 3 to 5 and 8 to 10, and the deadline before
 LiteFS gets the lease. Otherwise the supervisor writes word 9, and with Consul also word 3.
 
-An older supervisor may still be running during an upgrade. 955c9b4 writes only words 0 to 9. Later versions, up to
-001e453a, also write word 10.
+A supervisor of format 5 or older writes fewer words. Readers reject its file, too.
 """
 
 from __future__ import annotations
@@ -233,9 +232,7 @@ class NodeFileLeaseWriter:
 
     def set_history(self, grant: int) -> None:
         """Write the number of the last grant whose history the databases share."""
-        # The file of 955c9b4 lacks this word.
-        if len(self._words) > _HISTORY:
-            self._words[_HISTORY] = grant
+        self._words[_HISTORY] = grant
 
     def beat(self) -> None:
         """Write the heartbeat. Call this every LEASE_HEARTBEAT seconds."""
@@ -287,33 +284,16 @@ class NodeFile:
         """Return the number of the last grant whose history the databases share, or 0 if unknown."""
         self.generation()  # opens the current file
         words = self._words
-        # The file of 955c9b4 lacks this word.
-        if words is None or len(words) <= _HISTORY:
-            return 0
-        return words[_HISTORY]
+        return 0 if words is None else words[_HISTORY]
 
     def role_changes(self) -> int:
         """Return the number of changes of the role, or 0 if unknown. Call `generation` first, which opens the file."""
         words = self._words
-        # The files of 001e453a and older lack this word.
-        if words is None or len(words) <= _ROLE_CHANGES:
-            return 0
-        return words[_ROLE_CHANGES]
+        return 0 if words is None else words[_ROLE_CHANGES]
 
     def is_stalled(self) -> bool:
         """Return True while this replica applies none of the primary's transactions."""
-        if self.generation() is None:
-            return False
-        words = self._words
-        # The files of 001e453a and older lack this word.
-        if words is None or len(words) <= _STALLED:
-            return False
-        return bool(words[_STALLED])
-
-    def is_of_first_release(self) -> bool:
-        """Return True if the supervisor is of 955c9b4, which has no SYNCHRONOUS_MODE."""
-        words = self._words
-        return words is not None and len(words) <= _HISTORY
+        return bool(self._read_current(_STALLED))
 
     def is_stopping(self) -> bool:
         """Return True during a planned stop."""
@@ -371,4 +351,4 @@ class NodeFile:
                 words = memoryview(mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)).cast("Q")
         except (OSError, ValueError, TypeError):  # TypeError: not a number of words
             return None
-        return words if words[_FORMAT] == FORMAT else None
+        return words if words[_FORMAT] == FORMAT and len(words) >= _WORD_COUNT else None

@@ -38,7 +38,7 @@ def reset(run_path: Path) -> None:
 
 
 class ReadersFile:
-    """The litefs_run of d11d0409 and older creates no file. `is_shared` is False then, and the values stay private."""
+    """A supervisor of format 6 creates no file. `is_shared` is False then, and the values stay private."""
 
     def __init__(self, run_path: Path) -> None:
         try:

@@ -63,12 +63,12 @@ def read(path: Path) -> WriteCounts:
 
 
 class WriteCounters:
-    """The writers' side. Without the file, which 3248435 and older do not create, the reports go nowhere."""
+    """The writers' side. Without the file, as on a site's own LiteFS, the reports go nowhere."""
 
     def __init__(self, path: Path) -> None:
         try:
             with path.open("r+b") as file:
-                # The litefs_run of 482b8005 creates only five words.
+                # The supervisor may be just creating the file.
                 if os.fstat(file.fileno()).st_size < _WORDS.size:
                     file.truncate(_WORDS.size)
                 self._words = memoryview(mmap.mmap(file.fileno(), 0)).cast("Q")

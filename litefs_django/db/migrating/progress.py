@@ -12,7 +12,7 @@ from django.db.migrations.recorder import MigrationRecorder
 
 # Values of `app`. No app can have such a name, so Django ignores the rows.
 _PROGRESS = "litefs_migrate.progress "  # followed by the migration
-# 482b8005 and older store one row for each finished operation, with the name "shop.0002_x 1: DESCRIPTION".
+# Format 4 and older store one row for each finished operation, with the name "shop.0002_x 1: DESCRIPTION".
 _EARLIER_FORMAT = "litefs_migrate.operation"
 # In place of a digest. It matches no migration, so a node's next attempt does not begin the migration again.
 _UNDONE = "undone"

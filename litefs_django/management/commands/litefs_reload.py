@@ -12,7 +12,7 @@ from django.utils.module_loading import import_string
 
 import litefs_django.management.unix_only  # noqa: F401
 from litefs_django._litefs.peers.control import ask
-from litefs_django.management.base import LiteFSCommand, require_supervised_settings
+from litefs_django.management.base import LiteFSCommand, refuse_old_supervisor, require_supervised_settings
 
 _TIMEOUT = 10.0  # seconds
 
@@ -21,7 +21,8 @@ class Command(LiteFSCommand):
     help = "Loads the project for a trial. If that works, reloads this node's server and its --on-primary commands."
 
     def handle(self, **options: object) -> None:
-        run_path = require_supervised_settings().run_path
+        configured = require_supervised_settings()
+        refuse_old_supervisor(configured)
         try:
             _load_project()
         except Exception as error:
@@ -30,7 +31,7 @@ class Command(LiteFSCommand):
                 f"This release cannot start: {error}\nThe server keeps running the old one. Correct the release or put "
                 "the old files back now, because a server that restarts would load it."
             ) from error
-        self.log(ask(run_path, "reload", timeout=_TIMEOUT))
+        self.log(ask(configured.run_path, "reload", timeout=_TIMEOUT))
 
 
 def _load_project() -> None:

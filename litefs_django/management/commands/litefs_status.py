@@ -17,7 +17,7 @@ from litefs_django._litefs.diagnosis.status_json import as_dict
 from litefs_django._litefs.health.backup import BackupReport, formatted_duration
 from litefs_django._litefs.health.causes import join_by_cause
 from litefs_django._litefs.replication import unreplicated
-from litefs_django.management.base import LiteFSCommand, format_size, require_settings
+from litefs_django.management.base import LiteFSCommand, format_size, refuse_old_supervisor, require_settings
 
 _HEAD = ("NODE", "ROLE", "CANDIDATE", "LAG", "DATABASE", "POSITION")
 _MUCH_SPACE = 10_000_000  # bytes
@@ -40,6 +40,7 @@ class Command(LiteFSCommand):
 
     def handle(self, *, format: str, watch: bool, dismiss: bool, **options: object) -> None:
         settings = require_settings()
+        refuse_old_supervisor(settings)
         self._is_own_litefs = is_own_litefs(settings)
         if dismiss:
             self._dismiss(settings.data_path)

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from litefs_django.forwarding.envelope import seal
 from litefs_django.forwarding.headers import request_headers
 from litefs_django.forwarding.signing import HOP, REFUSAL, Hop, SignedParts, Signer, expiry
 from tests.support.cluster import Cluster
@@ -45,15 +46,22 @@ def hop(
         issued=issued,
         until=expiry(issued, len(body)),
     )
-    headers = request_headers([FORM])
-    parts = SignedParts(method="POST", target=target, host=f"127.0.0.1:{node.port}", headers=headers)
-    return Signer([secret]).sign(signed, parts)
+    return Signer([secret]).sign(signed, parts_of(node, target, (FORM,)))
+
+
+def parts_of(node: Node, target: str, headers: Headers) -> SignedParts:
+    host = dict(headers).get("Host", f"127.0.0.1:{node.port}")
+    variables = {"SERVER_NAME": "127.0.0.1", "SERVER_PORT": str(node.port), "SCRIPT_NAME": "", "PATH": target}
+    signed = request_headers(list(headers))
+    return SignedParts(method="POST", target=target, host=host, headers=signed, variables=variables)
 
 
 def send(
     node: Node, value: str, target: str = "/post/", body: bytes = BODY, method: str = "POST", headers: Headers = (FORM,)
 ) -> Reply:
-    return node.fetch(method, target, body, [*headers, (HOP, value)])
+    """Send a request with a valid envelope, so that only the signature decides."""
+    envelope = seal(Signer([SECRET]), value, parts_of(node, target, headers))
+    return node.fetch(method, target, body, [*headers, (HOP, value), *envelope])
 
 
 def assert_refused(node: Node, value: str, status: int) -> None:
@@ -85,6 +93,13 @@ def test_valid_signature(site: Cluster) -> None:
     assert send(site.primary, value).status == 200
     assert_not_repeated(site.primary, value)
     assert authors(site.primary) == ["ada"]
+
+
+def test_request_without_an_envelope(site: Cluster) -> None:
+    """Format 1 sends none."""
+    assert site.primary.fetch("POST", "/post/", BODY, [FORM, (HOP, hop(site.primary))]).status == 403
+    site.primary.wait_for_line("the node is too old: Stop all nodes, upgrade each, and start them.")
+    assert authors(site.primary) == []
 
 
 @uvicorn_is_slow
@@ -205,7 +220,7 @@ def test_our_headers_from_client(site: Cluster, name: str) -> None:
 def test_restored_client_address(site: Cluster) -> None:
     """The primary takes the client's address and scheme from the signature."""
     signed = hop(site.primary, target="/who/", scheme="https", client="2001:db8::7", body=b"")
-    there = site.primary.fetch("POST", "/who/", b"", [FORM, (HOP, signed)]).json
+    there = send(site.primary, signed, "/who/", b"").json
     assert (there["client"], there["secure"], there["url"][:8]) == ("2001:db8::7", True, "https://")
     assert there["ours"] == []
 

@@ -12,7 +12,7 @@ import pytest
 
 from litefs_django._litefs.peers.control import ask
 from tests.faults.alerts.recipients import TOKEN, Recipients
-from tests.released import THIRD, unpack
+from tests.released import LAST, unpack
 from tests.support.cluster import Cluster
 from tests.support.fixtures import MakeCluster
 from tests.support.machine import fill_disk, small_disk
@@ -156,10 +156,10 @@ def test_a_single_node_keeps_a_message_until_it_can_send(make_cluster: MakeClust
 
 
 @pytest.mark.exhaustive
-def test_sender_with_a_full_disk_beside_an_earlier_release(make_cluster: MakeCluster, tmp_path: Path) -> None:
+def test_sender_with_a_full_disk_beside_the_last_release(make_cluster: MakeCluster, tmp_path: Path) -> None:
     cluster = make_cluster(2, network=True, disks=lambda path: small_disk(path, 32), LEASE_TTL=5)
     old, new = cluster.nodes
-    old.install(unpack(THIRD, tmp_path / "released"))
+    old.install(unpack(LAST, tmp_path / "released"))
     with alerting(cluster, new) as owner:
         cluster.promote(old)
         filler = fill_disk(new.data)

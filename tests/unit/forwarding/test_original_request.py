@@ -12,9 +12,8 @@ from django.test import AsyncRequestFactory, override_settings
 from django.urls import get_script_prefix, set_script_prefix
 
 from litefs_django.forwarding.envelope import seal, unseal
-from litefs_django.forwarding.headers import OCTETS, packed
 from litefs_django.forwarding.original_request import keep_original
-from litefs_django.forwarding.signing import HOP, Hop, SignedParts, Signer
+from litefs_django.forwarding.signing import HOP, Hop, Signer
 
 KINDS = ["wsgi", "asgi"]
 SIGNER = Signer(["a secret of the cluster that is long enough"])
@@ -119,30 +118,10 @@ def test_values_of_other_middleware(kind: str) -> None:
     assert request.COOKIES == {"a": "1"}
     original = keep_original(request)
     hop = Hop(source="a", target="b", scheme="http", client="x", digest="", issued=0, until=0)
-    parts = SignedParts(method="GET", target="/", host="x", headers=[("cookie", "b=2")])
+    parts = keep_original(create(kind, [("Host", "x"), ("Cookie", "b=2")])).signed_parts()
     original.restore(hop, parts)
     assert request.META["a-tracer.span"] is request.span  # type: ignore[attr-defined]
     assert request.COOKIES == {"b": "2"}
-
-
-@pytest.mark.parametrize("kind", KINDS)
-def test_older_release(kind: str) -> None:
-    """It has no envelope. OCTETS contains headers that are not valid UTF-8."""
-    hop = Hop(source="a", target="b", scheme="http", client="x", digest="", issued=0, until=0)
-    came = [("content-type", "text/x-\xe4"), ("cookie", "b=\xff"), ("x-odd", "\xe4&=,\xe5")]
-    headers = [("Host", "x"), (OCTETS, packed([*came, ("host", "evil.example")])), (HOP, "x"), ("X-One", "1")]
-    original = keep_original(request := create(kind, headers))
-    parts = original.signed_parts()
-    assert parts.headers == [*came, ("x-one", "1")]
-    assert parts.variables == {}
-    original.restore(hop, parts)
-    for each in (request, original.copy()):
-        assert "evil.example" not in str(each.META)
-        assert each.META["HTTP_X_ODD"] == "\xe4&=,\xe5"
-        assert each.META["CONTENT_TYPE"] == "text/x-\xe4"
-        assert each.META["HTTP_COOKIE"] == "b=\xff"
-        assert each.META["SERVER_PORT"] == "8000"
-        assert "LITEFS" not in "".join(each.META)
 
 
 def test_a_body_from_djangos_test_client() -> None:

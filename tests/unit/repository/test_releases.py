@@ -1,4 +1,4 @@
-"""What running processes of an earlier release need from this one while it is installed, without LiteFS.
+"""What running processes of the last release need from this one while it is installed, without LiteFS.
 
 The formats of single files and messages are pinned beside their other tests (`test_format_has_not_changed`).
 tests/faults/test_releases.py has whole nodes.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -19,7 +20,7 @@ from typing import Any
 import pytest
 
 from litefs_django._litefs import unfinished_requests
-from litefs_django._litefs.election.process_config import LeaseProcessConfig
+from litefs_django._litefs.election.process_config import LeaseProcessConfig, LeaseProcessOptions
 from litefs_django._litefs.peers.certificates import issue
 from litefs_django._litefs.raft import in_sync_tracker, raft_file
 from litefs_django._litefs.replication import unreplicated, unreplicated_saver
@@ -28,9 +29,8 @@ from litefs_django._litefs.supervisor.processes import on_primary
 from litefs_django._litefs.synchronous import spool
 from litefs_django._litefs.system import file_lock, readers_file
 from litefs_django._litefs.system.node_file import NodeFileWriter
-from tests.released import FIRST, RELEASES, SECOND, THIRD, since, unpack
+from tests.released import LAST, RELEASES, unpack
 from tests.support.machine import ROOT, SECRET, CleanedUp, free_ports, wait_until
-from tests.support.variants import releases_since
 
 
 class LeaseProcess(CleanedUp):
@@ -59,10 +59,12 @@ class LeaseProcess(CleanedUp):
             litefs_url=None,
             run_path=self.directory,
         ).write(self.directory / "lease.json")
+        LeaseProcessOptions().write(self.directory / "options.json")
 
     def start(self) -> None:
-        # The command of supervisor/launch.py in the first release.
-        command = [sys.executable, "-P", "-m", "litefs_django._litefs.election", str(self.directory / "lease.json")]
+        # The command of start/launch.py in the last release.
+        files = [str(self.directory / name) for name in ("lease.json", "options.json")]
+        command = [sys.executable, "-P", "-m", "litefs_django._litefs.election", *files, "False"]
         environment = {**os.environ, "PYTHONPATH": str(self._release)}
         self._process = subprocess.Popen(command, env=environment, pass_fds=[self._listener.fileno()])
 
@@ -88,11 +90,10 @@ class LeaseProcess(CleanedUp):
 
 
 @pytest.mark.slow
-@releases_since(FIRST)
-def test_lease_processes_of_two_releases(tmp_path: Path, release: str) -> None:
+def test_lease_processes_of_two_releases(tmp_path: Path) -> None:
     names = ("web1", "web2")
     relays = {name: f"127.0.0.1:{port}" for name, port in zip(names, free_ports(2), strict=True)}
-    released = unpack(release, tmp_path / "released")
+    released = unpack(LAST, tmp_path / "released")
     with LeaseProcess("web1", released, relays, tmp_path) as old, LeaseProcess("web2", ROOT, relays, tmp_path) as new:
 
         def wait_for_holder(name: str | None) -> None:
@@ -125,25 +126,16 @@ def test_each_archive_is_listed() -> None:
     assert {path.name.removesuffix(".tar.xz") for path in archives} == set(RELEASES)
 
 
-def test_first_release_can_copy_a_database(tmp_path: Path) -> None:
-    """Otherwise, a former primary of that release would sometimes stop replicating in tests/faults."""
-    database = tmp_path / "dbs" / "db" / "database"
-    database.parent.mkdir(parents=True)
-    database.write_bytes(b"\x01" * 8192)
-    (tmp_path / "db").mkdir()
-    code = (
-        "from pathlib import Path; from litefs_django._litefs.replication.unreplicated import copy_database\n"
-        "copy_database(Path(), Path('db/last.ltx'), lambda: False)"
-    )
-    environment = {"PYTHONPATH": str(unpack(FIRST, tmp_path / "released"))}
-    subprocess.run([sys.executable, "-c", code], cwd=tmp_path, env=environment, check=True)
-    assert (tmp_path / "db" / "last.sqlite3").read_bytes() == database.read_bytes()
-
-
-def test_lease_process_does_not_need_lz4() -> None:
-    """A supervisor of an earlier release may start it before the new requirement is installed."""
-    code = "import sys; sys.modules['lz4'] = None; import litefs_django._litefs.election.process"
-    subprocess.run([sys.executable, "-c", code], cwd=ROOT, check=True)
+def test_the_package_names_no_commit() -> None:
+    """It names the number of a format instead (CONTRIBUTING.md)."""
+    package = ROOT / "litefs_django"
+    commit = re.compile(r"\b(?=[a-f]*\d)(?=\d*[a-f])[0-9a-f]{7,12}\b|" + "|".join(RELEASES))
+    found = []
+    for path in (*package.rglob("*.py"), *package.rglob("*.md")):
+        if not path.is_relative_to(package / "deploy"):
+            words = set(commit.findall(path.read_text("utf-8"))) - {"ed25519"}
+            found += [f"{path.relative_to(package)}: {word}" for word in words]
+    assert found == []
 
 
 def test_helper_of_a_running_node() -> None:
@@ -158,10 +150,7 @@ WORKER = """
 import importlib, os, pkgutil, sys
 import django
 django.setup()
-try:
-    import litefs_django.forwarding.middleware
-except ModuleNotFoundError:
-    import litefs_django.forwarding.flow_runner
+import litefs_django.forwarding.flow_runner
 assert litefs_django.__file__.startswith(os.getcwd()), litefs_django.__file__
 os.replace("next", "current")
 importlib.invalidate_caches()
@@ -176,34 +165,27 @@ from litefs_django.monitoring.node_metrics import render
 answer = {"role": "primary", "uptime": 99, "backup": {}, "positions": {"added": "0000000000000001/8000000000000001"}}
 supervisor_status.ask = lambda *arguments, **options: answer
 settings = litefs_django.conf.get_settings()
-assert "not-backed-up" in [problem.id for problem in litefs_django.cluster_status().problems]
+assert "backup-fails" in [problem.id for problem in litefs_django.cluster_status().problems]
 assert b"litefs_django_healthy 0" in render(settings)
 """
 
 # What a worker imports only when it first needs it.
-LATE_IMPORTS: dict[str, tuple[str, ...]] = {
-    FIRST: (
-        "_litefs.config.generate:ConfigGenerator.local_url",
-        "_litefs.peers.certificates:issue",
-        "_litefs.peers.litefs_api:LiteFSClient",
-        "_litefs.unfinished_requests:add",
-        "_litefs.unfinished_requests:remove",
-        "monitoring.node_metrics:render",
-    ),
-}
-LATE_IMPORTS[SECOND] = (
-    *LATE_IMPORTS[FIRST],
+LATE_IMPORTS = (
+    "_litefs.config.generate:ConfigGenerator.local_url",
     "_litefs.diagnosis.status:NodeStatus",
     "_litefs.diagnosis.status:cluster_status",
+    "_litefs.peers.certificates:issue",
+    "_litefs.peers.litefs_api:LiteFSClient",
     "_litefs.supervisor.primary_change:HOW_TO_CHANGE_FIXED_PRIMARY",
+    "_litefs.unfinished_requests:add",
+    "_litefs.unfinished_requests:remove",
+    "monitoring.node_metrics:render",
 )
-LATE_IMPORTS |= dict.fromkeys(since(THIRD), LATE_IMPORTS[SECOND])
 
 
-@releases_since(FIRST)
-def test_late_imports_of_the_application(tmp_path: Path, release: str) -> None:
-    """Until they are reloaded, workers of an earlier release load modules of this one beside their own."""
-    (tmp_path / "current").symlink_to(unpack(release, tmp_path / "released"))
+def test_late_imports_of_the_application(tmp_path: Path) -> None:
+    """Until they are reloaded, workers of the last release load modules of this one beside their own."""
+    (tmp_path / "current").symlink_to(unpack(LAST, tmp_path / "released"))
     (tmp_path / "next").symlink_to(ROOT)
     alone = {
         "NODES": {"node1": {"ADDRESS": "127.0.0.1"}},
@@ -211,21 +193,14 @@ def test_late_imports_of_the_application(tmp_path: Path, release: str) -> None:
         "BACKUP": "file:///nonexistent/b",
     }
     (tmp_path / "first_settings.py").write_text(
-        "from tests.unit.settings import *\nINSTALLED_APPS.remove('litefs_django.files')\n"
-        + (f"LITEFS.update({alone})" if release in since(THIRD) else "")
+        f"from tests.unit.settings import *\nINSTALLED_APPS.remove('litefs_django.files')\nLITEFS.update({alone})"
     )
     environment = {
         **{name: value for name, value in os.environ.items() if name != "COVERAGE_PROCESS_START"},
         "DJANGO_SETTINGS_MODULE": "first_settings",
         "PYTHONPATH": os.pathsep.join(map(str, [tmp_path / "current", ROOT, tmp_path])),
     }
-    command = [
-        sys.executable,
-        "-P",
-        "-c",
-        WORKER + (CALLS if release in since(THIRD) else ""),
-        *LATE_IMPORTS[release],
-    ]
+    command = [sys.executable, "-P", "-c", WORKER + CALLS, *LATE_IMPORTS]
     ended = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stderr
 

@@ -46,10 +46,8 @@ class DistanceMeter:
         priorities = {}
         with_data = {self._name}
         for name, hello in peers.items():
-            # 3248435 and older send neither a priority nor distances.
-            if hello.priority is not None:
-                distances[name] = hello.distances
-                priorities[name] = hello.priority
+            distances[name] = hello.distances
+            priorities[name] = hello.priority
             # In a new cluster, LiteFS may not have reported its positions yet.
             if is_new or hello.copies is not None:
                 with_data.add(name)

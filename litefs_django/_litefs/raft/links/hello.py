@@ -6,9 +6,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypedDict
 
+from litefs_django._litefs.config.settings import DEFAULT_PRIORITY
 from litefs_django._litefs.databases.positions import Txids
 from litefs_django._litefs.raft.links.messages import Message
-from litefs_django._litefs.raft.rules.in_sync import InSync
+from litefs_django._litefs.raft.rules.in_sync import NO_RECORD, InSync
 from litefs_django._litefs.raft.rules.member_list import MemberList
 from litefs_django._litefs.system.json_records import from_json
 
@@ -62,14 +63,14 @@ class Hello:
 
     - `nodes`: the names in NODES; `ttl`: LEASE_TTL in seconds
     - `term`: from the Raft file; `has_vote_record`: False if that file may be lost
-    - `is_voting`: False until it may vote and campaign; 3248435 and older do not send it
+    - `is_voting`: False until it may vote and campaign
     - `positions`: of its databases; None if its LiteFS does not answer
     - `grants`: State.grants when the positions were read; NOT_ANNOUNCED before that
-    - `in_sync`: the newest record that it has stored; None from 955c9b4
+    - `in_sync`: the newest record that it has stored
     - `copies`: positions ("TXID/checksum") of its databases, about once per second; None for a node that cannot become
       the primary, or leaves that to another one (DataReports.declines_standby_role)
     - `is_synchronous`: True if it needs confirmations while it is the primary (synchronous/receipts.py)
-    - `unawaited`: the replicas whose confirmations it does not wait for; 050d4e30 and older name none
+    - `unawaited`: the replicas whose confirmations it does not wait for
     - `awaited`: the replicas for which its commits wait, because it has too few standbys
     - `successor`: the node to which it is handing its role, while its commits are blocked
     - `waits_for_readers`: True if its LiteFS can do nothing until the reads on its machine have ended
@@ -77,7 +78,7 @@ class Hello:
     - `is_disk_full`: True if it has no space for transactions
     - `lease_left`: seconds until the deadline of its last lease
     - `is_allowed`: True if it may take the free lease with these `positions`
-    - `priority`: its PRIORITY; None from 3248435 and older, which have no distances and spare connections either
+    - `priority`: its PRIORITY
     - `distances`: seconds of a round trip to each node; `sent` and `echoes` measure them (distances.py)
     """
 
@@ -90,7 +91,7 @@ class Hello:
     is_voting: bool = True
     positions: Txids | None = None
     grants: int = NOT_ANNOUNCED
-    in_sync: InSync | None = None
+    in_sync: InSync = NO_RECORD
     copies: Mapping[str, str] | None = None
     is_synchronous: bool = False
     unawaited: tuple[str, ...] = ()
@@ -101,7 +102,7 @@ class Hello:
     is_disk_full: bool = False
     lease_left: float = field(default=0.0, compare=False)
     is_allowed: bool = False
-    priority: int | None = None
+    priority: int = DEFAULT_PRIORITY
     distances: Mapping[str, float] = field(default_factory=dict, compare=False)
     sent: float | None = field(default=None, compare=False)
     echoes: Mapping[str, float] = field(default_factory=dict, compare=False)
@@ -114,9 +115,13 @@ class Hello:
         """Return the hello in a message. Raise ValueError, TypeError or LookupError."""
         content = {**message, **HelloTimes.read(message)._asdict()}
         content["distances"] = _read_seconds(content.get("distances", {}))
-        if content.get("priority") is not None:
-            content["priority"] = int(content["priority"])
+        content["priority"] = int(content.get("priority", DEFAULT_PRIORITY))
         return from_json(cls, content)
+
+
+def is_too_old(message: Message) -> bool:
+    """Return True for a hello of format 5 or older. Formats up to 6 all send version 1, but only 6 has this field."""
+    return "unawaited" not in message
 
 
 def disagreement(this: str, ours: Hello, other: str, theirs: Hello) -> str:

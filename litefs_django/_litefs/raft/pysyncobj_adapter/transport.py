@@ -38,12 +38,14 @@ from litefs_django._litefs.raft.links.hello import (
     Hello,
     HelloTimes,
     disagreement,
+    is_too_old,
     without_times,
 )
 from litefs_django._litefs.raft.links.messages import Message
 from litefs_django._litefs.raft.rules import state as states
 from litefs_django._litefs.raft.rules.member_list import MemberList
 from litefs_django._litefs.system.json_records import field_values
+from litefs_django._litefs.too_old import UPGRADE_HINT
 
 logger = logging.getLogger(__name__)
 
@@ -123,6 +125,7 @@ class MemberCallbacks(Protocol):
     def hello(self) -> Hello: ...
     def on_hello(self, name: str, hello: Hello) -> None: ...
     def on_times(self, name: str, times: HelloTimes) -> None: ...
+    def on_too_old(self, name: str, hello: Hello) -> None: ...
     def on_refused(self, hello: Hello) -> None: ...
     def on_disconnect(self, name: str) -> None: ...
 
@@ -287,6 +290,9 @@ class LeaseTransport(Transport):
                 problem = disagreement(self._owner.name, self._owner.hello(), node.id, hello)
             except (ValueError, TypeError, LookupError):
                 problem = f"{node.id} sent an invalid message. Run the same version of litefs_django on all nodes."
+        if hello is not None and not problem and is_too_old(message):
+            problem = f"{node.id} runs a version of litefs_django that is too old for this one. {UPGRADE_HINT}"
+            self._owner.on_too_old(node.id, hello)
         if problem != self._disagreements.get(node, ""):
             self._disagreements[node] = problem
             if problem:

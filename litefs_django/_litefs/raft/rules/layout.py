@@ -9,10 +9,10 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from litefs_django._litefs.config.settings import DEFAULT_PRIORITY
+
 # The distance from which a node is far. Smaller differences can be the load of a machine.
 FAR = 0.01
-# Not imported from config/settings.py: a running worker of 3248435 or older still has its old version of that module.
-DEFAULT_PRIORITY = 1
 
 
 def is_clearly_less(one: float, other: float, share: float = 0.75) -> bool:
@@ -25,7 +25,7 @@ class Layout:
     """The nodes that one node is connected to, and that node itself.
 
     - `distances`: what each node has measured, by the names of both nodes
-    - `priorities`: the PRIORITY of each node. Nodes with 3248435 or older are in neither.
+    - `priorities`: the PRIORITY of each node
     - `members`: the names of all nodes that vote
     - `candidates`: the members that could become the primary now
     """

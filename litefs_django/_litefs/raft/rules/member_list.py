@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-# A version is fork_term * _FORK + the number of changes. 482b8005 and older pass it on, but would drop a new field.
+# A version is fork_term * _FORK + the number of changes. Raft's files store it in this form.
 _FORK = 10**6
 
 

@@ -100,7 +100,7 @@ class SwitchoverCoordinator:
         try:
             return bool(ask_node(self._config.peers, name, "check", report, timeout=_REQUEST_TIMEOUT))
         except SupervisorError:
-            # 3248435 and older do not support this request.
+            # A node that is down fails the switchover itself.
             return False
 
     def announce(self, names: Iterable[str], defect: str) -> None:

@@ -80,7 +80,6 @@ class Survey:
             if not config.has_relay:
                 return SupervisorStatus(node=name, serves=config.peers.find_info(name, timeout) is not None)
             status = ask_status(relays, name, timeout)
-            # 5aab46b and older send no time.
             if status.time:
                 clocks[name] = status.time - time.monotonic()
             return status

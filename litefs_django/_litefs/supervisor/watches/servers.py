@@ -105,7 +105,7 @@ class ServerProbe(Watch):
             reason = getattr(self._error, "strerror", "") or self._error
             self.fault = f"has not answered for {seconds:.0f} s ({reason})"
         if self._litefs and self._config.has_relay and self._litefs.mount_report.primary == self._node:
-            # The node may be down. 5aab46b and older do not support this request.
+            # The node may be down.
             with suppress(SupervisorError):
                 ask_node(self._config.peers, self._node, "unreachable", timeout=_PROMPT)
 

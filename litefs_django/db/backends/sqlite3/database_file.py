@@ -133,8 +133,7 @@ class DatabaseFile:
     def received_file(self, generation: int | None) -> ReceivedFile:
         """Return what the standby has received, in this generation of the mount. Raise LiteFSUnavailable."""
         run_path = self.settings.run_path
-        # A supervisor of 955c9b4 has no SYNCHRONOUS_MODE, and creates no such file.
-        if not self.settings.supports_standby or self.node_file.is_of_first_release():
+        if not self.settings.supports_standby:
             return ReceivedFile(None)
         try:
             # The supervisor begins a new generation if it replaces the file.

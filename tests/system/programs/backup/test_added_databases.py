@@ -12,6 +12,7 @@ import pytest
 
 from litefs_django._litefs.backup.records import Mark, write_mark
 from litefs_django._litefs.backup.store import BackupStore, database_url
+from litefs_django._litefs.too_old import OLD_SUPERVISOR
 from tests.released import THIRD, unpack
 from tests.support.backups import add_names, backup_status, restored_names, wait_until_stored
 from tests.support.connections import run_python
@@ -174,7 +175,7 @@ def test_earlier_release(url: str, make_cluster: MakeCluster, tmp_path: Path) ->
     for name in ("new", DATABASE):
         add_names(node, "b", database=name)
     wait_until_stored(node)
-    assert "The database 'new' is in no backup" in problems(node)
+    assert OLD_SUPERVISOR in problems(node)
     node.succeed("litefs_restore", "acme", f"--url={url}", f"--output={tmp_path}/copy")
     assert names_in(tmp_path / "copy") == ["a"]
     node.stop()

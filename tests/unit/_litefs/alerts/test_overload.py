@@ -58,7 +58,7 @@ def test_the_subject_also_names_a_dead_node() -> None:
     assert cluster.run(3) == [f"{OVERLOADED}; problem with c"]
 
 
-def test_an_earlier_release_finds_no_fault_in_the_status() -> None:
+def test_overload_is_no_fault_of_the_node() -> None:
     status = SupervisorStatus(overload=Overload(50, {"home": 1.0}, {"pay": 1}))
     content = json.loads(json.dumps(status.as_json()))
     assert content["problems"] == []

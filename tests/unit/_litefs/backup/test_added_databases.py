@@ -36,6 +36,7 @@ def config_for(tmp_path: Path, url: str) -> BackupConfig:
         run_path=tmp_path,
         litefs_url="",
         is_raft=False,
+        others={"b": ""},
     )
 
 

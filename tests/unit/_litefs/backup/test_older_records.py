@@ -1,4 +1,4 @@
-"""The claim and the node's record of format version 5, beside the released code for version 4."""
+"""The claim and the node's record of this release, beside the last release."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Backups in format version 2, which the code of that release writes and reads here."""
+"""Backups in format 2, which the code of that release writes and reads here."""
 
 from __future__ import annotations
 

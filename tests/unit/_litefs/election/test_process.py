@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from litefs_django._litefs.election.process import _Services
-from litefs_django._litefs.election.process_config import LeaseProcessConfig
+from litefs_django._litefs.election.process_config import LeaseProcessConfig, LeaseProcessOptions
 from litefs_django._litefs.peers.certificates import issue
 from litefs_django._litefs.raft.raft_file import NAME
 from litefs_django._litefs.system.node_file import NodeFileWriter
@@ -47,7 +47,9 @@ def config(tmp_path: Path) -> Iterator[LeaseProcessConfig]:
 
 def run(config: LeaseProcessConfig, tmp_path: Path) -> subprocess.CompletedProcess[str]:
     config.write(tmp_path / "lease.json")
-    command = [sys.executable, "-m", "litefs_django._litefs.election", str(tmp_path / "lease.json")]
+    LeaseProcessOptions().write(tmp_path / "options.json")
+    files = [str(tmp_path / name) for name in ("lease.json", "options.json")]
+    command = [sys.executable, "-m", "litefs_django._litefs.election", *files, "False"]
     return subprocess.run(
         command, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False, pass_fds=[config.listener]
     )

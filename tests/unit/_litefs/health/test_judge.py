@@ -118,11 +118,10 @@ def test_a_witness_decides_between_two_clocks(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_status_as_json() -> None:
-    """Earlier releases read and send problems as pairs."""
+    """The last release reads and sends problems as pairs."""
     problem = Rule.DISK_FAILS.problem("It hangs.")
     content = json.loads(json.dumps(SupervisorStatus(problems=[problem], unreplicated=[SAVED]).as_json()))
     assert content["problems"] == [[problem.message, problem.hint]]
-    assert "error" not in content
     status = SupervisorStatus.read(content | {"of_a_later_release": 1})
     assert (status.problems, status.unreplicated) == ([problem], [SAVED])
     assert SupervisorStatus.read({"problems": content["problems"]}).problems[0].rule is Rule.NODE_FAULT

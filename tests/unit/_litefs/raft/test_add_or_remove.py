@@ -182,6 +182,44 @@ def test_members_that_have_not_continued_get_the_recovered_list(start: Start) ->
     cluster.run_until(lambda: "done" in cluster.change("web1", add="web3"))
 
 
+def make_too_old(cluster: SimulatedCluster, *names: str) -> None:
+    """Remove a field from the hellos that these nodes send to the others."""
+
+    def loses(sender: str, receiver: str, message: Message) -> bool:
+        if sender in names and receiver not in names:
+            message.pop("unawaited", None)
+        return False
+
+    cluster.loses = loses
+
+
+@pytest.mark.parametrize("old", [["web1"], ["web1", "web2"]])
+def test_only_the_majority_has_a_primary_beside_nodes_that_are_too_old(start: Start, old: list[str]) -> None:
+    cluster = start("web1", "web2", "web3", nodes=3)
+    cluster.run_for(1, lambda: cluster.use_lease("web1"))
+    make_too_old(cluster, *old)
+    cluster.run_for(15, cluster.use_leases)
+    refused = cluster.nodes["web3"].status().refused
+    assert sorted(refused) == old
+    assert refused["web1"].endswith("too old for this one. Stop all nodes, upgrade each, and start them.")
+    holder = cluster.nodes["web2"].holder
+    assert holder in (old if "web2" in old else ["web2", "web3"])
+
+
+def test_lost_members_get_the_recovered_list_from_a_node_that_is_too_old(start: Start) -> None:
+    """Otherwise, they would elect a second primary."""
+    cluster = start("web1", "web2", "web3", nodes=3)
+    cluster.kill_all()
+    cluster.start("web2", ["web2"], is_bootstrap=True)
+    cluster.run_until(cluster.leader)
+    cluster.kill_all()
+    make_too_old(cluster, "web2")
+    for name in sorted(cluster.names):
+        cluster.start(name)
+    cluster.run_for(10, cluster.use_leases)
+    assert {node.member_list.names for node in cluster.nodes.values()} == {("web2",)}
+
+
 def test_node_without_its_raft_file_may_get_an_old_list(start: Start) -> None:
     """web4 was down when web2 and web3 became members, so its list contains only web1."""
     cluster = start("web1", nodes=4)

@@ -33,7 +33,7 @@ def test_pysyncobj_uses_the_steady_clock() -> None:
         pytest.param(1.0, TTL - 1.0, TTL + 0.3, id="same rate"),
         pytest.param(3.0, 2.0, 5.0, id="fast clock"),
         pytest.param(3.0, 3600.0, 3.0 + TTL, id="at most TTL"),
-        pytest.param(3.29, 0.0, TTL + 0.3, id="deadline over, or an earlier release"),
+        pytest.param(3.29, 0.0, TTL + 0.3, id="deadline over"),
     ],
 )
 def test_lease_does_not_expire_before_the_holder_s_deadline(at: float, left: float, expires_at: float) -> None:

@@ -23,6 +23,7 @@ from litefs_django._litefs.system.node_file import (
     is_litefs_up,
     name_digest,
 )
+from litefs_django._litefs.too_old import is_supervisor_too_old
 
 
 @pytest.fixture(autouse=True)
@@ -163,27 +164,22 @@ def test_format_has_not_changed(clock: list[int], tmp_path: Path) -> None:
     assert struct.unpack("=13Q", (tmp_path / "node").read_bytes()) == (*words, 2, 1)
 
 
-def test_file_of_001e453a(writer: NodeFileWriter, tmp_path: Path) -> None:
+@pytest.mark.parametrize("words", [10, 11], ids=["format 1", "format 5"])
+def test_supervisor_that_is_too_old(writer: NodeFileWriter, tmp_path: Path, clock: list[int], words: int) -> None:
+    assert not is_supervisor_too_old(tmp_path)
     (tmp_path / "old").mkdir()
-    (tmp_path / "old" / "node").write_bytes(writer.path.read_bytes()[:88])
+    (tmp_path / "old" / "node").write_bytes(writer.path.read_bytes()[: 8 * words])
     reader = NodeFile(tmp_path / "old")
-    assert reader.generation() == writer.generation
-    assert reader.role_changes() == 0
-    assert not reader.is_stalled()
+    assert is_supervisor_too_old(tmp_path / "old")
+    assert reader.generation() is None
+    assert (reader.history(), reader.role_changes(), reader.is_stalled()) == (0, 0, False)
+    clock[0] += STALE_NS
+    assert not is_supervisor_too_old(tmp_path / "old"), "it has ended, and left its file behind"
 
 
 def test_new_reader_sees_a_waiting_transaction(writer: NodeFileWriter, tmp_path: Path) -> None:
     writer.set_waiting_since(6)
     assert NodeFile(tmp_path).waiting_since() == 6
-
-
-def test_file_of_an_older_release(writer: NodeFileWriter, tmp_path: Path) -> None:
-    """Its supervisor still runs while the lease process and the application are those of this release."""
-    os.truncate(tmp_path / NAME, 80)
-    lease, reader = NodeFileLeaseWriter(tmp_path), NodeFile(tmp_path)
-    lease.set_history(7)
-    lease.set_voting(True)
-    assert (reader.history(), reader.is_voting()) == (0, True)
 
 
 def test_file_is_readable_for_all_users(tmp_path: Path) -> None:

@@ -113,7 +113,8 @@ path = pathlib.Path(sys.argv[1])
 process._Jobs._is_primary = lambda self: True
 process.Job._step = lambda self: 1 / 0 if self._name == "a" else threading.Event().wait()
 paths = dict.fromkeys(["mount_path", "data_path", "run_path"], path)
-process.run(BackupConfig(name="", url="", keep=1, databases=("b", "a"), litefs_url="", is_raft=False, **paths))
+config = BackupConfig(name="", url="", keep=1, databases=("b", "a"), litefs_url="", is_raft=False, others={}, **paths)
+process.run(config)
 """
 
 

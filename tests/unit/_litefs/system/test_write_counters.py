@@ -7,7 +7,7 @@ import pytest
 from litefs_django._litefs.system.write_counters import WriteCounters, read, reset
 
 
-@pytest.mark.parametrize("words", [6, 5], ids=["this version", "older litefs_run"])
+@pytest.mark.parametrize("words", [6, 0], ids=["complete", "just created"])
 def test_all_writers_see_an_ignored_commit(tmp_path: Path, words: int) -> None:
     (path := tmp_path / "db.writes").write_bytes(bytes(8 * words))
     writer, other = WriteCounters(path), WriteCounters(path)

@@ -194,7 +194,7 @@ def _do_writes_wait(file: DatabaseFile) -> bool:
     """Return True if the cluster can save nothing until this node's LiteFS gets its lock."""
     readers_file = _readers_file(file)
     if not readers_file.is_shared:
-        # The litefs_run of d11d0409 and older shows only that no node has the lease.
+        # A supervisor of format 6 shows only that no node has the lease.
         return file.node_file.holder() == 0
     return readers_file.seconds_urgent() > _MIN_URGENCY
 

@@ -102,7 +102,7 @@ class Confirmation:
         if self._waits_later and self.pending and self.pending.txid and self.pending.grant != self._grant:
             raise as_unknown_outcome(self._alias, standby_wait.ROLE_LOST)
         if self._role.writes_file.has_ignored_commit(self._role.generation):
-            # Count the failure again: workers of 482b8005 and older do not know the mark, and reset the count.
+            # The supervisor reads only the count of failures.
             self._role.writes_file.record_failure(self._role.generation)
             raise self._role.as_unavailable("has not recorded an earlier commit, and has to restart")
         try:

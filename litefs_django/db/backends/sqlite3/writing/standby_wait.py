@@ -54,8 +54,7 @@ def wait(database_file: DatabaseFile, is_received: Callable[[], bool]) -> None:
 
 def wait_for_commit(database_file: DatabaseFile, received: ReceivedFile, grant: int, txid: int) -> None:
     """Return once `is_received` returns True."""
-    # The lease process wakes this thread, so the pauses can be long. Green threads have to poll. So do all threads
-    # under a lease process of 3248435, which wakes nobody.
+    # The lease process wakes this thread, so the pauses can be long. Green threads have to poll.
     first_pause = _SHORTEST_PAUSE if has_green_threads() else _LONGEST_PAUSE
     for pause in pauses(database_file, first=first_pause):
         if is_received(database_file, received, grant, txid):

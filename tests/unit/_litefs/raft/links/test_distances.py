@@ -37,9 +37,3 @@ def test_a_clock_that_jumps_does_not_make_a_node_near() -> None:
     exchange(a, b, 0, 0.08)
     exchange(a, b, 1, 0.08, jump=20)
     assert a.measured == {"b": pytest.approx(0.16)}
-
-
-def test_an_earlier_release_has_no_distance() -> None:
-    meter = DistanceMeter("a")
-    meter.on_hello("b", hello(None), 1.0)
-    assert (meter.measured, meter.echoes(2.0)) == ({}, {})

@@ -102,8 +102,17 @@ def test_a_majority_of_those_that_stored_the_record_must_be_known(tmp_path: Path
     assert member.reports.missing_members == []
     assert member.in_sync == newer
     assert member.reports.find_storing(NO_RECORD) == names
-    member.on_hello("web2", replace(new, in_sync=None))
-    assert member.reports.find_storing(NO_RECORD) == ("web1", "web3"), "web2 has an older release"
+
+
+def test_without_a_record_a_node_that_is_too_old_may_have_the_newest_data(tmp_path: Path) -> None:
+    names = ("web1", "web2", "web3")
+    member = LocalMember("web1", names, ttl=3.0, directory=tmp_path)
+    hello = replace(member.hello(), member_list=MemberList(names=names, version=1))
+    member.on_hello("web2", hello)
+    member.on_too_old("web3", hello)
+    assert member.reports.missing_members == ["web3"]
+    member.on_hello("web3", hello)
+    assert member.reports.missing_members == [], "it has returned with an upgrade"
 
 
 def test_file_survives_a_restart(tmp_path: Path) -> None:

@@ -43,9 +43,9 @@ def test_best_primaries(found: Layout, expected: str) -> None:
     assert found.best_primaries(found.candidates) == expected.split()
 
 
-def test_a_node_with_an_earlier_release_is_never_preferred() -> None:
-    found = Layout(priorities={"new": 0}, members=["new", "old"], candidates=["new", "old"])
-    assert not found.prefers("old", "new")
+def test_a_node_that_is_not_connected_is_never_preferred() -> None:
+    found = Layout(priorities={"here": 0}, members=["here", "away"], candidates=["here", "away"])
+    assert not found.prefers("away", "here")
 
 
 seconds = st.floats(0, 0.5)
