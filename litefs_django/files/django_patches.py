@@ -8,6 +8,7 @@ from typing import Any
 from django.conf import settings
 from django.core.handlers.base import BaseHandler
 from django.db.migrations.executor import MigrationExecutor
+from django.db.models import Model
 from django.db.models.fields.files import FieldFile
 from django.http import HttpRequest
 from django.urls import ResolverMatch, set_urlconf
@@ -30,7 +31,9 @@ def _sign_only_saved_files() -> None:
 
     @wraps(original)
     def url(file: Any) -> Any:
-        if file and not file._committed and isinstance(file.storage, SignedStorage):
+        # Thumbnail packages use FieldFile without a model, and do not mark their files as saved.
+        is_unsaved = not file._committed and isinstance(file.instance, Model)
+        if file and is_unsaved and isinstance(file.storage, SignedStorage):
             return file.storage.unsigned_url(file.name)
         return original(file)
 

@@ -6,6 +6,7 @@ import os
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -15,6 +16,7 @@ from django.core.exceptions import SuspiciousFileOperation
 from django.core.files.base import ContentFile
 from django.core.files.uploadedfile import SimpleUploadedFile
 from django.db import transaction
+from django.db.models.fields.files import FieldFile, FileField
 from django.test import AsyncClient, RequestFactory, modify_settings, override_settings
 
 from litefs_django.db.handed_out.upload_names import marker
@@ -45,6 +47,14 @@ def test_an_invalid_form_signs_no_imported_file() -> None:
     form = form_for(storage, "papers")({}, files)
     assert not form.is_valid()
     assert download(form.instance.file.url) == 403
+
+
+def test_a_new_thumbnail_is_signed() -> None:
+    """easy-thumbnails returns such a file in the request that creates the thumbnail."""
+    no_model: Any = SimpleNamespace()
+    thumbnail: Any = FieldFile(no_model, FileField(storage=storage), save("a/b.png.80x80.png", b"small"))
+    thumbnail._committed = False
+    assert download(thumbnail.url) == b"small"
 
 
 def test_a_later_request_does_not_get_a_deleted_name() -> None:
