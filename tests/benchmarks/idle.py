@@ -17,13 +17,13 @@ import psutil
 
 from tests.benchmarks.sides import running
 from tests.faults.alerts.recipients import Recipients
-from tests.released import THIRD
+from tests.released import LAST
 from tests.support.cluster import Cluster
 from tests.support.node import Node
 from tests.support.switch import address
 
 SECONDS = float(os.environ.get("LITEFS_BENCH_SECONDS", "120"))
-EARLIER = f"Raft, version {THIRD}"
+EARLIER = f"Raft, version {LAST}"
 
 
 def run() -> list[dict[str, Any]]:
@@ -34,7 +34,7 @@ def run() -> list[dict[str, Any]]:
 
         clusters = {
             "Consul": start(election="consul"),
-            EARLIER: start(network=True, release=THIRD),
+            EARLIER: start(network=True, release=LAST),
             "Raft": start(network=True),
             "Raft, alerts": start(network=True, ALERTS={"HEARTBEAT_URL": f"http://{address(1)}/"}),
         }
@@ -58,7 +58,7 @@ def run() -> list[dict[str, Any]]:
 def table(figures: list[dict[str, Any]]) -> list[list[str]]:
     """Return the head, with the targets in brackets, and one line for each side."""
     rows = [[row["side"], f"{row['mib']:.1f}", f"{row['cpu_percent']:.1f}", f"{row['ratio']:.2f}"] for row in figures]
-    return [["idle node", "MiB (80)", "% of a core", f"times {THIRD} (1)"], *rows]
+    return [["idle node", "MiB (80)", "% of a core", f"times {LAST} (1)"], *rows]
 
 
 def _consul(cluster: Cluster) -> list[psutil.Process]:

@@ -107,7 +107,7 @@ FAULTS = [
     ),
     Fault(
         "a node with old data may become the primary",
-        "if record.allows(name, self.positions, self._received()):",
+        "if record.allows(name, self.positions, self._received):",
         "if True:",
         "candidacy lease in_sync",
     ),
@@ -125,9 +125,9 @@ FAULTS = [
     ),
     Fault("two migrations may run at once", "if not lock.acquire(timeout=0):", "if False:", "migrate"),
     Fault(
-        "a standby confirms what it has not applied",
-        "return applied if has_applied else None",
-        "return applied",
+        "a standby confirms what is not on its disk",
+        "if is_kept and stream is self._stream:",
+        "if stream is self._stream:",
         "receipts",
     ),
     Fault("a lease expires without a margin", "return self.ttl + self.margin", "return self.ttl", "timing"),
