@@ -93,11 +93,11 @@ def describe_call(function: object, depth: int = 6) -> str:
 
 
 def describe_mail(message: EmailMessage, depth: int = 8) -> str:
-    """A mail with another text is another mail: only the last attempt's link or code is saved."""
+    """Identify a mail by its text, too: only the link or code of the last attempt is saved, so it must be sent."""
     parts: list[object] = [str(message.body), *getattr(message, "alternatives", ())]
     for attachment in message.attachments:
         if isinstance(attachment, Message):
-            # Its repr() has an address, and its text has random boundaries.
+            # A MIME part's repr() contains a memory address, and its text contains random boundaries.
             parts += [part.get_payload() for part in attachment.walk() if not part.is_multipart()]
         else:
             parts.append(attachment)

@@ -60,11 +60,11 @@ def check_unknown_keys(is_disabled: bool) -> Iterator[CheckMessage]:
 
 @check("settings", _is_disabled)
 def check_unguarded_files(is_disabled: bool) -> Iterator[CheckMessage]:
-    """Warn about a database on a LiteFS mount, if the site has only added the app (W021)."""
+    """Warn about a database on a LiteFS mount, that does not use this app's ENGINE (W021)."""
     for alias, path in conf.unguarded_files().items():
         yield Warning(
-            f'DATABASES["{alias}"]: {str(path)!r} is on LiteFS, but litefs_django neither guards nor forwards its '
-            "writes.",
+            f'DATABASES["{alias}"]: {str(path)!r} is on LiteFS, but does not use the ENGINE of litefs_django. Its '
+            "writes are not forwarded to the primary.",
             hint=SETUP_HINT,
             id="litefs_django.W021",
         )

@@ -11,7 +11,7 @@ from litefs_django.db.handed_out.upload_names import marker
 from litefs_django.directories.database import CHUNK_SIZE
 from litefs_django.directories.tree import Entry, Tree, as_error, split
 
-# How long content stays without an entry, in seconds.
+# Seconds until content without an entry is deleted.
 KEEP_REPLACED = 60  # so that running reads can finish
 _KEEP_UNFINISHED = 3600
 _SWEPT_CHUNKS = 32  # in one transaction

@@ -28,7 +28,7 @@ SCHEMA = (
     "CREATE UNIQUE INDEX litefs_chunks_number ON litefs_chunks (content, number)",
     # Content without an entry: it is being stored, or was replaced. `expires` is a Unix time.
     "CREATE TABLE litefs_unlinked (content TEXT PRIMARY KEY, expires INTEGER) WITHOUT ROWID",
-    # Digests of the names that files have had, and of the files that were brought along.
+    # Digests of the names that files have had, and of the local files that were copied.
     "CREATE TABLE litefs_marks (directory TEXT, mark TEXT, PRIMARY KEY (directory, mark)) WITHOUT ROWID",
     # The changes of the last day. An id begins with its time.
     "CREATE TABLE litefs_calls (id TEXT PRIMARY KEY, attempts INTEGER) WITHOUT ROWID",

@@ -99,7 +99,7 @@ class FileSystem(mfusepy.Operations):  # type: ignore[misc]
         return entry
 
     def _find_mark(self, mark: str) -> Entry | None:
-        """The entry's time is that of the removal if it was the caller's last one. SharedStorage needs that."""
+        """If the mark is for the caller's last removal, the entry has that removal's time, for SharedStorage."""
         replica.catch_up()
         if not self._store.query(lambda tree: tree.has_mark(mark)):
             return None

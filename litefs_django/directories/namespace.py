@@ -15,7 +15,7 @@ from litefs_django.directories.open_file import OpenFile
 from litefs_django.directories.store import Store
 from litefs_django.directories.tree import Entry, as_error, split
 
-_READING_TIME = 1.0  # seconds for those who read a file that another node has replaced
+_READING_TIME = 1.0  # seconds for open handles to finish reading a file that another node has replaced
 
 
 class Namespace:

@@ -35,7 +35,7 @@ logger = logging.getLogger("litefs_django.directories")
 _RETRY_DELAY = 5.0  # seconds
 _MAX_THREADS = 1000  # libfuse's 10 could all be waiting for a primary
 _IDLE_THREADS = 10
-_MAX_LOGGED = 10  # files that were not brought along
+_MAX_LOGGED = 10  # local files that could not be copied
 _RENAME_NOREPLACE = 1
 
 
@@ -134,7 +134,7 @@ def _bring_along(mount: Mount, store: Store) -> bool:
     if brought.copied:
         logger.info("copied %d local files into the shared directory %s", len(brought.copied), mount.path)
     for name, reason in list(problems.items())[:_MAX_LOGGED]:
-        logger.warning("%r in %s stays local, and is hidden while this node runs: %s", name, mount.path, reason)
+        logger.warning("%r in %s is not shared, and is hidden while this node runs: %s", name, mount.path, reason)
     return True
 
 

@@ -1,8 +1,8 @@
 """Receivers of request_started and request_finished that write. Django calls them outside of all middleware.
 
-- A receiver of request_started that has tried to write is *postponed*: it runs just before the later middleware, on the
-  node that runs the view. So it sees the visitor's address, and no health checks. On a replica, and in a forwarded
-  request, its first write stops it. On any node, so does an earlier mail or commit hook.
+- A receiver of request_started that has tried to write is *postponed*: it runs inside LiteFSMiddleware, on the
+  node that runs the view. So it gets the visitor's address, and does not run for health checks. On a replica, and in a
+  forwarded request, it is stopped at its first write. On any node, it also stops at an earlier mail or commit hook.
 - A receiver of request_finished runs too late for that. A replica drops its write, and forwards the view from then on.
 """
 

@@ -30,7 +30,7 @@ def keep_browser_unchanged(request: HttpRequest, response: HttpResponseBase) -> 
 
 
 def keep_session(response: HttpResponseBase) -> None:
-    """Keep the cookie of a session that this node may not have received yet. That of an ended session opens nothing."""
+    """Undo the deletion of the session cookie: this node may lack the session. An ended session stays invalid."""
     cookie = response.cookies.get(settings.SESSION_COOKIE_NAME)
     if cookie is None or cookie.value:
         return

@@ -1,6 +1,6 @@
 """Asks LiteFS if it waits for its lock, whenever the pending transactions alone do not show that.
 
-After each lost stream, and after each loss of the lease, LiteFS needs its lock on all databases. Until it has had it,
+After each lost stream, and after each loss of the lease, LiteFS needs its lock on all databases. Until it gets that,
 it neither asks for the lease nor follows a primary, and logs nothing (v0.5.14, store.go: monitorLease, Recover).
 """
 
@@ -100,7 +100,7 @@ class LockWatch:
             self._watch_transactions(readers_file)
 
     def _watch_transactions(self, readers_file: ReadersFile) -> None:
-        """Spare readers the long pause while LiteFS is busy with one large transaction, or hangs."""
+        """Skip the long pause of reads while LiteFS applies one large transaction, or hangs."""
         has_applied = self._pending.applied_count != self._applied_count
         self._applied_count = self._pending.applied_count
         # From here on, a new wait wakes this thread.

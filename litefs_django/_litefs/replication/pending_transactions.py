@@ -1,4 +1,4 @@
-"""Reports in the node file since when a replica's LiteFS has needed its lock, so that readers make room (DESIGN.md)."""
+"""Records in the node file when a replica's LiteFS began to need its lock, so that new reads wait (DESIGN.md)."""
 
 from __future__ import annotations
 

@@ -32,7 +32,7 @@ _COLLECT = 0.02
 _COLLECT_UNAWAITED = 0.2
 # Seconds after which a write to the spool counts as hanging. The primary's next heartbeat comes after one second.
 _HANGING = 0.9
-# Seconds after which a standby's wait for LiteFS makes readers give way.
+# Seconds that a standby waits for LiteFS before new reads on its node have to wait.
 _PATIENCE = 1.0
 
 

@@ -32,7 +32,7 @@ _MIN_SILENCE = 2.5
 _ENTRY_TIMEOUT = 0.5
 # A node replaces a working standby only after it has been the better choice for this many seconds.
 _LASTING = 2.0
-# Seconds that a primary with too few standbys waits for readers on further nodes. They are ended by then, if allowed.
+# Seconds that a primary with too few standbys waits for reads on other nodes. Long reads are normally canceled by then.
 _READERS_TIMEOUT = 15.0
 
 
@@ -199,7 +199,7 @@ class Standby:
         if not self._is_record_stored and monotonic() > self._warn_at:
             self._warn_at = math.inf
             logger.error(
-                "Commits wait until a majority of nodes has stored which ones receive writes. Check the disks."
+                "Commits wait until a majority of nodes has stored the names of the standbys. Check the disks."
             )
         return self._is_record_stored
 
@@ -286,7 +286,7 @@ class Standby:
         return [name for name in self._find_expected() if self._member.may_get_lease(name)]
 
     def _find_reading(self, besides: Collection[str]) -> list[str]:
-        """Return the other nodes that could be standbys as soon as their readers have made room."""
+        """Return the other nodes that could be standbys once their running reads have ended."""
         peers = self._member.peers
         return [name for name in self._find_able() if name not in besides and peers[name].waits_for_readers]
 

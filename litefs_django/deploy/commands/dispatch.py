@@ -80,7 +80,7 @@ def _move_uploads(
 
     changed = deployment.with_shared_uploads()
     if not deployment.can_share():
-        console.note("The nodes need this version of litefs_django first.")
+        console.note("The nodes are too old for shared directories. Deploying this version of litefs_django first.")
         deploy()
     deployment.replace_settings(changed)
     deploy()

@@ -51,7 +51,7 @@ def _share(store: Store, directory: str) -> None:
     store.sweep()  # creates the tables, also for an empty directory
     if os.path.isdir(directory):
         for name, reason in copying.bring_along(store, directory).failures.items():
-            sys.stderr.write(f"Warning: the nodes lack {name!r} in {store.name}: {reason}.\n")
+            sys.stderr.write(f"Warning: {name!r} in {store.name} was not copied to the nodes: {reason}.\n")
 
 
 def _place_for_options() -> str:

@@ -67,7 +67,7 @@ def copy_uploads(*, is_in_use: bool, is_restored: bool = False) -> int:
 
 
 def delete_uploads() -> int:
-    """Delete the rows of files that the directory has, now that the site uses it. Return their number."""
+    """Delete the rows of the copied files, and return their number. Call this once the site uses the directory."""
     rows = _rows()
     count = 0
     # The old release may still add rows. So each pass deletes only those that existed before its copy.
@@ -104,13 +104,13 @@ def _copy_markers(store: Store) -> None:
 
 
 def _copy(store: Store, file: Any, mark: str, *, may_replace: bool) -> str:
-    """Return why a directory cannot have this file, or ""."""
+    """Copy one upload. Return "", or the reason why it cannot be copied."""
     name = _name_on_disk(file.name)
     parts = name.split("/")
     if not {"", ".", ".."}.isdisjoint(parts) or "\0" in name or any(len(it.encode()) > _NAME_MAX for it in parts):
-        return "no file can have this name"
+        return "this name is not valid on a disk"
     if name != file.name and _rows().filter(name=name).exists():
-        return f"{name!r} is another upload"
+        return f"its name on a disk, {name!r}, belongs to another upload"
     entry = Entry(stat.S_IFREG | 0o644, file.size, int(file.created.timestamp() * 1e9), 0, None)
     with tempfile.TemporaryFile() as copy:
         try:

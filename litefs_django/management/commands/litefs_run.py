@@ -142,9 +142,7 @@ class Command(LiteFSCommand):
         # `prepare` reports E009, together with all else that this machine lacks.
         found = [each for each in found if each.id != "litefs_django.E009"]
         if settings.has_other_nodes and not settings.cluster.is_listed:
-            self._report(
-                'WARNING: LITEFS["NODES"] is missing, so this machine is a cluster of its own, with separate data.'
-            )
+            self._report('WARNING: LITEFS["NODES"] is missing, so this machine runs alone, and replicates nothing.')
         is_cluster = len(settings.cluster.data_nodes) > 1
         if not settings.databases or (is_cluster and "default" in other_sqlite_files()):
             # The node would look healthy, and not replicate the site's data.

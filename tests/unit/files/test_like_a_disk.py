@@ -1,6 +1,6 @@
 """The same calls on Django's FileSystemStorage and on the deployed storage.
 
-The manual has each exception: in "DatabaseStorage" of docs/howto/files.md, or in "Uploads" of docs/reference/deploy.md.
+The manual has each exception: see "Names of uploads" and "Uploads in the database" in docs/howto/files.md.
 """
 
 from __future__ import annotations

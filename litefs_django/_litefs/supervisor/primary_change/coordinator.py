@@ -132,7 +132,7 @@ class SwitchoverCoordinator:
         return f"{name} is the primary now."
 
     def _hurry(self, name: str) -> None:
-        """Make the readers on that node give way to its LiteFS at once."""
+        """Make new reads on that node wait at once, so that its LiteFS gets its lock."""
         lease = self._survey.litefs.lease
         if lease is not None:
             lease.name_successor(name)

@@ -42,7 +42,7 @@ class SwitchoverTimeouts:
     catch_up: float = CATCH_UP_TIMEOUT
     commit_locks: float = 1.0
     requests: float = 2.0
-    # Without Raft, the target's readers make room only after a second.
+    # Without Raft, new reads on the target begin to wait only after a second.
     rest: float = 1.5 + LONG_READ
     # LiteFS first renews its lease, then takes up to 5 s (store.go, processHandoff).
     leave: float = 6.0

@@ -105,7 +105,7 @@ class _SyncProgress(Watch):
             primary = status.holder
         if primary and primary != self._config.name:
             return describe_primary(self._config, primary)
-        # If each node asked all that only read, a large cluster would be busy with TLS handshakes.
+        # Skip the nodes with PRIORITY 0: asking them all would keep a large cluster busy with TLS handshakes.
         others = [name for name in self._config.others if status is None or status.layout.priority(name)]
         return describe_no_primary(self._config.peers, others, status.refused if status else {})
 

@@ -1,4 +1,4 @@
-"""Makes readers give way to LiteFS with Consul or a fixed primary. With Raft, the lease process does that."""
+"""Makes new reads wait for LiteFS, with Consul or a fixed primary. With Raft, the lease process does that."""
 
 from __future__ import annotations
 

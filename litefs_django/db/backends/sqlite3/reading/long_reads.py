@@ -35,7 +35,7 @@ from litefs_django.exceptions import ReadCanceled
 
 # Seconds.
 _REPORT = 1.2  # lifetime of a long read's report, which the watcher repeats each second
-_MIN_URGENCY = 0.25  # shorter waits cancel no reads: in a change of the primary, they briefly wait for each node
+_MIN_URGENCY = 0.25  # shorter waits cancel no reads: when the primary changes, writes briefly wait for each node
 
 # Directories of Django, this app and Python.
 _LIBRARIES = tuple(

@@ -17,7 +17,7 @@ from litefs_django.db.backends.sqlite3.reading.long_reads import OpenReads
 
 # Seconds.
 _SHORT_PAUSE = 0.05  # at the beginning of each second; enough for quick queries
-_PATIENCE = 1.0  # in which a single slow read ends without delaying the others
+_PATIENCE = 1.0  # before a long pause, so that a single slow read can end without delaying the others
 _LONG_PAUSE = LONG_READ + 1.0  # for the running reads, and for LiteFS to apply the transactions that wait
 _CYCLE = 10.0  # between two long pauses, if a program without this backend keeps reading
 _URGENT_PAUSE = LONG_READ + 1.5  # long reads are canceled within this time
@@ -40,7 +40,7 @@ def is_pause(waited: float, since_futile: float) -> bool:
 
 
 class Room:
-    """The rule for the reads of one connection."""
+    """Decides when the new reads of one connection wait for LiteFS."""
 
     def __init__(self, node_file: NodeFile, readers_file: ReadersFile, reads: OpenReads) -> None:
         self._node_file = node_file
