@@ -46,8 +46,9 @@ def of_node(root: Path) -> Iterator[Finding]:
 
 def _as_uploads_on_disk(locations: Mapping[str, str], root: Path) -> Finding:
     message = f"{listing(locations)}: a new upload is on one node only."
-    if not all(root in Path(location).parents for location in locations.values()):
-        return Finding("W006", message, "Give the uploads a directory of their own, inside the project.")
+    if outside := {location for location in locations.values() if root not in Path(location).parents}:
+        hint = f"Give the uploads a directory of their own inside the project, instead of {listing(outside)}."
+        return Finding("W006", message, hint)
     line = _sharing_line(os.path.relpath(location, root) for location in locations.values())
     return Finding("W006", message, _sharing_hint(root), [line])
 
