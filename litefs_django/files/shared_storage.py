@@ -7,8 +7,11 @@ from typing import IO, Any
 
 from django.conf import settings
 from django.core.files.storage import FileSystemStorage
+from django.db.utils import OperationalError
 from django.utils.deconstruct import deconstructible
 
+from litefs_django import current_request, node
+from litefs_django.current_request import StopReason
 from litefs_django.db.handed_out.upload_names import marker
 from litefs_django.files import shared_reads, used_names
 from litefs_django.files.signed_storage import SignedStorage
@@ -37,6 +40,7 @@ class SharedStorage(SignedStorage, FileSystemStorage):
         return FileSystemStorage.generate_filename(self, filename)
 
     def save(self, name: str | None, content: IO[Any], max_length: int | None = None) -> str:
+        _stop_view_on_replica()
         if self.is_signed and not self._overwrites:
             return super().save(name, content, max_length)
         return FileSystemStorage.save(self, name, content, max_length)
@@ -48,6 +52,7 @@ class SharedStorage(SignedStorage, FileSystemStorage):
         return False
 
     def delete(self, name: str) -> None:
+        _stop_view_on_replica()
         super().delete(name)
         used_names.expect_replacement(self._relative(name))
 
@@ -74,3 +79,14 @@ class SharedStorage(SignedStorage, FileSystemStorage):
 
     def _relative(self, name: str) -> str:
         return os.path.relpath(self.path(name), self.location)
+
+
+def _stop_view_on_replica() -> None:
+    """Let the primary run a view that changes a file.
+
+    The view often saves a row next. If only that stopped it, the next attempt would find the file, and skip the row.
+    """
+    state = current_request.get_forwardable()
+    if state is None or state.has_written or state.skips_optional_writes or node.is_primary():
+        return
+    raise state.stop(OperationalError("Changes of files are left to the primary."), StopReason.OPTIONAL)
