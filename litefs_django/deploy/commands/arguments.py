@@ -163,7 +163,7 @@ def choose_action(options: Mapping[str, Any]) -> str:
         raise CommandError(f"{quoted(flags[0])} and {quoted(flags[1])} cannot be combined. Use one after the other.")
     action = flags[0] if flags else ""
     for name, (actions, _, _) in _OPTIONS.items():
-        # 482b8005 accepts --replace-secrets with each flag.
+        # Scripts for format 6 may pass --replace-secrets with each flag.
         if is_given(name) and action not in actions and name != "--replace-secrets":
             raise CommandError(f"{name} is only for {' and '.join(map(quoted, actions))}.")
     return action

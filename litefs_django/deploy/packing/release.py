@@ -66,7 +66,7 @@ class Release:
     # These are not part of the id, so a new commit of the same files is the same release.
     commit: str = ""
     has_uncommitted_changes: bool = False
-    packed_at: int = 0  # a Unix time; 5fa90df5 and older store none
+    packed_at: int = 0  # a Unix time; format 8 and older store none
 
     @property
     def shares_uploads(self) -> bool:

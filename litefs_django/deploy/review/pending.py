@@ -13,12 +13,15 @@ from litefs_django.deploy.on_machine import migrations
 
 
 def find_pending(applied: dict[str, list[list[str]]]) -> dict[str, Any]:
-    """Return the part of the rehearsal's result that needs no data. `applied` has each alias's apps and names."""
+    """Return the part of the rehearsal's result that needs no data.
+
+    `applied` has each alias's apps and names. The key "" stands for all other aliases.
+    """
     pending = []
     for alias in conf.databases():
         in_memory = connections[alias].settings_dict | {"NAME": ":memory:", "OPTIONS": {}}
         connections[alias] = DatabaseWrapper(in_memory, alias)
-        for app, name in applied.get(alias, ()):
+        for app, name in applied.get(alias, applied.get("", ())):
             MigrationRecorder(connections[alias]).record_applied(app, name)
         pending += migrations.pending_migrations(alias)
     return {
